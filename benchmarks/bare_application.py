@@ -1,4 +1,4 @@
-"""The yardstick of plumbing.py: an aiohttp application on uvloop that reads a body and answers ten floats."""
+"""Baseline for plumbing.py: an aiohttp application on uvloop that reads a body and returns ten floats."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ ANSWER = bytes(10 * 4)
 
 
 async def answer(request: web.Request) -> web.Response:
-    """Do the least that any server has to."""
+    """Read the body and return a constant response."""
     await request.read()
     return web.Response(body=ANSWER, content_type="application/octet-stream")
 
 
 async def ready(_: web.Request) -> web.Response:
-    """Say that the server is up."""
+    """Report readiness."""
     return web.Response()
 
 

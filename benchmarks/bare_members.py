@@ -1,6 +1,7 @@
-"""The ceilings of compute.py and bulk.py: models run bare, in pinned processes, with nothing around them.
+"""Upper bounds for compute.py and bulk.py: models run directly in pinned processes, without a server.
 
-One process a core with all members, like an ensemble hosted `PerDevice`; or one a member and core, like `PerCell`.
+There is either one process per core with all members, as in `PerDevice` hosting, or one per member and core, as in
+`PerCell`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.members.loader import load_member
 
-# glibc otherwise returns and faults in each large batch's working memory again and again.
+# Otherwise glibc releases each large batch's working memory and faults it in again.
 MALLOC = {
     "MALLOC_MMAP_THRESHOLD_": str(2**30),
     "MALLOC_TRIM_THRESHOLD_": str(2**32 - 1),
@@ -40,31 +41,31 @@ Loader = Callable[[Path, int], Predict]
 
 
 def as_torch_does(path: Path, core: int) -> Predict:
-    """A TorchScript file, loaded and frozen with torch alone."""
+    """Load and freeze a TorchScript file with plain torch."""
     torch.set_num_threads(1)
     model = torch.jit.freeze(torch.jit.load(str(path)).eval())
     return lambda rows: model(torch.from_numpy(rows)).numpy()
 
 
 def as_the_runtime_does(path: Path, core: int, spec: TensorSpec) -> Predict:
-    """The same through the runtime's loader, with whatever that does to make a model faster."""
+    """Load a TorchScript file with the runtime's loader, including its optimizations."""
     model = load_member(member(path), path, (spec,), (CLASSES_OUTPUT,), core_device(core))
     return lambda rows: model.predict([rows])
 
 
 class BareMembers:
-    """Pinned processes that each hold all members; each core computes whole rows, so no core ever waits."""
+    """Pinned processes that each run all members on their own rows, so that no core waits."""
 
     def __init__(self, pipes: Sequence[Connection], members: int) -> None:
         self._pipes = pipes
         self._members = members
 
     def best_batches(self, sizes: Sequence[int], seconds: float) -> list[int]:
-        """The batch size at which each member alone reaches the most rows/s on all cores."""
+        """Return the batch size that maximizes each member's throughput when it runs alone on all cores."""
         return [self._best_batch(place, sizes, seconds) for place in range(self._members)]
 
     def _best_batch(self, place: int, sizes: Sequence[int], seconds: float) -> int:
-        """The best batch size of one member; each is tried several times in turn, so that a hiccup decides nothing."""
+        """Return one member's best batch size, using the median of alternating trials to reduce noise."""
         rates: dict[int, list[float]] = {size: [] for size in sizes}
         for _ in range(_TRIES):
             for size in sizes:
@@ -74,20 +75,20 @@ class BareMembers:
         return max(rates, key=lambda size: median(rates[size]))
 
     def rows_per_second(self, batches: Sequence[int], seconds: float) -> float:
-        """Rows/s that pass all members, each at its batch size; a member with 0 is left out."""
+        """Measure rows/s through all members at their batch sizes; size 0 skips a member."""
         for pipe in self._pipes:
             pipe.send((list(batches), seconds))
         return float(sum(pipe.recv() for pipe in self._pipes))
 
 
 class BareCells:
-    """Pinned processes that each hold one member, all members on each core, which the kernel shares between them."""
+    """One pinned process per member and core; the kernel time-slices each core."""
 
     def __init__(self, pipes: Sequence[Sequence[Connection]]) -> None:
         self._pipes = pipes  # by member
 
     def rows_per_second(self, batches: Sequence[int], rows: int) -> float:
-        """Rows/s that pass all members, each at its batch size, until every process has computed so many rows."""
+        """Measure rows/s through all members while every process computes `rows` rows."""
         for pipes, batch in zip(self._pipes, batches, strict=True):
             for pipe in pipes:
                 pipe.send((batch, rows))
@@ -100,14 +101,14 @@ class BareCells:
 def bare_members(
     paths: Sequence[Path], loader: Loader, rows: NDArray[np.float32], cores: Sequence[int]
 ) -> Iterator[BareMembers]:
-    """Start a pinned process on each core.
+    """Start one pinned process per core.
 
     Args:
-        paths: The members' files.
-        loader: How each process turns them into functions.
-        rows: The input that batches are cut from, one after the other, so that they are not always in the cache; as
-            many as a multiple of the largest batch.
-        cores: Where.
+        paths: The model files.
+        loader: Loads a file as a function in each process.
+        rows: The input pool. Batches cycle through it, so that they are not always in the CPU cache. Its length is a
+            multiple of the largest batch.
+        cores: The cores to pin to.
     """
     with _processes(_work, [(core, list(paths), loader, rows) for core in cores]) as pipes:
         yield BareMembers(pipes, len(paths))
@@ -125,7 +126,7 @@ def bare_cells(
 
 @contextmanager
 def _processes(work: Callable[..., None], arguments: Sequence[tuple[Any, ...]]) -> Iterator[list[Connection]]:
-    """Processes that work until they are sent None, with a pipe to each and a barrier between them."""
+    """Start workers that share a barrier and yield a pipe to each; None stops a worker."""
     os.environ.update(MALLOC)
     spawn = multiprocessing.get_context("spawn")
     barrier = spawn.Barrier(len(arguments))
@@ -148,7 +149,7 @@ def _processes(work: Callable[..., None], arguments: Sequence[tuple[Any, ...]]) 
 
 
 def loaders(spec: TensorSpec) -> dict[str, Loader]:
-    """Both ways to run a model bare; the faster is the ceiling."""
+    """Return both loaders; the faster one defines the upper bound."""
     return {"torch's own": as_torch_does, "the runtime's": partial(as_the_runtime_does, spec=spec)}
 
 
@@ -187,7 +188,7 @@ def _work_alone(
 
 
 def _rate(work: list[tuple[Predict, int]], rows: NDArray[np.float32], seconds: float) -> float:
-    """Rows/s of one core: rounds of as many rows as the largest batch, through every member."""
+    """Measure one core's rows/s, passing chunks of the largest batch size through every member."""
     chunk = max(batch for _, batch in work)
     done, begin = 0, time.perf_counter()
     while (passed := time.perf_counter() - begin) < seconds:

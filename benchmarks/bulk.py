@@ -1,4 +1,4 @@
-"""What large requests cost: 1,024 rows each for four tiny members, against the same models run bare, and in mosec."""
+"""Throughput of 1,024-row requests to four tiny members, compared with the bare models and with mosec."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from ensemble_runtime.config import RuntimeConfig
 
 MEMBERS, ROWS, CONNECTIONS = 4, 1024, 4
 MANY = 16
-"""Connections of which more is asked than fits into the server at once."""
+"""A connection count whose rows exceed the server's queue capacity."""
 SIZES = (64, 128, 256, 512, 1024)
 TARGET, TARGET_PEER = 0.85, 1.2
 PEER = "mosec"
 
 
 def bulk(effort: Effort) -> Report:
-    """Rows/s of both sides."""
+    """Measure rows/s of the ensemble and its baselines."""
     with fresh_profiles() as folder:
         paths = tiny_torch(folder, MEMBERS)
         as_planned = planned("tiny", paths, TINY_INPUT.shape, SIZES)
@@ -69,7 +69,7 @@ def bulk(effort: Effort) -> Report:
 def _beside_peer(
     paths: Sequence[Path], servers: Mapping[str, RuntimeConfig], connections: int, effort: Effort
 ) -> dict[str, Rounds]:
-    """Rows/s of the ensemble and of the other server; a request without an answer ends the benchmark."""
+    """Measure rows/s of the ensemble and of the peer server; a failed request aborts the benchmark."""
     request = np.random.default_rng(0).random((ROWS, PIXELS), dtype=np.float32)
     with ExitStack() as stack:
         targets = {PEER: stack.enter_context(peer(paths, request, 1))}

@@ -1,4 +1,4 @@
-"""What a cascade saves: eight nets that have learnt digits, asked all of every row, or only those that a row needs."""
+"""Throughput and latency of eight digit classifiers, with and without a cascade."""
 
 from __future__ import annotations
 
@@ -31,24 +31,24 @@ from ensemble_runtime.evaluation.selection import MemberOutputs
 
 INPUT = TensorSpec(name="x", datatype=Datatype.FP32, shape=(SIDE * SIDE,))
 MODELS = Path(__file__).parent / "build" / "cascade"
-"""Nets stay there once they have learnt."""
+"""Cache of the trained models."""
 AGREEMENT = 0.995
 EVALUATED, ASKED = 4000, 4000
-"""Rows that thresholds are found from, and rows that the answers are judged by."""
+"""Numbers of rows for tuning the thresholds and for scoring the predictions."""
 ROWS, CONNECTIONS = 32, 64
 SIZES = (64, 256)
-"""Of batches: each side is measured at the one that suits it best."""
+"""Candidate batch sizes; each variant is measured at its best one."""
 BRIEF = 1.5
-"""Seconds of a run that finds it."""
+"""Duration in seconds of a run that selects the batch size."""
 LOADS = {0.5: 1.3, 0.9: 1.0}
-"""Of what the ensemble without a cascade can do, where latency is measured: how many times its p99 is allowed."""
+"""Load, as a fraction of the throughput without a cascade -> allowed p99, as a multiple of that without one."""
 CHANCE = 0.025
-"""Of a loss of accuracy, on either side: answers are as right within chance where theirs is larger."""
+"""One-sided significance level for a loss of accuracy."""
 
 
 @dataclass(frozen=True)
 class Suite:
-    """Eight nets of a kind, and how many times the requests/s are asked for."""
+    """Eight models of one family, and the target speed-ups of the two cascade modes."""
 
     name: str
     net: Callable[[int], nn.Sequential]
@@ -67,7 +67,7 @@ SUITES = (
 
 @dataclass(frozen=True)
 class Ensemble:
-    """Nets as they are served, what each takes, and what they say of the rows that thresholds are found from."""
+    """Model files, their costs, and their outputs on the tuning rows."""
 
     paths: Sequence[Path]
     costs: Mapping[str, EvaluatedMember]
@@ -76,7 +76,7 @@ class Ensemble:
 
     @staticmethod
     def of(suite: Suite, rows: Rows, labels: Labels) -> Ensemble:
-        """Have the nets learn, if they have not, and ask them."""
+        """Train the models unless they are cached, and run them on the rows."""
         MODELS.mkdir(parents=True, exist_ok=True)
         paths = [MODELS / f"m{i}-{suite.net.__name__[:4]}-{width}.onnx" for i, width in enumerate(suite.widths)]
         for seed, (path, width) in enumerate(zip(paths, suite.widths, strict=True)):
@@ -104,33 +104,33 @@ class Ensemble:
         )
 
     def always(self) -> Cascade:
-        """Stages of a cascade that changes no class."""
+        """Return a cascade that never changes the predicted class."""
         seconds = {name: cost.seconds for name, cost in self.costs.items()}
         stages = default_stages(Rule.SOFT_VOTE, dict.fromkeys(seconds, 1.0), seconds)
         return Cascade(same_answer=SameAnswer.ALWAYS, stages=stages)
 
     def found(self, agreement: float) -> CalibratedCascade:
-        """What `ensemblectl evaluate --labels` would find."""
+        """Tune a cascade as `ensemblectl evaluate --labels` would."""
         costs = [cost.cost for cost in self.costs.values()]
         found = find_thresholds(self.members, costs, agreement, truth=self.labels)
         assert found is not None  # there are enough rows
         return found
 
     def agreeing(self) -> Cascade:
-        """The cascade for the agreement."""
+        """Return the cascade for the target agreement."""
         found, names = self.found(AGREEMENT), list(self.costs)
         stages = tuple(tuple(names[member] for member in stage) for stage in found.stages)
         of = found.certainty
         return Cascade(agreement=AGREEMENT, stages=stages, thresholds=found.thresholds, thresholds_of=of)
 
     def served(self, cascade: Cascade | None, size: int) -> RuntimeConfig:
-        """The ensemble with its rule, and batches of so many rows."""
+        """Return the runtime configuration with this cascade and batch size."""
         plain = everywhere("digits", self.paths, INPUT, Hosting.PER_CELL, [size] * len(self.paths))
         return plain.model_copy(update={"combination": Combination(rule=Rule.SOFT_VOTE, cascade=cascade)})
 
 
 def benchmark(effort: Effort) -> Report:
-    """Requests/s and latency with and without cascades, in turn."""
+    """Measure requests/s and latency with and without cascades, in alternating rounds."""
     known = digits(EVALUATED, 1, learnt=False)
     images, labels = digits(ASKED, 2, learnt=False)
     rows = [line for suite in SUITES for line in compared(suite, Ensemble.of(suite, *known), images, labels, effort)]
@@ -149,7 +149,7 @@ def benchmark(effort: Effort) -> Report:
 
 
 def compared(suite: Suite, ensemble: Ensemble, images: Rows, labels: Labels, effort: Effort) -> list[list[str]]:
-    """A line for all members, for the same answer, and for the agreement."""
+    """Return one table row each for no cascade, `sameAnswer` and `agreement`."""
     cascades = {"all": None, "sameAnswer: Always": ensemble.always(), f"agreement: {AGREEMENT}": ensemble.agreeing()}
     targets = dict(zip(cascades, (1.0, suite.always, suite.agreeing), strict=True))
     with ExitStack() as stack:
@@ -186,13 +186,13 @@ def compared(suite: Suite, ensemble: Ensemble, images: Rows, labels: Labels, eff
 
 
 def at_best_size(stack: ExitStack, ensemble: Ensemble, cascade: Cascade | None, rows: Rows) -> tuple[str, int]:
-    """Serve with the batches with which most requests are answered; returns the address and the size."""
+    """Serve at the batch size with the highest throughput, and return the address and that size."""
     servers, loads, bases = {}, {}, {}
     for size in SIZES:
         servers[size] = stack.enter_context(ExitStack())
         bases[size], _ = servers[size].enter_context(runtime(ensemble.served(cascade, size)))
         loads[f"{size}"] = partial(requests_per_second, infer(bases[size], "digits", rows), BRIEF)
-    rates = alternate(loads, 2)  # twice: a slow moment of the machine must not choose
+    rates = alternate(loads, 2)  # two rounds, so that transient noise does not decide
     best = max(SIZES, key=lambda size: max(rates[f"{size}"]))
     for other in set(SIZES) - {best}:
         servers[other].close()
@@ -200,24 +200,24 @@ def at_best_size(stack: ExitStack, ensemble: Ensemble, cascade: Cascade | None, 
 
 
 def paired(classes: Mapping[str, Labels], side: str, labels: Labels) -> str:
-    """Whether a side is as right as all members, within chance."""
+    """Report whether a variant is significantly less accurate than the full ensemble."""
     own, whole = classes[side] == labels, classes["all"] == labels
     chance = loss_p_value(int((whole & ~own).sum()), int((own & ~whole).sum()))
     return f"within chance: {'met' if chance > CHANCE else 'missed'}"
 
 
 def requests_per_second(target: Target, seconds: float) -> float:
-    """Of the steady state."""
+    """Measure the steady-state request rate."""
     return wrk(target, CONNECTIONS, seconds, warm=1).per_second
 
 
 def tail(target: Target, per_second: float, seconds: float) -> float:
-    """p99 in milliseconds."""
+    """Measure the p99 latency in milliseconds."""
     return float(np.quantile(asyncio.run(latencies(target, per_second, seconds)), 0.99)) * 1e3
 
 
 def predicted(base: str, images: Rows) -> NDArray[np.int64]:
-    """The classes of all rows."""
+    """Return the predicted class of each row."""
     found = []
     for first in range(0, len(images), ROWS):
         part = images[first : first + ROWS]
@@ -228,13 +228,13 @@ def predicted(base: str, images: Rows) -> NDArray[np.int64]:
 
 
 def rows_computed(base: str) -> int:
-    """By all members together."""
+    """Return the total number of rows that the members have computed."""
     cells = requests.get(f"{base}/v2/models/stats", timeout=60).json()["model_stats"][0]["cells"]
     return sum(cell["inference_count"] for cell in cells)
 
 
 def _seconds(net: onnxruntime.InferenceSession, rows: Rows) -> float:
-    """Of a core, for a batch."""
+    """Measure the CPU seconds per batch."""
     found = []
     for _ in range(7):
         begun = time.process_time()

@@ -1,4 +1,4 @@
-"""Draws docs/cascades.svg: how often some members agree with all of them, for what they cost."""
+"""Draws docs/cascades.svg: agreement with the full ensemble against device time."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ text{fill:var(--ink)}line{stroke:var(--soft)}polyline{fill:none;stroke-width:2}
 .fixed{stroke:var(--fill)}.staged{stroke:var(--mark)}circle.fixed{fill:var(--fill)}circle.staged{fill:var(--mark)}</style>"""
 
 Points = Sequence[tuple[float, float]]
-"""Share of the whole ensemble's device time, and of the rows with its class."""
+"""Pairs of relative device time and agreement with the full ensemble."""
 
 
 def draw() -> None:
-    """Evaluate the nets of a benchmark, and draw what came out."""
+    """Evaluate the models of one benchmark suite, and write the chart."""
     ensemble = Ensemble.of(SUITE, *digits(EVALUATED, 1, learnt=False))
     with tempfile.TemporaryDirectory() as folder:
         arrays = Path(folder) / "arrays.npz"
@@ -46,7 +46,7 @@ def draw() -> None:
 
 
 def picture(found: Mapping[str, Any]) -> str:
-    """An evaluation's frontiers, of members that are always asked and of cascades."""
+    """Plot the Pareto frontiers of fixed member subsets and of cascades."""
     whole = found["ensemble"]["secondsPerRow"]
     fixed = [(s["secondsPerRow"] / whole, s["score"]) for s in found["frontier"]]
     staged = [(c["secondsPerRow"] / whole, c["score"]) for c in reversed(found["cascades"])]

@@ -1,4 +1,4 @@
-"""Nets that have learnt digits as a camera might see them, turned, moved and noisy, each written as ONNX."""
+"""Trains digit classifiers on rotated, shifted and noisy images, and exports them to ONNX."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from torch import nn
 
 SIDE, CLASSES = 16, 10
 LEARNT = 1000
-"""Digits that nets learn from; rows that they are asked about come from the others."""
+"""Size of the training split; evaluation rows come from the remaining digits."""
 _STEPS, _BATCH = 800, 64
 _RATE = 4e-3
-"""Of learning, at its height: it rises and falls, so that the nets are at their best after so few steps."""
+"""Peak learning rate of the one-cycle schedule, which converges within the few steps."""
 
 Rows = NDArray[np.float32]
 Labels = NDArray[np.int64]
 
 
 def digits(count: int, seed: int, *, learnt: bool) -> tuple[Rows, Labels]:
-    """So many images of 16 by 16 with their digits, each drawn anew from those that were learnt, or from the others."""
+    """Sample `count` augmented 16x16 images and their labels, from the training split or from the rest."""
     images, labels = load_digits(return_X_y=True)
     random = np.random.default_rng(seed)
     chosen = random.integers(0, LEARNT, count) if learnt else random.integers(LEARNT, len(images), count)
@@ -36,7 +36,7 @@ def digits(count: int, seed: int, *, learnt: bool) -> tuple[Rows, Labels]:
 
 
 def _seen(image: NDArray[np.float64], random: np.random.Generator) -> NDArray[np.float64]:
-    """An image twice as large, turned by up to 12 degrees and moved by up to a pixel."""
+    """Upscale an image by 2, rotate it by up to 12 degrees, and shift it by up to a pixel."""
     angle, shift = np.radians(random.uniform(-12, 12)), random.uniform(-1, 1, 2) / 2
     turn = np.array([[np.cos(angle), -np.sin(angle)], [np.sin(angle), np.cos(angle)]]) / 2
     middle = np.full(2, (SIDE - 1) / 2)
@@ -47,14 +47,14 @@ def _seen(image: NDArray[np.float64], random: np.random.Generator) -> NDArray[np
 
 
 def dense(width: int) -> nn.Sequential:
-    """Two hidden layers."""
+    """Build an MLP with two hidden layers."""
     return nn.Sequential(
         nn.Linear(SIDE * SIDE, width), nn.ReLU(), nn.Linear(width, width), nn.ReLU(), nn.Linear(width, CLASSES)
     )
 
 
 def convolutional(width: int) -> nn.Sequential:
-    """Three convolutions, each over half the sides of the one before."""
+    """Build a CNN with three convolutions, halving the resolution between them."""
     return nn.Sequential(
         nn.Unflatten(1, (1, SIDE, SIDE)),
         nn.Conv2d(1, width, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2),
@@ -65,7 +65,7 @@ def convolutional(width: int) -> nn.Sequential:
 
 
 def train(net: nn.Sequential, path: Path, seed: int) -> Path:
-    """Have a net learn from a sample of its own, and write it."""
+    """Train a model on its own sample, and export it."""
     torch.manual_seed(seed)
     for layer in net:
         if isinstance(layer, nn.Linear | nn.Conv2d):

@@ -1,4 +1,4 @@
-"""The comparison that compute.py and bulk.py share: an ensemble on all cores against the same models run bare."""
+"""The comparison that compute.py and bulk.py share: an ensemble on all cores against the bare models."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from serving import runtime
 from ensemble_runtime.config import Hosting, RuntimeConfig, TensorSpec
 
 WARM = 2.0
-"""Seconds of load before the counted ones."""
+"""Warm-up duration in seconds."""
 SCAN = 1.0
-"""Seconds of a run that looks for the best batch sizes."""
+"""Duration in seconds of a run that selects batch sizes."""
 
 
 _CELLS = "bare, one process a cell"
@@ -29,41 +29,41 @@ _CELLS = "bare, one process a cell"
 
 @dataclass(frozen=True)
 class Workload:
-    """What is asked of the ensemble."""
+    """The models and the load of a benchmark."""
 
     name: str
     paths: Sequence[Path]
     input: TensorSpec
     rows: int
-    """Rows of one request."""
+    """Rows per request."""
     connections: int
     sizes: Sequence[int]
     """Batch sizes to choose from."""
 
     def on_all_cores(self, batches: Sequence[int], hosting: Hosting) -> RuntimeConfig:
-        """The ensemble with a cell of every member on every core."""
+        """Return a configuration with every member on every core."""
         return everywhere(self.name, self.paths, self.input, hosting, batches)
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """Rows/s of each side, and the batch sizes that they ran at."""
+    """Rows/s of each variant, and the batch sizes used."""
 
     bare: dict[str, Rounds]
     bare_cells: Rounds
-    """As those of the ceiling, in as many processes as an ensemble with one process a cell."""
+    """The bare models in one process per cell, with the loader and batch sizes of the upper bound."""
     served: dict[Hosting, Rounds]
     batches: dict[str, list[int]]
-    """Of "bare", and of each hosting: every side runs at its own best."""
+    """The best batch sizes for "bare" and for each hosting mode."""
 
     @property
     def ceiling(self) -> Rounds:
-        """The faster way to run the models bare."""
+        """The rates of the faster bare loader."""
         return max(self.bare.values(), key=median)
 
 
 def against_bare(workload: Workload, effort: Effort) -> Outcome:
-    """Measure all sides in turn on the same models and cores, each at its best batch sizes."""
+    """Measure all variants in alternating rounds on the same models and cores, each at its best batch sizes."""
     pool = np.random.default_rng(0).random((max(64, 4 * max(workload.sizes)), *workload.input.shape), dtype=np.float32)
     with ExitStack() as stack:
         bare = {
@@ -94,7 +94,7 @@ def against_bare(workload: Workload, effort: Effort) -> Outcome:
 
 
 def _as_many_rows(rows: float, batches: Sequence[int]) -> int:
-    """About so many, whole batches for each member."""
+    """Round a row count to a multiple of the largest batch."""
     largest = max(batches)
     return max(1, round(rows / largest)) * largest
 
@@ -104,7 +104,7 @@ def _bare_rate(members: BareMembers, batches: Sequence[int], effort: Effort) -> 
 
 
 def _best_bare(bare: Mapping[str, BareMembers], sizes: Sequence[int], effort: Effort) -> list[int]:
-    """The best batch sizes under the loader that is faster at its own best."""
+    """Return the best batch sizes of the faster loader."""
     seconds = min(SCAN, effort.seconds)
     choices = {name: members.best_batches(sizes, seconds) for name, members in bare.items()}
     rates = {name: bare[name].rows_per_second(choices[name], effort.seconds) for name in bare}
@@ -114,7 +114,7 @@ def _best_bare(bare: Mapping[str, BareMembers], sizes: Sequence[int], effort: Ef
 def _best_served(
     workload: Workload, hosting: Hosting, best_bare: list[int], request: NDArray[np.float32], effort: Effort
 ) -> list[int]:
-    """The best of the bare members' batch sizes and of one size for all, as `plan --measure` would try them."""
+    """Try the best bare batch sizes and each uniform size, as `plan --measure` would, and return the fastest."""
     seconds = min(2 * SCAN, effort.seconds)
     rates: dict[tuple[int, ...], float] = {}
     choices: list[list[int]] = [best_bare, *([size] * len(workload.paths) for size in workload.sizes)]
@@ -126,5 +126,5 @@ def _best_served(
 
 
 def sizes_used(outcome: Outcome) -> str:
-    """The batch sizes of each side, for a report."""
+    """Format the batch sizes of each variant."""
     return "; ".join(f"{side} {', '.join(map(str, sizes))}" for side, sizes in outcome.batches.items())

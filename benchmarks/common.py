@@ -1,4 +1,4 @@
-"""What all benchmarks share: the command line, the machine's description, fair alternation, and the record in docs/."""
+"""Shared benchmark code: command line, machine description, alternating rounds, and recording in docs/."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ RECORD = Path(__file__).parent.parent / "docs" / "benchmarks.md"
 
 @dataclass(frozen=True)
 class Report:
-    """One benchmark's outcome: what was done, and a table of what came out."""
+    """A benchmark's method and its table of results."""
 
     method: str
     header: Sequence[str]
@@ -28,12 +28,12 @@ class Report:
 
 @dataclass(frozen=True)
 class Effort:
-    """How much time to spend."""
+    """The duration and number of timed runs."""
 
     seconds: float
-    """Of each timed run."""
+    """Duration of each run."""
     rounds: int
-    """Timed runs of each side; medians are reported."""
+    """Runs per variant; medians are reported."""
 
 
 def main(benchmark: Callable[[Effort], Report], *, seconds: float = 8, rounds: int = 3) -> None:
@@ -53,7 +53,7 @@ def main(benchmark: Callable[[Effort], Report], *, seconds: float = 8, rounds: i
 
 
 def publish(script: str, report: Report, *, file: Path | None) -> None:
-    """Print a script's report, and record it where there is a file for it."""
+    """Print a script's report, and record it in `file` if given."""
     print(_rendered(script, report))
     if file is not None:
         record(script, report, file)
@@ -71,7 +71,7 @@ def _rendered(script: str, report: Report) -> str:
 
 
 def render(command: str, report: Report) -> str:
-    """The report as markdown."""
+    """Render a report as Markdown."""
     lines = [
         report.method,
         "",
@@ -85,7 +85,7 @@ def render(command: str, report: Report) -> str:
 
 
 def replace_section(document: str, title: str, text: str) -> str:
-    """The document with the text of `## title` exchanged, or added at the end."""
+    """Replace the section `## title` of a document, or append it."""
     section = f"## {title}\n\n{text}"
     pattern = re.compile(rf"^## {re.escape(title)}\n.*?(?=^## |\Z)", re.MULTILINE | re.DOTALL)
     if pattern.search(document):
@@ -94,7 +94,7 @@ def replace_section(document: str, title: str, text: str) -> str:
 
 
 def machine() -> str:
-    """This machine and the versions that matter, in one line."""
+    """Describe the machine and the relevant package versions in one line."""
     info = Path("/proc/cpuinfo").read_text()
     name = re.search(r"model name\s*: (.*)", info)
     processor = f"{name[1] if name else platform.machine()}"
@@ -111,16 +111,16 @@ def _installed(package: str) -> bool:
 
 
 def cores() -> tuple[int, ...]:
-    """The cores that this process may use."""
+    """Return the cores that this process may use."""
     return tuple(sorted(os.sched_getaffinity(0)))
 
 
 Rounds = list[float]
-"""What one side measured, round by round."""
+"""One variant's measurements, one per round."""
 
 
 def alternate(sides: Mapping[str, Callable[[], float]], rounds: int) -> dict[str, Rounds]:
-    """Measure all sides in turn, round by round, so that drift of the machine hits all alike."""
+    """Measure the variants in alternating rounds, so that machine drift affects them equally."""
     found: dict[str, Rounds] = {side: [] for side in sides}
     for turn in range(rounds):
         for side, measure in sides.items():
@@ -131,16 +131,16 @@ def alternate(sides: Mapping[str, Callable[[], float]], rounds: int) -> dict[str
 
 
 def ratio(side: Rounds, other: Rounds) -> float:
-    """The median of the rounds' own ratios: what slows the machine for a whole round cancels out."""
+    """Return the median of the per-round ratios, in which a slowdown of a whole round cancels out."""
     return median(a / b for a, b in zip(side, other, strict=True))
 
 
 def progress(message: str) -> None:
-    """Tell a person that waits; standard output is for the report."""
+    """Print a progress message to stderr; stdout is reserved for the report."""
     print(message, file=sys.stderr, flush=True)
 
 
 def verdict(value: float, target: float, *, at_most: bool = False) -> str:
-    """A target and whether it was met."""
+    """Format a target and whether the value meets it."""
     met = value <= target if at_most else value >= target
     return f"{'at most' if at_most else 'at least'} {target:g}: {'met' if met else 'missed'}"

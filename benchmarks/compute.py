@@ -1,4 +1,4 @@
-"""What is left of the compute: CNNs of several sizes on all cores, against the same models run bare."""
+"""Compute-bound serving overhead: CNNs of several sizes on all cores, compared with the bare models."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TARGET = 0.95
 
 
 def compute(effort: Effort) -> Report:
-    """Throughput at 16 connections, then the latency of one large request on an idle machine."""
+    """Measure throughput at 16 connections, then the latency of one large request on an idle machine."""
     with tempfile.TemporaryDirectory() as folder:
         paths = convolutional(Path(folder), WIDTHS)
         workload = Workload("cnn", paths, IMAGE_INPUT, rows=1, connections=CONNECTIONS, sizes=SIZES)
@@ -67,7 +67,7 @@ def compute(effort: Effort) -> Report:
 
 
 def _one_large_request(workload: Workload, batches: Mapping[str, list[int]], effort: Effort) -> dict[str, Rounds]:
-    """Milliseconds from one request of many images to its answer, and of the same work on one core."""
+    """Measure the latency in ms of one request with many images, and of the same work on one core."""
     images = np.random.default_rng(1).random((IMAGES, *workload.input.shape), dtype=np.float32)
     with ExitStack() as stack:
         alone = stack.enter_context(

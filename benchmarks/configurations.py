@@ -1,4 +1,4 @@
-"""Ensembles on this machine's cores, as the benchmarks serve them."""
+"""Runtime configurations that place the benchmark ensembles on the local CPU."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from models import CLASSES_OUTPUT, member
 from ensemble_runtime.config import Cell, Device, DeviceKind, Hosting, RuntimeConfig, Serving, TensorSpec
 
 ON_CORES = (Hosting.PER_CELL, Hosting.PER_DEVICE)
-"""The ways to host cells that differ on cores."""
+"""The hosting modes that behave differently on CPU."""
 BATCH = 64
 """Batch limit of the small members."""
 
 
 def core_device(core: int) -> Device:
-    """A CPU device of one core."""
+    """Return a single-core CPU device."""
     return Device(name=f"core-{core}", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**32, cores=(core,))
 
 
 def dealt_out(name: str, paths: Sequence[Path], spec: TensorSpec, hosting: Hosting) -> RuntimeConfig:
-    """One cell a member, in turn on one core after the other."""
+    """Place one cell per member, round-robin over the cores."""
     devices = [core_device(core) for core in cores()]
     cells = [
         Cell(device=devices[i % len(devices)].name, member=path.stem, batch_size=BATCH) for i, path in enumerate(paths)
@@ -31,7 +31,7 @@ def dealt_out(name: str, paths: Sequence[Path], spec: TensorSpec, hosting: Hosti
 
 
 def on_one_core(name: str, paths: Sequence[Path], spec: TensorSpec) -> RuntimeConfig:
-    """All members in one process on the last core."""
+    """Place all members in one process on the last core."""
     device = core_device(cores()[-1])
     cells = [Cell(device=device.name, member=path.stem, batch_size=BATCH) for path in paths]
     return _configuration(name, paths, spec, Hosting.PER_DEVICE, [device], cells)
@@ -40,7 +40,7 @@ def on_one_core(name: str, paths: Sequence[Path], spec: TensorSpec) -> RuntimeCo
 def everywhere(
     name: str, paths: Sequence[Path], spec: TensorSpec, hosting: Hosting, batches: Sequence[int]
 ) -> RuntimeConfig:
-    """Every member on every core, so that the allocation leaves no core idle; a batch size for each member."""
+    """Place every member on every core, so that no core idles; `batches` has one size per member."""
     devices = [core_device(core) for core in cores()]
     cells = [
         Cell(device=device.name, member=path.stem, batch_size=batch)

@@ -1,6 +1,6 @@
-"""From `kubectl apply` to the first right prediction through the Service, on a cluster of two real nodes.
+"""Time from `kubectl apply` to the first correct prediction through the Service, on a cluster of two real nodes.
 
-Run it inside an enclosure: `make bench-cluster`. The images are on the nodes; the models are fetched anew each time.
+Run it with `make bench-cluster`. The images are already on the nodes; the models are downloaded in every round.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def benchmark(effort: Effort) -> Report:
 
 
 def first_prediction(cluster: Cluster, *, profiled: bool) -> tuple[float, float]:
-    """Seconds from `kubectl apply` until it is said to be ready, and until the first right answer."""
+    """Return the seconds from `kubectl apply` to Ready, and to the first correct prediction."""
     ensemble = Served(cluster, cluster.plane.namespace(enforce="restricted"), "digits")
     if profiled:
         ensemble.profiles()
@@ -71,7 +71,7 @@ def answering(ensemble: Served) -> Callable[[], bool]:
     def answers() -> bool:
         try:
             return ensemble.right(ROWS, ensemble.predict(ROWS))
-        except Exception:  # the client's own errors: the port is not open yet
+        except Exception:  # connection errors: the port is not open yet
             return False
 
     return answers

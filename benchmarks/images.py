@@ -1,6 +1,6 @@
-"""Sizes of the images: built from the Dockerfiles onto the base image of the cluster tests, which debootstrap makes.
+"""Container image sizes, built from the Dockerfiles on the debootstrap base image of the cluster tests.
 
-Needs root, buildah and debootstrap. The large image holds torch and CUDA: give it time and 30 GiB of disk.
+Needs root, buildah and debootstrap. The full image contains torch and CUDA, builds slowly, and needs 30 GiB of disk.
 """
 
 import json

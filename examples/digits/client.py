@@ -1,4 +1,4 @@
-"""A client of the Open Inference Protocol in forty lines: binary tensors over HTTP, by the standard library alone."""
+"""A minimal Open Inference Protocol client: binary tensors over HTTP, with the standard library's HTTP client."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ LENGTH_OF_JSON = "Inference-Header-Content-Length"
 
 
 def infer(address: tuple[str, int], ensemble: str, image: NDArray[np.float32]) -> dict[str, NDArray[np.float32]]:
-    """Send images (rows, 64); answer the ensemble's output, and each member's own as `<output>@<member>`."""
+    """Send images (rows, 64), and return the ensemble's output and each member's as `<output>@<member>`."""
     tensor = image.astype("<f4").tobytes()
     request = {
         "inputs": [
@@ -40,7 +40,7 @@ def infer(address: tuple[str, int], ensemble: str, image: NDArray[np.float32]) -
 
 
 def _tensors(body: bytes, length_of_json: int) -> dict[str, NDArray[np.float32]]:
-    """Cut the answer's tensors out of what follows its JSON, in the order in which the JSON names them."""
+    """Decode the binary tensors that follow the response's JSON header, in the order of that header."""
     tensors, start = {}, length_of_json
     for output in json.loads(body[:length_of_json])["outputs"]:
         end = start + output["parameters"]["binary_data_size"]

@@ -1,8 +1,7 @@
-"""Trains five members if they are not there yet, serves them as one ensemble, and shows what it is worth.
+"""Trains five members unless they exist, serves them as an ensemble, and reports accuracy and throughput.
 
-`ensemblectl init` writes the manifest from the files. From there the way is the one that a cluster takes: manifest,
-profiles, plan, RuntimeConfig, runtime. Ends with exit code 1 when
-the ensemble is not the best of all.
+`ensemblectl init` generates the manifest from the model files. The remaining steps are the same as in a cluster:
+profiles, plan, RuntimeConfig, runtime. Exits with code 1 unless the ensemble beats every member.
 """
 
 from __future__ import annotations
@@ -40,13 +39,13 @@ def main() -> int:
     Console().print(report(findings), cascade(evaluated(manifest, held_out)))
     if arguments.svg:
         drawing = Console(record=True, width=DRAWING_WIDTH, file=io.StringIO())
-        drawing.print(accuracy(findings.accuracies))  # what else is reported is of this machine at this moment
+        drawing.print(accuracy(findings.accuracies))  # the other results depend on the machine
         drawing.save_svg(str(arguments.svg), title="make demo")
     return 0 if findings.accuracies.ensemble_is_best else 1
 
 
 def write_manifest(models: Path, manifest: Path) -> None:
-    """Have the manifest written from the models alone."""
+    """Generate the manifest from the model files."""
     command = ["ensemblectl", "init", str(models), "--name", "digits", "--rule", "SoftVote"]
     _say(f"{' '.join(command)} > {manifest}")
     try:
@@ -58,7 +57,7 @@ def write_manifest(models: Path, manifest: Path) -> None:
 
 
 def find(manifest: Path, held_out: Path) -> Findings:
-    """Serve a manifest, ask it about the held-out images, put load on it, and stop it."""
+    """Serve a manifest, score it on the held-out images, run a load test, and stop it."""
     members = yaml.safe_load(manifest.read_text())["spec"]["members"]
     images = np.load(held_out)
     _say(f"ensemblectl up {manifest}")
@@ -77,7 +76,7 @@ def find(manifest: Path, held_out: Path) -> Findings:
 
 
 def evaluated(manifest: Path, held_out: Path) -> dict[str, Any]:
-    """What `ensemblectl evaluate` says of the same images."""
+    """Return the report of `ensemblectl evaluate` on the held-out images."""
     command = ["ensemblectl", "evaluate", str(manifest), "--data", str(held_out), "--labels", "digit"]
     _say(" ".join(command))
     run = subprocess.run([ENSEMBLECTL, *command[1:], "-o", "json"], stdout=subprocess.PIPE, check=True)
@@ -86,7 +85,7 @@ def evaluated(manifest: Path, held_out: Path) -> dict[str, Any]:
 
 
 def _hits(address: tuple[str, int], images: dict[str, Any]) -> dict[str, int]:
-    """For each output, the ensemble's and the members': how many images it takes for the digit they show."""
+    """Count the correctly classified images for the ensemble's output and for each member's."""
     hits: dict[str, int] = {}
     for start in range(0, len(images["digit"]), IMAGES_A_REQUEST):
         rows = slice(start, start + IMAGES_A_REQUEST)
@@ -97,7 +96,7 @@ def _hits(address: tuple[str, int], images: dict[str, Any]) -> dict[str, int]:
 
 
 def _throughput(url: str) -> float:
-    """Rows per second under the load that `ensemblectl bench` makes."""
+    """Measure rows per second with `ensemblectl bench`."""
     bench = [str(ENSEMBLECTL), "bench", url, "--rows", str(IMAGES_A_REQUEST), "-o", "json"]
     run = subprocess.run(bench, stdout=subprocess.PIPE, check=True)
     return float(json.loads(run.stdout)["rowsPerSecond"])
@@ -120,4 +119,4 @@ if __name__ == "__main__":
     try:
         sys.exit(main())
     except subprocess.CalledProcessError as error:
-        sys.exit(error.returncode)  # it has said itself what went wrong
+        sys.exit(error.returncode)  # the subprocess has printed its error

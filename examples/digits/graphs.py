@@ -1,4 +1,4 @@
-"""Trained nets written out as ONNX graphs, node by node: `image` (rows, 64) in, `probabilities` (rows, 10) out."""
+"""Builds ONNX graphs node by node: input `image` (rows, 64), output `probabilities` (rows, 10)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def convolutional(net: Convolutional) -> onnx.ModelProto:
 
 
 def row_reader(net: RowReader) -> onnx.ModelProto:
-    """A GRU node reads (steps, rows, pixels); its last state goes to the head."""
+    """Build a GRU over (steps, rows, pixels) whose last state feeds the classification head."""
     nodes = [
         helper.make_node("Div", ["image", "brightest"], ["scaled"]),
         helper.make_node("Reshape", ["scaled", "picture_shape"], ["picture"]),
@@ -72,7 +72,7 @@ def row_reader(net: RowReader) -> onnx.ModelProto:
 
 
 def _reordered(gates: Tensor) -> NDArray[np.float32]:
-    """From torch's order of the gates (reset, update, new) to ONNX's (update, reset, new)."""
+    """Convert torch's gate order (reset, update, new) to ONNX's (update, reset, new)."""
     reset, update, new = np.split(gates.detach().numpy(), 3)
     return np.concatenate([update, reset, new])
 

@@ -1,4 +1,4 @@
-"""What a server has of the machine, and what of it is still there later."""
+"""Detects processes, shared memory and sockets that outlive a server."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SHARED_MEMORY = Path("/dev/shm")
 
 @dataclass(frozen=True)
 class Process:
-    """A process as /proc tells of it; the start time tells it from a later one that has the same number."""
+    """A process from /proc; the start time distinguishes it from a later one with the same PID."""
 
     pid: int
     parent: int
@@ -21,14 +21,14 @@ class Process:
 
 @dataclass(frozen=True)
 class Belongings:
-    """Processes by number with their start times, files of shared memory by inode, and the address served on."""
+    """A server's resources: PIDs with start times, shared-memory inodes, and the listening address."""
 
     processes: frozenset[tuple[int, int]]
     shared_memory: frozenset[int]
     address: tuple[str, int]
 
     def left(self) -> list[str]:
-        """A line for each thing that is still there."""
+        """Describe each resource that still exists."""
         running = {(p.pid, p.start) for p in _processes() if p.state != "Z"}
         mapped = {inode for pid, _ in running for inode in _mapped(pid)}
         named = {path.stat().st_ino for path in SHARED_MEMORY.iterdir()}
@@ -42,7 +42,7 @@ class Belongings:
 
 
 def belongings(root: int, address: tuple[str, int]) -> Belongings:
-    """What a process and all that it started, directly or not, hold."""
+    """Collect the resources of a process and all its descendants."""
     processes = _processes()
     family = {root}
     while grown := {p.pid for p in processes if p.parent in family} - family:
@@ -60,7 +60,7 @@ def _processes() -> list[Process]:
 
 def _process(path: Path) -> Process | None:
     try:
-        # What follows "pid (name)": state, parent, ..., and in twentieth place the start time.
+        # Fields after "pid (name)": state, parent, ..., and the start time as the twentieth.
         fields = (path / "stat").read_text().rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
         return None
@@ -68,7 +68,7 @@ def _process(path: Path) -> Process | None:
 
 
 def _mapped(pid: int) -> set[int]:
-    """Inodes of the files in shared memory that a process maps, with or without a name."""
+    """Return the inodes of the shared-memory files that a process maps, including unlinked ones."""
     try:
         lines = Path(f"/proc/{pid}/maps").read_text().splitlines()
     except (FileNotFoundError, ProcessLookupError, PermissionError):

@@ -1,4 +1,4 @@
-"""The five members as torch modules: (rows, 64) grey values from 0 to 16 in, (rows, 10) logits out."""
+"""The members as torch modules. Input: (rows, 64) grey values from 0 to 16. Output: (rows, 10) logits."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Perceptron(nn.Module):
 
 
 class Convolutional(nn.Module):
-    """Two convolutions with pooling: sees strokes wherever they are."""
+    """Two convolutions with pooling, which detect strokes at any position."""
 
     def __init__(self, channels: int) -> None:
         super().__init__()
@@ -38,7 +38,7 @@ class Convolutional(nn.Module):
 
 
 class RowAttention(nn.Module):
-    """Every row of the image looks at every other one."""
+    """Self-attention over the rows of the image."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -70,7 +70,7 @@ class RowReader(nn.Module):
 
 
 class Probabilities(nn.Module):
-    """A net with a softmax behind it: what is exported."""
+    """Appends a softmax to a model for export."""
 
     def __init__(self, net: nn.Module) -> None:
         super().__init__()

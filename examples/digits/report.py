@@ -1,4 +1,4 @@
-"""The demo's tables: who is how good, who runs where, and how fast all of it is."""
+"""The demo's tables: accuracy, allocation matrix and throughput."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ BAR_FROM, BAR_TO, BAR_WIDTH = 0.90, 1.0, 30
 
 @dataclass(frozen=True)
 class Accuracies:
-    """How many of the held-out images are taken for the digit they show, from 0 to 1; members and formats by name."""
+    """Accuracy on the held-out images, from 0 to 1; `members` and `formats` are keyed by member name."""
 
     images: int
     ensemble: float
@@ -33,11 +33,11 @@ class Accuracies:
 
 @dataclass(frozen=True)
 class Findings:
-    """What the demo found out."""
+    """The results of the demo."""
 
     accuracies: Accuracies
     plan: Mapping[str, Any]
-    """As `ensemblectl plan -o json` writes it."""
+    """In the format of `ensemblectl plan -o json`."""
     rows_per_second: float
 
 
@@ -60,10 +60,10 @@ def accuracy(found: Accuracies) -> Table:
 
 
 def cascade(evaluation: Mapping[str, Any]) -> str:
-    """What members need not be asked for, in one line."""
+    """Summarize the device time that a cascade would save."""
     whole = evaluation["ensemble"]["secondsPerRow"]
     said = f"the same digits for {evaluation['cascade']['secondsPerRow'] / whole:.0%} of the device time"
-    if evaluation["cascades"]:  # there are enough images to promise something
+    if evaluation["cascades"]:  # there are enough images to guarantee an agreement
         best = evaluation["cascades"][0]
         said += f", or {best['agreement']:.1%} of them for {best['secondsPerRow'] / whole:.0%}"
     return f"[bold]Cascade[/]: {said}."

@@ -1,4 +1,4 @@
-"""Starts `ensemblectl up` the way a person would, stops it, and makes sure that nothing of it is left."""
+"""Starts `ensemblectl up`, stops it, and checks that it leaks no resources."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Served:
 
     address: tuple[str, int]
     plan: dict[str, Any]
-    """As `ensemblectl plan -o json` writes it."""
+    """In the format of `ensemblectl plan -o json`."""
 
     @property
     def url(self) -> str:
@@ -35,11 +35,11 @@ class Served:
 
 @contextmanager
 def serving(manifest: Path) -> Iterator[Served]:
-    """Serve a manifest as long as the context lasts.
+    """Serve a manifest for the duration of the context.
 
     Raises:
-        CalledProcessError: It ended before it was ready, having said why.
-        RuntimeError: Something outlived the context.
+        CalledProcessError: The server exited before it was ready; its error is on stderr.
+        RuntimeError: A process, socket or shared-memory file outlived the context.
     """
     address = (HOST, _free_port())
     command = [str(ENSEMBLECTL), "up", str(manifest), "--port", str(address[1]), "-o", "json"]
@@ -60,7 +60,7 @@ def _free_port() -> int:
 
 
 def _plan(server: subprocess.Popen[str]) -> dict[str, Any]:
-    """What `ensemblectl up` says as soon as it is ready."""
+    """Read the plan that `ensemblectl up` prints once it is ready."""
     assert server.stdout is not None
     lines: list[str] = []
     while not lines or lines[-1].rstrip() != "}":
@@ -73,7 +73,7 @@ def _plan(server: subprocess.Popen[str]) -> dict[str, Any]:
 
 
 def _stop(server: subprocess.Popen[str]) -> None:
-    """By SIGTERM: a process in the background may have been started deaf to SIGINT. Killed if that does not end it."""
+    """Send SIGTERM, because a background process may ignore SIGINT; kill the server after a timeout."""
     server.terminate()
     try:
         server.wait(STOP_SECONDS)

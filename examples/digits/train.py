@@ -1,8 +1,8 @@
-"""Trains the members of the digits ensemble and writes them in their formats.
+"""Trains the members of the digits ensemble and exports them in their formats.
 
-scikit-learn's 1,797 digits are split once into 800 to train on, 200 to validate on and 797 held out. Every member
-learns from its own bootstrap sample (Breiman 1996), so that the members err in different places. The held-out images
-are looked at by nobody before the demo.
+scikit-learn's 1,797 digits are split once into 800 training, 200 validation and 797 held-out images. Each member trains
+on its own bootstrap sample (Breiman 1996), so that the members make different errors. Only the demo uses the held-out
+images.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ ROWS_PER_STEP = 32
 
 @dataclass(frozen=True)
 class Images:
-    """Grey values (rows, 64) as float32 from 0 to 16, and the digit that each row shows."""
+    """Grey values (rows, 64) as float32 from 0 to 16, and each row's label."""
 
     pixels: NDArray[np.float32]
     digits: NDArray[np.int64]
@@ -44,7 +44,7 @@ class Images:
 
 @dataclass(frozen=True)
 class Recipe:
-    """How one member is made: its net, its learning rate, and who writes its file."""
+    """A member's architecture, learning rate and export function."""
 
     member: str
     suffix: str
@@ -54,7 +54,7 @@ class Recipe:
 
 
 def split(seed: int) -> tuple[Images, Images, Images]:
-    """Images to train on, to validate on, and held out."""
+    """Return the training, validation and held-out images."""
     pixels, digits = load_digits(return_X_y=True)
     everything = Images(pixels.astype(np.float32), digits.astype(np.int64))
     order = np.random.default_rng(seed).permutation(len(digits))
@@ -63,7 +63,7 @@ def split(seed: int) -> tuple[Images, Images, Images]:
 
 
 def train(net: nn.Module, images: Images, learning_rate: float, seed: int, after_epoch: Callable[[], None]) -> None:
-    """Fit a net by Adam with a falling learning rate; the same seed gives the same net."""
+    """Train a model with Adam and cosine annealing; the result is deterministic for a seed."""
     generator = torch.Generator().manual_seed(seed)
     pixels, digits = torch.from_numpy(images.pixels), torch.from_numpy(images.digits)
     optimizer = torch.optim.Adam(net.parameters(), lr=learning_rate)
@@ -86,7 +86,7 @@ def write_torch_export(net: nn.Module, path: Path) -> None:
 
 def write_torch_script(net: nn.Module, path: Path) -> None:
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", FutureWarning)  # torch retires the format, which many models are still in
+        warnings.simplefilter("ignore", FutureWarning)  # TorchScript is deprecated but still widely used
         torch.jit.trace(Probabilities(net), torch.zeros(2, SIDE * SIDE)).save(path)
 
 
@@ -104,7 +104,7 @@ RECIPES = (
 
 
 def hits(net: nn.Module, images: Images) -> int:
-    """How many of the images a net takes for the digit they show."""
+    """Count the correctly classified images."""
     with torch.inference_mode():
         guesses: Tensor = net(torch.from_numpy(images.pixels)).argmax(dim=-1)
     return int((guesses.numpy() == images.digits).sum())
@@ -131,7 +131,7 @@ def make(recipes: Sequence[Recipe], folder: Path, seed: int, console: Console) -
                 f"  {time.perf_counter() - start:4.1f} s",
                 highlight=False,
             )
-    # Last, so that these images mean that every model is there.
+    # Written last, so that this file implies that all models exist.
     np.savez(folder / "held-out.npz", image=held_out.pixels, digit=held_out.digits)
 
 
@@ -140,7 +140,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=HERE / "build", help="where all of it goes (default: build/, here)")
     parser.add_argument("--seed", type=int, default=0, help="of the split, the samples and the nets (default 0)")
     arguments = parser.parse_args()
-    torch.set_num_threads(1)  # nets this small are slower on two
+    torch.set_num_threads(1)  # models this small are slower on two threads
     arguments.out.mkdir(parents=True, exist_ok=True)
     make(RECIPES, arguments.out, arguments.seed, Console())
 
