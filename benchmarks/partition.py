@@ -1,7 +1,8 @@
-"""Recurrent stacks on two cores as two devices, against one core, ONNX Runtime's two threads, and the machine's limit.
+"""Recurrent stacks partitioned over two cores, compared with one core, two intra-op threads, and the hardware limit.
 
-The limit is a model's capacity: the speed-up of two independent copies that run at once, one on each core. Models with
-more than one direction, decoder or branch are in `partition_wide.py`, layers that differ in `partition_mixed.py`.
+The limit is a model's capacity: the speedup of two independent instances that run concurrently, one per core.
+`partition_wide.py` covers bidirectional, encoder-decoder and branched models, and `partition_mixed.py` covers
+heterogeneous layers.
 """
 
 from __future__ import annotations
@@ -31,35 +32,37 @@ from ensemble_runtime.partition.trial import load_multithreaded
 
 SHARE, LOSS = 0.8, 1.02
 STARTS = 3
-"""Processes in which a model is loaded and timed anew: which pages one gets moves a side's time by some percent, and
-no number of rounds in one process tells."""
+"""Number of fresh processes that load and time each model.
+
+Page placement shifts times by a few percent, which no number of rounds in one process averages out.
+"""
 HEADER = ["model", "steps, rows", "one core", "by operators", "by threads", "capacity", "share of it", "verdict"]
 
 
 @dataclass(frozen=True)
 class Start:
-    """What one process found: seconds on one core, and speed-ups over it."""
+    """The results of one process: seconds on one core, and speedups over that."""
 
     seconds: float
     operators: float
     threads: float
     capacity: float
     whole: bool
-    """Whether what was to be split was left whole."""
+    """Whether autotuning left the model unpartitioned."""
 
     @property
     def share(self) -> float:
-        """Of the capacity, by whichever is quicker."""
+        """The fraction of the capacity that the faster variant reaches."""
         return max(self.operators, self.threads) / self.capacity
 
 
 def partition(effort: Effort) -> Report:
-    """Every stack of the list: times of all sides in turn, and what they come to."""
+    """Benchmark the unidirectional stacks."""
     return measured(stacks(), effort)
 
 
 def measured(models: list[Recurrent], effort: Effort) -> Report:
-    """A table of some models."""
+    """Benchmark the models and return the results table."""
     if len(cores()) < 2:
         raise RuntimeError("needs two cores")
     with ProcessPoolExecutor(1, get_context("spawn"), max_tasks_per_child=1) as processes:
@@ -105,7 +108,7 @@ def _row(recurrent: Recurrent, starts: list[Start]) -> list[str]:
 
 
 def _start(recurrent: Recurrent, effort: Effort) -> Start:
-    """Load a model on each side and time it."""
+    """Load and time all variants of a model."""
     x = np.random.default_rng(0).normal(size=recurrent.shape).astype(np.float32)
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "model.onnx"
@@ -116,7 +119,7 @@ def _start(recurrent: Recurrent, effort: Effort) -> Start:
 
 
 def _times(path: Path, recurrent: Recurrent, x: np.ndarray, effort: Effort) -> tuple[dict[str, Rounds], bool]:
-    """Seconds of a batch on each side, and whether what was to be split was left whole."""
+    """Return each variant's seconds per batch, and whether the model was left unpartitioned."""
     before = os.sched_getaffinity(0)
     first, second = cores()[:2]
     x_spec = TensorSpec(name="x", datatype=Datatype.FP32, shape=recurrent.shape[1:])
@@ -145,7 +148,7 @@ def _times(path: Path, recurrent: Recurrent, x: np.ndarray, effort: Effort) -> t
 
 
 def _seconds(batch: Callable[[], object], seconds: float) -> float:
-    """The median time of a batch."""
+    """Return the median seconds per batch."""
     found = []
     for _ in range(3):
         batch()
@@ -158,7 +161,7 @@ def _seconds(batch: Callable[[], object], seconds: float) -> float:
 
 
 def _at_once(one: Model, copy: Model, core: int, x: np.ndarray, seconds: float) -> float:
-    """The median time of a batch while the other core computes batches of its own, the mean of both sides."""
+    """Return the median seconds per batch while both cores run their own instance, averaged over the cores."""
     start, other = threading.Barrier(2), []
 
     def beside() -> None:
@@ -175,7 +178,7 @@ def _at_once(one: Model, copy: Model, core: int, x: np.ndarray, seconds: float) 
 
 
 def _gain(times: dict[str, Rounds], side: str) -> float:
-    """How much quicker than one core, the median of the rounds' own ratios."""
+    """Return the median of the per-round speedups over one core."""
     return median(one / found for one, found in zip(times["one core"], times[side], strict=True))
 
 

@@ -10,14 +10,15 @@ from ensemble_runtime.partition.schedule.scheduling_problem import Flow, Link, S
 def stacked(
     layers: int, chunks: int, *, speed: float = 1.0, latency: float = 0.0001, home: int | None = None
 ) -> SchedulingProblem:
-    """A recurrent stack: chunk t of layer l needs chunk t - 1 of its layer and chunk t of the layer below.
+    """Return a recurrent stack, in which chunk t of a layer depends on its chunk t - 1 and on chunk t of the layer
+    below.
 
     Args:
-        layers: Each has weights of its own, a megabyte, shared by its chunks.
-        chunks: Of time steps; one takes a millisecond on device 1.
-        speed: How many times faster device 0 is.
-        latency: Of the link, both ways.
-        home: Where inputs and outputs are.
+        layers: Number of layers. Each has 1 MB of weights, shared by its chunks.
+        chunks: Chunks per layer. Each takes 1 ms on device 1.
+        speed: Speedup of device 0 over device 1.
+        latency: Link latency in both directions, in seconds.
+        home: The device that holds the inputs and outputs.
     """
     tasks, flows = [], []
     for layer in range(layers):
@@ -33,7 +34,7 @@ def stacked(
 
 
 def random_graph(seed: int, count: int) -> SchedulingProblem:
-    """A random graph: layered, loose, gridlike or nearly without edges; equal or very different devices."""
+    """Return a random graph of varying density or grid structure, on equal or very different devices."""
     random_ = random.Random(seed)
     density = random_.choice([0.05, 0.15, 0.3])
     grid = random_.random() < 0.25

@@ -1,4 +1,4 @@
-"""Recurrent models on a GPU and one core: against either alone, and what leaves the GPU in time."""
+"""Recurrent models partitioned over a GPU and one core: latency against each alone, and GPU memory saved."""
 
 from __future__ import annotations
 
@@ -50,25 +50,25 @@ Devices = tuple[Device, Device]
 
 @dataclass(frozen=True)
 class Ran:
-    """A way of computing, as it was."""
+    """The measurements of one variant."""
 
     seconds: float
     gpu_bytes: int
-    """By which the GPU's free memory fell meanwhile; contexts count with the first that has one."""
+    """The drop in free GPU memory. The CUDA context counts toward the first variant that creates one."""
 
 
 @dataclass(frozen=True)
 class Row:
-    """What a model came to."""
+    """The results for one model."""
 
     cells: list[str]
     errors: list[float]
-    """Of its predictions."""
+    """Relative errors of the predicted times."""
     saved: float
 
 
 def partition_gpu(effort: Effort) -> Report:
-    """Every model of the list, and some that are large enough for a GPU."""
+    """Benchmark all models, and some that are large enough for a GPU."""
     gpus = [device for device in discover() if device.kind is DeviceKind.GPU]
     if not gpus or len(cores()) < 2:
         raise RuntimeError("needs a GPU, and a core besides")
@@ -180,7 +180,7 @@ def _free(device: Device) -> int:
 
 
 def _seconds(batch: Callable[[], object], effort: Effort) -> float:
-    """The median of some rounds' medians."""
+    """Return the median of the per-round median seconds."""
     rounds = []
     for _ in range(effort.rounds):
         times: list[float] = []

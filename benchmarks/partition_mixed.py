@@ -1,4 +1,4 @@
-"""The same as `partition.py` for deeper GRUs, and for stacks whose layers differ in kind and width."""
+"""The benchmark of `partition.py` for deeper GRUs, and for stacks whose layers differ in type and width."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from recurrent_models import mixed
 
 
 def partition_mixed(effort: Effort) -> Report:
-    """Every such stack of the list: times of all sides in turn, and what they come to."""
+    """Benchmark the heterogeneous stacks."""
     return measured(mixed(), effort)
 
 

@@ -1,7 +1,7 @@
-"""What planning a partition is worth: predicted against measured times, memory that leaves a GPU, seconds of planning.
+"""The quality of partition planning: prediction error, GPU memory saved, and planning time.
 
-Times are of two cores as two devices, which really run. The GPU is simulated: so many times faster than one core, for
-every operator, 8 us a launch and 15 us a copy; what a GPU really gains on a recurrent layer differs by layer and rows.
+Times are measured on two cores as two devices. The GPU is simulated, with a uniform speedup over one core, 8 us per
+launch and 15 us per copy. A real GPU's speedup on a recurrent layer depends on the layer and the batch size.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ from ensemble_runtime.partition.schedule.scheduling_problem import (
 
 ERROR, OFF, PLANNING, GAP = 0.15, 0.675, 5.0, 0.05
 SLACK = 1.5
-"""Of the latency that the memory pattern may have, over the whole model on the GPU."""
+"""The Memory objective's latency limit, as a multiple of the whole model's latency on the GPU."""
 GRAPHS, MEMORY_SLACK = 10, 1.3
-"""Random graphs of each size; the latency that objective Memory has there, over the least."""
+"""Random graphs per size, and their latency limit for Memory as a multiple of the minimum."""
 SPEEDUPS = (1.5, 2.0, 3.0)
 LATENCY = PartitionObjective.LATENCY
 
 
 def planning(effort: Effort) -> Report:
-    """Every model of the list, then a graph of 2,000 operators."""
+    """Benchmark all models, and then a graph of 2,000 operators."""
     if len(cores()) < 2:
         raise RuntimeError("needs two cores")
     rows: list[list[str]] = []
@@ -99,7 +99,7 @@ def planning(effort: Effort) -> Report:
 
 
 def _times(model: Recurrent, graph: Graph, effort: Effort) -> tuple[float, float]:
-    """Seconds of a batch by the plan, and as they are."""
+    """Return the predicted and the measured seconds per batch."""
     before = os.sched_getaffinity(0)
     first, second = (
         Device(name=f"cpu{i}", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**30, cores=(core,))
@@ -136,7 +136,7 @@ def _measured(choice: Candidate, devices: tuple[Device, Device], rows: list[np.n
 
 
 def _off(graph: Graph) -> list[float]:
-    """The share of the GPU's bytes that the memory pattern saves, by its speed; the core is measured once."""
+    """Return the fraction of GPU memory that the Memory objective saves at each speedup, from one CPU measurement."""
     gpu = Device(name="gpu", kind=DeviceKind.SIMULATED, type="gpu", memory_bytes=2**34)
     cpu = Device(name="cpu0", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**30, cores=cores()[:1])
     costs = CostModel((gpu, cpu), SimulatedGpu(speedup=1.0))
@@ -156,7 +156,7 @@ def _off(graph: Graph) -> list[float]:
 
 
 def _sped_up(way: SchedulingProblem, speedup: float) -> SchedulingProblem:
-    """A GPU that was as fast as the core, but for its launches, so many times faster."""
+    """Apply a speedup to a simulated GPU that is as fast as the core, leaving its launch overhead unchanged."""
 
     def faster(task: Task) -> Task:
         here, core = task.seconds
@@ -167,7 +167,7 @@ def _sped_up(way: SchedulingProblem, speedup: float) -> SchedulingProblem:
 
 
 def _large() -> list[tuple[str, float]]:
-    """Seconds of the processor for a graph of 2,000 operators, 20 layers of 100 chunks, without fusing any."""
+    """Return the CPU seconds to schedule 2,000 operators (20 layers of 100 chunks) without coarsening."""
     problem = stacked(20, 100, speed=3.0)
     found = []
     start = time.process_time()
@@ -180,7 +180,7 @@ def _large() -> list[tuple[str, float]]:
 
 
 def _gaps() -> list[list[str]]:
-    """The largest gap between search and proof over random graphs of every size that is proven, by objective."""
+    """Return the largest optimality gap per objective, over random graphs of all sizes that can be solved exactly."""
     latency, memory, unproven = [], [], 0
     for count in range(1, MAX_TASKS + 1):
         progress(f"random graphs of {count} groups")
@@ -194,7 +194,7 @@ def _gaps() -> list[list[str]]:
             unproven += (not quickest.complete) + (not smallest.complete)
             if quickest.complete:
                 latency.append(quick.makespan / quickest.schedule.makespan - 1)
-            if smallest.complete and smallest.bound:  # where it is 0, nothing is on the first device
+            if smallest.complete and smallest.bound:  # a bound of 0 means that the first device is empty
                 memory.append(minimize_bytes_refined(problem, limit).scarce_bytes / smallest.bound - 1)
     told = f"{GRAPHS} graphs of each size up to {MAX_TASKS} groups"
     return [

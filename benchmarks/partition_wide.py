@@ -1,4 +1,4 @@
-"""The same as `partition.py` for models that are wide: two directions, an encoder and a decoder, several branches."""
+"""The benchmark of `partition.py` for bidirectional, encoder-decoder and branched models."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from recurrent_models import wide
 
 
 def partition_wide(effort: Effort) -> Report:
-    """Every wide model of the list: times of all sides in turn, and what they come to."""
+    """Benchmark the wide models."""
     return measured(wide(), effort)
 
 

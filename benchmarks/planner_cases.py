@@ -1,6 +1,6 @@
-"""Problems for the planner's benchmarks and tests, drawn from a seed.
+"""Seeded random problems for the planner's benchmarks and tests.
 
-Costs follow a stated law: b rows take (setup + b * row) / speed seconds and holds model + b * working bytes.
+A batch of b rows takes (setup + b * row) / speed seconds and model + b * working bytes.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def devices(types: list[str], *, per_node: int = 4) -> tuple[Device, ...]:
 
 
 def members(random: np.random.Generator, gib: list[float], *, prefix: str = "m") -> tuple[PlanMember, ...]:
-    """One member for each of the sizes, which hold at 64 rows a batch; half of it is the model."""
+    """Return one member per size, given in GiB at batch size 64. Half of that memory is weights."""
     out = []
     for i, size in enumerate(gib):
         row, setup = 10 ** random.uniform(-3.3, -1.8), 10 ** random.uniform(-3, -1.7)
@@ -44,7 +44,7 @@ def members(random: np.random.Generator, gib: list[float], *, prefix: str = "m")
 
 
 def random_problem(seed: int, *, max_devices: int = 8, max_members: int = 12) -> Problem:
-    """Up to so many devices of four types and members, from roomy to crowded memory."""
+    """Return a random problem on four device types, with memory ranging from ample to tight."""
     random = np.random.default_rng(seed)
     count = int(random.integers(1, max_devices + 1))
     names = list(TYPES)

@@ -18,7 +18,7 @@ from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.errors import OutOfMemoryError
 
 HEAVY_GIB = (8.0, 12.0)
-"""Heavy members: between 8 and 12 GiB each at 64 rows a batch."""
+"""Memory range of large members in GiB, at batch size 64."""
 
 
 def main() -> None:

@@ -2,7 +2,7 @@
 
     python benchmarks/planner_simulation.py
 
-Cells pull freely, as those of the runtime do: a device that comes free serves the member that most rows wait for.
+As in the runtime, cells pull their own work: an idle device serves the member with the most queued rows.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""How far the planner is from the optimum: random instances, each planned and then solved as an integer program.
+"""The planner's optimality gap on random instances, each of which is also solved as an integer program.
 
     python benchmarks/planner_sweep.py --count 300
 
-An instance's optimum is the better of both answers where the integer program ended, its upper bound where it did not.
+The reference is the better of both solutions if the integer program finished, and its upper bound otherwise.
 """
 
 from __future__ import annotations

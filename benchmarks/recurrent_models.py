@@ -1,6 +1,6 @@
-"""Recurrent ONNX models of several shapes: all but one untrained, since only their cost matters, and always the same.
+"""Deterministic recurrent ONNX models of several architectures. All but one are untrained, since only cost matters.
 
-All take rows first, x of (rows, steps, features), and any number of rows.
+All have a batch-first input x of shape (rows, steps, features), with a dynamic batch size.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ CLASSES = 8
 
 @dataclass(frozen=True)
 class Recurrent:
-    """A model, and what makes it large or small."""
+    """A benchmark model and its dimensions."""
 
     name: str
     build: Callable[[], onnx.ModelProto]
@@ -31,18 +31,18 @@ class Recurrent:
     parallel: int = 1
     """Layers, directions or branches that two devices can share."""
     features: int | None = None
-    """Of the input; None: as many as hidden units."""
+    """Input features; None means `hidden`."""
     output: tuple[int, ...] = (CLASSES,)
-    """Shape of y without its rows."""
+    """Shape of y without the batch dimension."""
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Of the input x."""
+        """The shape of the input x."""
         return (self.rows, self.steps, self.features or self.hidden)
 
 
 class Builder:
-    """Collects nodes and weights; every tensor has a name of its own."""
+    """Builds an ONNX graph with unique tensor names."""
 
     def __init__(self, seed: int) -> None:
         self._random = np.random.default_rng(seed)
@@ -67,7 +67,7 @@ class Builder:
     def recurrent(
         self, kind: str, x: str, features: int, hidden: int, *, states: tuple[str, ...] = (), both: bool = False
     ) -> list[str]:
-        """One layer over (steps, rows, features); returns Y as (steps, rows, width), and the last states."""
+        """Add a layer over (steps, rows, features), and return Y as (steps, rows, width) and the final states."""
         sides, gates = 2 if both else 1, GATES[kind]
         weights = [
             self.weight(sides, gates * hidden, features),
@@ -88,7 +88,7 @@ class Builder:
         return self.node("Transpose", x, perm=[1, 0, 2])[0]
 
     def model(self, inputs: dict[str, tuple[int | str, ...]], output: str, width: int) -> onnx.ModelProto:
-        """The model; `output` is (steps, rows, width), of which the last step is classified."""
+        """Return the model, with a classifier on the last step of `output`, whose shape is (steps, rows, width)."""
         (last,) = self.node("Gather", output, self.constant(np.array(-1)), axis=0)
         (y,) = self.node("MatMul", last, self.weight(width, CLASSES))
         self._nodes[-1].output[0] = "y"
@@ -104,7 +104,7 @@ class Builder:
 
 
 def stacked(kind: str, hidden: int, layers: int, steps: int, *, both: bool = False) -> onnx.ModelProto:
-    """Layers over each other, in one or in both directions."""
+    """Return a unidirectional or bidirectional stack of layers."""
     builder = Builder(hidden + layers)
     x, features = builder.time_first("x"), hidden
     for _ in range(layers):
@@ -114,7 +114,7 @@ def stacked(kind: str, hidden: int, layers: int, steps: int, *, both: bool = Fal
 
 
 def unlike(layers: Sequence[tuple[str, int]], steps: int) -> onnx.ModelProto:
-    """Layers of different kind and width over each other, each as (kind, hidden units)."""
+    """Return a stack of heterogeneous layers, each given as (type, hidden units)."""
     features = first = layers[0][1]
     builder = Builder(first + len(layers))
     x = builder.time_first("x")
@@ -125,7 +125,7 @@ def unlike(layers: Sequence[tuple[str, int]], steps: int) -> onnx.ModelProto:
 
 
 def encoder_decoder(kind: str, hidden: int, layers: int, steps: int) -> onnx.ModelProto:
-    """A stack whose last states begin those of a second stack, which reads the same rows again."""
+    """Return an encoder stack whose final states initialize a decoder stack on the same input."""
     builder = Builder(hidden + layers)
     first = x = builder.time_first("x")
     states = []
@@ -139,7 +139,7 @@ def encoder_decoder(kind: str, hidden: int, layers: int, steps: int) -> onnx.Mod
 
 
 def branches(kind: str, hidden: int, count: int, steps: int) -> onnx.ModelProto:
-    """Several layers beside each other over the same rows."""
+    """Return parallel layers on the same input."""
     builder = Builder(hidden + count)
     x = builder.time_first("x")
     ends = [builder.recurrent(kind, x, hidden, hidden)[0] for _ in range(count)]
@@ -148,9 +148,9 @@ def branches(kind: str, hidden: int, count: int, steps: int) -> onnx.ModelProto:
 
 
 def silero_vad(steps: int) -> onnx.ModelProto:
-    """The speech detector that the PyPI package `silero-vad` carries, over a whole recording: one row, no state before.
+    """Return the voice activity detector of the PyPI package `silero-vad`, for one recording with a zero state.
 
-    Convolutions over each of the steps, 32 ms of sound and what comes before it, then an LSTM of 128 units.
+    It applies convolutions to each step (32 ms of audio plus context), followed by an LSTM of 128 units.
     """
     file = distribution("silero-vad").locate_file("silero_vad/data/silero_vad_16k_sequence.onnx")
     model = onnx.load(str(file))
@@ -168,12 +168,12 @@ def silero_vad(steps: int) -> onnx.ModelProto:
 
 
 def models() -> list[Recurrent]:
-    """The list that the benchmarks go through."""
+    """Return all benchmark models."""
     return [*stacks(), *mixed(), *wide()]
 
 
 def stacks() -> list[Recurrent]:
-    """Layers over each other, in one direction."""
+    """Return the unidirectional stacks."""
     found = []
     for kind, hidden, layers, steps, rows in (
         ("LSTM", 64, 2, 64, 1),
@@ -196,7 +196,7 @@ def stacks() -> list[Recurrent]:
 
 
 def mixed() -> list[Recurrent]:
-    """Deeper GRUs, and layers of different kind and width over each other."""
+    """Return deeper GRUs and heterogeneous stacks."""
     steps = 64
     found = []
     for hidden, layers in ((256, 4), (384, 3)):
@@ -213,7 +213,7 @@ def mixed() -> list[Recurrent]:
 
 
 def wide() -> list[Recurrent]:
-    """Models that have something side by side."""
+    """Return the bidirectional, encoder-decoder and branched models, and silero-vad."""
     found = []
     for kind, hidden, layers, steps in (
         ("LSTM", 64, 1, 64),
