@@ -18,6 +18,9 @@ ENCLOSED = $(BIN)/python tests/support/testbed/enclosure.py
 TORCH_PYTHON = $(firstword $(wildcard $(BIN)/python) $(PYTHON))
 CODE := operator runtime tests examples benchmarks
 
+# The tests start hundreds of Python processes, and without cached bytecode each would compile the sources again.
+unexport PYTHONDONTWRITEBYTECODE
+
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds lock clean \

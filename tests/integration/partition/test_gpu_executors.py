@@ -25,6 +25,8 @@ from support.gpu.deferred_torch import CORE, DeferredTorchStream
 from support.gpu.fake_gpu import DEVICE, AbsentGpu
 from support.gpu.member_checks import CLASSES, LARGE, LARGEST, SMALL, Member, check_batches, check_sharing
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["onnx", "pt"])
 def suffix(gpu: AbsentGpu, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> str:

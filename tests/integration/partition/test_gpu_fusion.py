@@ -36,6 +36,8 @@ from support.gpu.member_checks import (
     stream_executor,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["onnx", "pt"])
 def suffix(gpu: AbsentGpu, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> str:

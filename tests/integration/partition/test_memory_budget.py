@@ -40,6 +40,8 @@ from ensemble_runtime.partition.report import PartitionRequest, report_partition
 from ensemble_runtime.partition.schedule.scheduling_problem import Schedule
 from support.gpu.fake_gpu import DEVICE, AbsentGpu
 
+pytestmark = pytest.mark.slow
+
 LATENCY, MEMORY = PartitionObjective.LATENCY, PartitionObjective.MEMORY
 HIDDEN, LAYERS, STEPS, ROWS = 64, 3, 8, 2
 LAYER_BYTES = 2 * 4 * (8 * HIDDEN * HIDDEN + 8 * HIDDEN)
