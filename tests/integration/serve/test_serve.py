@@ -102,13 +102,14 @@ def test_killed_gateway_restarts_on_same_ports(serve: Serve, config: dict[str, A
         try:
             _kill(pid)
             server.until(lambda pid=pid: psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
-            for each in (int(port), *ports.values()):
+            for each in (int(port), ports["pagePort"]):  # grpcio cannot inherit the supervisor's socket
                 assert not _refused(host, each)
         finally:
             server.process.send_signal(signal.SIGCONT)
         server.until(lambda pid=pid: _answers(server) and server.pid("gateway") not in (None, pid))
         server.until(lambda: server.ready()[0])
         assert server.infer(np.ones((9, 4), "f4")).shape == (9, 3)
+        server.until(lambda: not _refused(host, ports["grpcPort"]))
 
 
 def test_spare_fork_server_takes_over_and_shares_memory(serve: Serve, config: dict[str, Any]) -> None:
