@@ -245,7 +245,7 @@ def test_scale_subresource(control_plane: ControlPlane, namespace: str) -> None:
 
 def test_explain_describes_the_fields(control_plane: ControlPlane) -> None:
     output = control_plane.kubectl("explain", "ie.spec.members.weight")
-    assert "Share in weighted rules and votes" in output
+    assert "Weight in weighted rules and votes" in output
 
 
 def test_both_kinds_are_in_one_category(control_plane: ControlPlane, namespace: str) -> None:

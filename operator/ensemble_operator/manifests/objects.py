@@ -50,10 +50,10 @@ def make_profiling_name(
 
 def append_suffix(ensemble: str, suffix: str) -> str:
     """Append a suffix to the ensemble's name. A name that is too long is truncated and followed by its hash."""
-    room = MAX_NAME - len(suffix)
-    if len(ensemble) <= room:
+    length = MAX_NAME - len(suffix)
+    if len(ensemble) <= length:
         return ensemble + suffix
-    return f"{ensemble[: room - _NAME_HASH_DIGITS - 1].rstrip('-')}-{hash_json(ensemble, _NAME_HASH_DIGITS)}{suffix}"
+    return f"{ensemble[: length - _NAME_HASH_DIGITS - 1].rstrip('-')}-{hash_json(ensemble, _NAME_HASH_DIGITS)}{suffix}"
 
 
 def hash_json(content: object, digits: int) -> str:

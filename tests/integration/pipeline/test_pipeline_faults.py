@@ -84,9 +84,9 @@ async def kill_at_random(client: Any) -> list[dict[str, str]]:
     for _ in range(25):
         await asyncio.sleep(random.random() * 0.1)
         for role in random.choice(["alone", "parallel", "combiner"], size=2):
-            if client.pid(role):
+            if pid := client.pid(role):
                 with contextlib.suppress(ProcessLookupError):  # killed a moment ago, and not replaced yet
-                    client.kill(role)
+                    os.kill(pid, signal.SIGKILL)
     await client.until(lambda: client.batcher.health().ready)
     await load.some_more()
     await load.end()
