@@ -197,7 +197,9 @@ def _words() -> Iterator[Line]:
     for mark in sorted(marks):
         yield "label", f"ensembles.dev/{mark}", {}
     said = [text for path, text in sources.items() if "controller" in path.parts]
-    for reason in sorted({word for text in said for word in re.findall(r'"([A-Z][a-z]+[A-Za-z]*)"', text)}):
+    for reason in sorted(
+        {word for text in said for word in re.findall(r'(?<!TypeVar\()"([A-Z][a-z]+[A-Za-z]*)"', text)}
+    ):
         yield "reason", reason, {}
 
 

@@ -16,7 +16,7 @@ from ensemble_runtime.combine.rules.base import ALL_ROWS
 from ensemble_runtime.combine.rules.registry import partial_accumulator
 from ensemble_runtime.config import Combination, RuntimeConfig, Shard
 from ensemble_runtime.config.fusion import expand_fused_groups
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.rules import is_installed, rule_traits
 from ensemble_runtime.config.sizes import row_stride
 from ensemble_runtime.dispatch.port import Lease, Outcome, Pipeline, RequestOptions
 from ensemble_runtime.gateway.errors import bad_request
@@ -137,6 +137,8 @@ def _parse_partial(document: object, members: Sequence[str]) -> PartialSumSpec |
         partial = PartialSumSpec.model_validate(document)
     except ValidationError as error:
         raise bad_request(f"{PARTIAL_SUM_FIELD}: {error.errors()[0]['msg']}") from None
+    if not is_installed(partial.rule):
+        raise bad_request(f"{PARTIAL_SUM_FIELD}: the rule {partial.rule} is not installed on this shard")
     if not rule_traits(partial.rule).can_stream(partial.predictions):
         raise bad_request(f"{PARTIAL_SUM_FIELD}.rule: {partial.rule} needs each member's rows")
     if not partial.shares or not set(partial.shares) <= set(members):

@@ -94,7 +94,7 @@ def test_every_status_code_is_explained() -> None:
     given = {
         code
         for text in sources
-        for code in re.findall(r"(?:RequestError\(|_json\(.*, |status: int = )([45]\d\d)\b", text)
+        for code in re.findall(r"(?:RequestError\(\s*|_json\(.*, |status: int = )([45]\d\d)\b", text)
     }
     assert len(given) > 8
     assert given | {"405"} == explained  # aiohttp's own

@@ -36,7 +36,7 @@ spec:
                 pattern: ^[a-z]([-a-z0-9]*[a-z0-9])?$
                 type: string
           spec:
-            description: What is to be served, and how.
+            description: The desired state of an ensemble.
             type: object
             x-kubernetes-validations:
             - rule: self.members.exists(m, !m.shadow)
@@ -94,7 +94,7 @@ spec:
               fieldPath: .outputs
             properties:
               members:
-                description: The models; each takes the inputs and puts out the outputs, which are matched by name.
+                description: The models. Their inputs and outputs are matched to the ensemble's by name.
                 maxItems: 256
                 minItems: 1
                 type: array
@@ -102,7 +102,7 @@ spec:
                 - name
                 x-kubernetes-list-type: map
                 items:
-                  description: One model of the ensemble, with its weight and what the planner may do with it.
+                  description: One model of the ensemble, with its weight and its constraints for the planner.
                   type: object
                   x-kubernetes-validations:
                   - rule: '!has(self.partition) || self.model.format == ''ONNX'''
@@ -329,13 +329,13 @@ spec:
                       - GPU
                       - CPU
                       - Simulated
-                      description: Kinds of device that may run it.
+                      description: Device kinds on which the member may run.
                       maxItems: 3
                       minItems: 1
                       type: array
                       x-kubernetes-list-type: set
                       items:
-                        description: What a device is made of.
+                        description: The kind of hardware of a device.
                         enum:
                         - GPU
                         - CPU
@@ -343,13 +343,13 @@ spec:
                         type: string
                     fuse:
                       default: true
-                      description: Compute it as one with members of its architecture, where that is faster.
+                      description: Fuse the member with others of the same architecture if that is faster.
                       type: boolean
                   required:
                   - name
                   - model
               inputs:
-                description: What every member takes.
+                description: Input tensors of every member.
                 maxItems: 64
                 minItems: 1
                 type: array
@@ -435,7 +435,7 @@ spec:
                   - datatype
                   - shape
               outputs:
-                description: What every member puts out.
+                description: Output tensors of every member.
                 maxItems: 64
                 minItems: 1
                 type: array
@@ -522,7 +522,7 @@ spec:
                   - shape
               combination:
                 default: {}
-                description: How the members' predictions become one.
+                description: How the members' predictions are combined.
                 type: object
                 x-kubernetes-validations:
                 - rule: '!has(self.rule) || !(self.rule in [''Stacking'']) || has(self.model)'
@@ -548,7 +548,7 @@ spec:
                     type: string
                   predictions:
                     default: Probabilities
-                    description: What the members put out; Logits get a softmax per member.
+                    description: Kind of the members' outputs. Logits get a softmax per member.
                     enum:
                     - Probabilities
                     - Logits
@@ -556,7 +556,7 @@ spec:
                     type: string
                   trim:
                     default: 0.2
-                    description: 'TrimmedMean: the share cut off at each end.'
+                    description: 'For TrimmedMean: the share of members cut off at each end.'
                     minimum: 0
                     type: number
                     x-kubernetes-validations:
@@ -564,7 +564,7 @@ spec:
                       message: expected less than 0.5
                       reason: FieldValueInvalid
                   model:
-                    description: 'Stacking: the model that reads all members'' outputs.'
+                    description: 'For Stacking: the model that combines the members'' outputs.'
                     type: object
                     x-kubernetes-validations:
                     - rule: '!self.uri.startsWith(''file://.'')'
@@ -609,16 +609,16 @@ spec:
                     - uri
                     - format
                   cascade:
-                    description: Ask no more members than a row needs; by default all of them.
+                    description: 'Early exit: run only the members that a row needs. By default all run.'
                     type: object
                     properties:
                       sameAnswer:
-                        description: 'Always: every row gets the class that the whole ensemble gives.'
+                        description: 'Always: every row gets the same class as from the full ensemble.'
                         enum:
                         - Always
                         type: string
                       agreement:
-                        description: 'In place of sameAnswer: the share of answers with the whole ensemble''s class.'
+                        description: 'Alternative to sameAnswer: the target share of rows with the full ensemble''s class.'
                         exclusiveMaximum: true
                         maximum: 1
                         type: number
@@ -628,7 +628,7 @@ spec:
                           reason: FieldValueInvalid
                       stages:
                         default: []
-                        description: Members of each stage; by default the cheapest first.
+                        description: Members of each stage. By default the cheapest run first.
                         maxItems: 256
                         type: array
                         items:
@@ -639,7 +639,7 @@ spec:
                             type: string
                       reached:
                         default: []
-                        description: The share of all rows that reaches each stage, for plans; by default all.
+                        description: 'Share of rows that reaches each stage, for planning. Default: all.'
                         maxItems: 256
                         type: array
                         items:
@@ -648,8 +648,8 @@ spec:
                           type: number
                       thresholds:
                         default: []
-                        description: 'For each stage but the last: how sure an answer has to be for a row to stop there; `ensemblectl
-                          evaluate --write` finds them.'
+                        description: Confidence at which a row exits, for each stage but the last. `ensemblectl evaluate --write`
+                          finds them.
                         maxItems: 256
                         type: array
                         items:
@@ -657,25 +657,25 @@ spec:
                           type: number
                       thresholdsOf:
                         default: Margin
-                        description: 'What the thresholds are of. Margin: the lead of the first class, at least; Entropy:
-                          that of the answer in nats, less than this; Votes: the share of the asked members that are for its
-                          class, more than this.'
+                        description: 'Confidence measure. A row exits if: Margin: the top class leads by at least the threshold.
+                          Entropy: the entropy in nats is below it. Votes: the share of members so far that vote for the top
+                          class is above it.'
                         enum:
                         - Margin
                         - Entropy
                         - Votes
                         type: string
                       audit:
-                        description: Share of rows that all members see after the answer; with agreement 0.01.
+                        description: 'Share of rows that all members check after the response. Default: 0.01 with agreement.'
                         maximum: 1
                         minimum: 0
                         type: number
                       underLoad:
-                        description: What is enough while requests wait for room.
+                        description: Relaxed settings that apply under backpressure.
                         type: object
                         properties:
                           agreement:
-                            description: Share of answers with the whole ensemble's class, while requests wait.
+                            description: Target agreement with the full ensemble under backpressure.
                             exclusiveMaximum: true
                             maximum: 1
                             type: number
@@ -685,7 +685,7 @@ spec:
                               reason: FieldValueInvalid
                           thresholds:
                             default: []
-                            description: As the cascade's; `ensemblectl evaluate --write` finds them.
+                            description: Thresholds under backpressure. `ensemblectl evaluate --write` finds them.
                             maxItems: 256
                             type: array
                             items:
@@ -695,7 +695,7 @@ spec:
                         - agreement
               objective:
                 default: {}
-                description: What the plan is to be best at.
+                description: The planner's objective.
                 type: object
                 x-kubernetes-validations:
                 - rule: '!has(self.goal) || self.goal != ''Latency'' || has(self.rate)'
@@ -725,9 +725,9 @@ spec:
                 properties:
                   goal:
                     default: Throughput
-                    description: 'Throughput: the most rows per second. Latency: the lowest p99 at `rate`. Goodput: the most
-                      rows per second whose p99 stays within `p99Ms`. FewestDevices: the fewest that sustain `rate`, within
-                      `p99Ms`. LowestCost: the cheapest that do, by the prices that the inventory states of node pools.'
+                    description: 'Throughput: maximise rows per second. Latency: minimise p99 latency at `rate`. Goodput:
+                      maximise rows per second with a p99 within `p99Ms`. FewestDevices: use the fewest devices that sustain
+                      `rate` within `p99Ms`. LowestCost: use the cheapest such devices, by the node pool prices in the inventory.'
                     enum:
                     - Throughput
                     - Latency
@@ -736,38 +736,38 @@ spec:
                     - LowestCost
                     type: string
                   rate:
-                    description: Rows per second that arrive; required by all goals that do not find it out.
+                    description: Arrival rate in rows per second. Required by Latency, FewestDevices and LowestCost.
                     exclusiveMinimum: true
                     maximum: 1000000000.0
                     minimum: 0
                     type: number
                   p99Ms:
-                    description: Bound of the 99th percentile of latency; required by Goodput.
+                    description: Upper bound on p99 latency. Required by Goodput.
                     exclusiveMinimum: true
                     maximum: 3600000
                     minimum: 0
                     type: number
                   requestRows:
                     default: 1
-                    description: Rows of a request, where latency is what counts.
+                    description: Rows per request, for latency estimates.
                     maximum: 65536
                     minimum: 1
                     type: integer
                   nodeCost:
                     default: 0.001
-                    description: The fraction by which each further node must raise the rate to be worth crossing to.
+                    description: Minimum relative throughput gain that justifies each additional node.
                     maximum: 1
                     minimum: 0
                     type: number
                   moveCost:
                     default: 0.01
-                    description: The fraction by which each started or changed cell must raise a running plan's rate.
+                    description: Minimum relative throughput gain that justifies each new or changed cell in a running plan.
                     maximum: 1
                     minimum: 0
                     type: number
               serving:
                 default: {}
-                description: Limits and habits of serving.
+                description: Timeouts, queue limits, ports, TLS and authentication.
                 type: object
                 x-kubernetes-validations:
                 - rule: '!has(self.quorum) || self.quorum.deadlineMs < self.timeoutMs'
@@ -777,63 +777,66 @@ spec:
                 properties:
                   timeoutMs:
                     default: 30000
-                    description: A request's time, its body and queueing included.
+                    description: Request timeout, including reading the body and queueing.
                     exclusiveMinimum: true
                     maximum: 3600000
                     minimum: 0
                     type: number
                   batchDelayMs:
                     default: 0
-                    description: 'How long an idle worker waits for a fuller batch; 0: batches form while workers are busy.'
+                    description: Maximum time that an idle worker waits to fill a batch. With 0, requests are batched only
+                      while workers are busy.
                     maximum: 10000
                     minimum: 0
                     type: number
                   queueRequests:
                     default: 1024
-                    description: Most requests in the pipeline; more wait for room.
+                    description: Maximum requests in the pipeline. Further requests wait for capacity.
                     maximum: 65536
                     minimum: 1
                     type: integer
                   queueRows:
-                    description: 'Most rows in the pipeline and in one request; default: what 256 MiB hold, from 64 to 8192.'
+                    description: 'Maximum rows in the pipeline and in one request. Default: as many as fit in 256 MiB, from
+                      64 to 8192.'
                     maximum: 1048576
                     minimum: 1
                     type: integer
                   maxBodyMib:
                     default: 64
-                    description: Largest request body, also after decompression.
+                    description: Maximum request body size, also after decompression.
                     maximum: 16384
                     minimum: 1
                     type: integer
                   memberTimeoutMs:
-                    description: 'A member that computes longer on one batch is taken for hung and restarted; default: a third
-                      of timeoutMs, at least 5000 and three times the plan''s slowest batch.'
+                    description: 'A member whose batch takes longer is considered hung and is restarted. Default: a third
+                      of timeoutMs, but at least 5000 and three times the plan''s slowest batch.'
                     exclusiveMinimum: true
                     maximum: 3600000
                     minimum: 0
                     type: number
                   startupTimeoutMs:
                     default: 600000
-                    description: Loading and warm-up of a member may take this long.
+                    description: Timeout for loading and warming up a member.
                     exclusiveMinimum: true
                     minimum: 0
                     type: number
                   drainMs:
                     default: 10000
-                    description: On stop, requests in flight get this long.
+                    description: Grace period for in-flight requests at shutdown.
                     maximum: 3600000
                     minimum: 0
                     type: number
                   quorum:
-                    description: Without it an answer needs every member.
+                    description: Allows responses from a subset of members. By default all are required.
                     type: object
                     properties:
                       minMembers:
-                        description: Fewest members that an answer may be made of.
+                        description: Minimum number of members in a response.
                         minimum: 1
                         type: integer
                       deadlineMs:
-                        description: From the end of the request's head; then the answer leaves.
+                        description: Time after the request headers at which the response is sent with the members that are
+                          done.
                         exclusiveMinimum: true
                         maximum: 3600000
                         minimum: 0
@@ -842,40 +845,40 @@ spec:
                     - minMembers
                     - deadlineMs
                   gateways:
-                    description: 'Processes that take requests, on one port; each has room for queueRequests and queueRows.
-                      Default: in a cluster 1, elsewhere what the plan needs and cores are left for.'
+                    description: 'Number of gateway processes, which share one port. queueRequests and queueRows apply to
+                      each. Default: 1 in a cluster; locally, as many as the plan needs and free cores allow.'
                     maximum: 16
                     minimum: 1
                     type: integer
                   hosting:
                     default: PerCell
-                    description: 'Cells that share a prediction process. PerCell: those of a GPU, in a cascade those of a
-                      device, no others; PerDevice: those of a device; Isolated: none.'
+                    description: 'Which cells share a worker process. PerCell: only those of a GPU, or of any device in a
+                      cascade. PerDevice: those of a device. Isolated: none.'
                     enum:
                     - PerCell
                     - PerDevice
                     - Isolated
                     type: string
                   grpcPort:
-                    description: 'Port for gRPC beside HTTP; 0: none. Default: in a cluster 8001, elsewhere none.'
+                    description: 'gRPC port, or 0 to disable gRPC. Default: 8001 in a cluster, otherwise disabled.'
                     maximum: 65535
                     minimum: 0
                     type: integer
                   sharedMemory:
                     default: false
-                    description: Clients on the same machine may hand over tensors in its shared memory.
+                    description: Allow clients on the same machine to pass tensors in system shared memory.
                     type: boolean
                   page:
                     default: true
-                    description: A page at the server's address, for people in a browser.
+                    description: Serve the web UI.
                     type: boolean
                   pagePort:
-                    description: A port for people, who find the page there; then it is on no other one.
+                    description: Dedicated port of the web UI, which is then served on no other port.
                     maximum: 65535
                     minimum: 1
                     type: integer
                   tls:
-                    description: Serve HTTPS, and gRPC with TLS; without it both are plain.
+                    description: Enables TLS for HTTP and gRPC.
                     type: object
                     properties:
                       secretName:
@@ -884,34 +887,34 @@ spec:
                         pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                         type: string
                       certificateFile:
-                        description: 'Elsewhere: a PEM file with the certificate, and those that vouch for it.'
+                        description: 'Outside a cluster: a PEM file with the certificate chain.'
                         minLength: 1
                         type: string
                       keyFile:
-                        description: 'Elsewhere: a PEM file with its private key.'
+                        description: 'Outside a cluster: a PEM file with the private key.'
                         minLength: 1
                         type: string
                   apiKeys:
-                    description: Answer only to clients with a key; without it to whoever reaches the server.
+                    description: Enables API-key authentication. By default there is none.
                     type: object
                     properties:
                       secretName:
-                        description: 'In a cluster: a Secret, whose entries are the clients'' names and keys.'
+                        description: 'In a cluster: a Secret that maps client names to API keys.'
                         maxLength: 253
                         pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                         type: string
                       file:
-                        description: 'Elsewhere: a file with a line NAME=KEY for each client.'
+                        description: 'Outside a cluster: a file with one NAME=KEY line for each client.'
                         minLength: 1
                         type: string
                       maxRequests:
-                        description: Most requests of one client at a time; what is beyond gets 429.
+                        description: Maximum concurrent requests per client. Further requests get 429.
                         maximum: 65536
                         minimum: 1
                         type: integer
                   allowedOrigins:
                     default: []
-                    description: Whose pages may ask from a browser, e.g. https://app.example.org, or *.
+                    description: CORS allowed origins, e.g. https://app.example.org, or *.
                     maxItems: 64
                     type: array
                     items:
@@ -919,22 +922,23 @@ spec:
                       pattern: ^(\*|https?://[^/?#@\s,]+)$
                       type: string
                   metricsPort:
-                    description: A port for metrics alone, without TLS and keys; then no other one has them.
+                    description: Dedicated metrics port, without TLS or authentication. Metrics are then served on no other
+                      port.
                     maximum: 65535
                     minimum: 1
                     type: integer
                   tracing:
-                    description: Send spans of requests, with one of each member, to an OpenTelemetry collector.
+                    description: Export a span for each request and member to an OpenTelemetry collector.
                     type: object
                     properties:
                       endpoint:
-                        description: The collector's address for OTLP over HTTP, e.g. http://collector:4318
+                        description: The collector's OTLP/HTTP endpoint, e.g. http://collector:4318
                         maxLength: 255
                         pattern: ^https?://[^/?#@\s]+(/[^?#\s]*)?$
                         type: string
                       share:
                         default: 0.01
-                        description: Of the requests without a trace, those that begin one; sampled traces are always followed.
+                        description: Sampling ratio for requests without a parent trace. Sampled parents are always followed.
                         maximum: 1
                         minimum: 0
                         type: number
@@ -942,7 +946,7 @@ spec:
                     - endpoint
               devices:
                 default: {}
-                description: Which devices may serve.
+                description: Devices that may serve the ensemble.
                 type: object
                 x-kubernetes-validations:
                 - rule: '!has(self.kinds) || (''Simulated'' in self.kinds) == (self.simulated.size() > 0)'
@@ -951,28 +955,27 @@ spec:
                   fieldPath: .kinds
                 properties:
                   kinds:
-                    description: 'Default: Simulated where `simulated` lists some, otherwise GPU and CPU. In a cluster a member
-                      that ran on a GPU goes to cores only where CPU is named here.'
+                    description: 'Allowed device kinds. Default: Simulated if `simulated` lists devices, otherwise GPU and
+                      CPU. In a cluster, a member that ran on a GPU moves to a CPU only if CPU is listed here.'
                     maxItems: 3
                     minItems: 1
                     type: array
                     x-kubernetes-list-type: set
                     items:
-                      description: What a device is made of.
+                      description: The kind of hardware of a device.
                       enum:
                       - GPU
                       - CPU
                       - Simulated
                       type: string
                   max:
-                    description: 'Most devices of one copy. Default: in a cluster as many as there are members, locally no
-                      limit.'
+                    description: 'Maximum devices per replica. Default: the number of members in a cluster, no limit locally.'
                     maximum: 65536
                     minimum: 1
                     type: integer
                   cpuCoresPerDevice:
                     default: 1
-                    description: Cores that make up one CPU device.
+                    description: Number of cores in one CPU device.
                     maximum: 1024
                     minimum: 1
                     type: integer
@@ -985,22 +988,22 @@ spec:
                     - type
                     x-kubernetes-list-type: map
                     items:
-                      description: 'Simulated devices: their memory is as stated here, their batch times are those of ModelProfiles.'
+                      description: Simulated devices, with the memory given here and the batch latencies of ModelProfiles.
                       type: object
                       properties:
                         type:
-                          description: What profiles are keyed by, e.g. NVIDIA-A100-SXM4-40GB.
+                          description: Device type by which profiles are keyed, e.g. NVIDIA-A100-SXM4-40GB.
                           maxLength: 128
                           pattern: ^[A-Za-z0-9][A-Za-z0-9_.:-]*$
                           type: string
                         count:
                           default: 1
-                          description: How many.
+                          description: Number of devices.
                           maximum: 4096
                           minimum: 1
                           type: integer
                         memoryMib:
-                          description: Memory of each.
+                          description: Memory of each device, in MiB.
                           maximum: 16777216
                           minimum: 1
                           type: integer
@@ -1009,47 +1012,47 @@ spec:
                       - memoryMib
               replicas:
                 default: 1
-                description: 'In a cluster: whole copies, each with devices of its own.'
+                description: Number of replicas in a cluster, each with its own devices.
                 maximum: 1000
                 minimum: 0
                 type: integer
               mode:
                 default: Serve
-                description: 'PlanOnly: the plan goes to the status, and nothing is created.'
+                description: Serve applies the plan. PlanOnly reports it in the status and creates nothing.
                 enum:
                 - Serve
                 - PlanOnly
                 type: string
               suspend:
                 default: false
-                description: Stop serving and free the devices; the ensemble stays.
+                description: Stop serving and release the devices, without deleting the ensemble.
                 type: boolean
               priority:
                 default: 0
-                description: 'Who gets devices first when they are short: the higher, then the older.'
+                description: When devices are scarce, ensembles with higher priority get them first, then older ones.
                 maximum: 1000000000
                 minimum: -1000000000
                 type: integer
               preemption:
                 default: Never
-                description: 'LowerPriority: devices of ensembles of lower priority may be taken.'
+                description: LowerPriority allows preempting ensembles of lower priority.
                 enum:
                 - Never
                 - LowerPriority
                 type: string
               restartedAt:
-                description: Whenever it changes, all pods are made anew, as a change; `ensemblectl restart` writes the time.
+                description: Changing this value rolls out new pods. `ensemblectl restart` sets it to the current time.
                 maxLength: 64
                 type: string
               rollout:
                 default: {}
-                description: How a change is carried out.
+                description: How changes are rolled out.
                 type: object
                 properties:
                   strategy:
                     default: RollingUpdate
-                    description: 'RollingUpdate: the new pods start beside the old, which go when the new are ready. Recreate:
-                      the old go first. OnDelete: new ones start where somebody deletes old ones.'
+                    description: 'RollingUpdate: start new pods, and delete the old ones when the new ones are ready. Recreate:
+                      delete the old pods first. OnDelete: start new pods only when old ones are deleted.'
                     enum:
                     - RollingUpdate
                     - Recreate
@@ -1057,23 +1060,21 @@ spec:
                     type: string
                   progressTimeoutSeconds:
                     default: 900
-                    description: 'A change of which no pod becomes ready for so long is given up: what served before serves
-                      on, or again.'
+                    description: If no pod becomes ready for this long, the rollout fails and the previous revision serves.
                     maximum: 86400
                     minimum: 1
                     type: integer
                   replan:
                     default: WhenFree
-                    description: 'WhenFree: a copy is planned anew where free devices serve better, and started there beside
-                      the one that serves, which goes when the new one is ready. Never: it stays as it is until it loses a
-                      device.'
+                    description: 'WhenFree: if free devices would serve better, start a replanned replica there and delete
+                      the old one when the new one is ready. Never: keep a replica''s plan until it loses a device.'
                     enum:
                     - Never
                     - WhenFree
                     type: string
               placement:
                 default: {}
-                description: Which nodes may serve, and what the pods run under.
+                description: Node constraints and pod settings.
                 type: object
                 properties:
                   nodeSelector:
@@ -1087,7 +1088,7 @@ spec:
                     type: object
                   tolerations:
                     default: []
-                    description: Taints that the pods put up with, besides nvidia.com/gpu.
+                    description: Tolerations added to the pods, besides nvidia.com/gpu.
                     maxItems: 32
                     type: array
                     items:
@@ -1104,13 +1105,13 @@ spec:
                         fieldPath: .value
                       properties:
                         key:
-                          description: Key of the taint; without it every key.
+                          description: Taint key. If omitted, all keys match.
                           maxLength: 317
                           pattern: ^([a-z0-9][-a-z0-9.]*/)?[A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?$
                           type: string
                         operator:
                           default: Equal
-                          description: 'Equal: key and value are the taint''s. Exists: any value will do.'
+                          description: Equal matches key and value. Exists matches any value.
                           enum:
                           - Exists
                           - Equal
@@ -1121,7 +1122,7 @@ spec:
                           pattern: ^([A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?)?$
                           type: string
                         effect:
-                          description: Effect of the taint; without it every effect.
+                          description: Taint effect. If omitted, all effects match.
                           enum:
                           - NoSchedule
                           - PreferNoSchedule
@@ -1129,8 +1130,7 @@ spec:
                           type: string
                   spot:
                     default: Allowed
-                    description: 'Whether spot nodes may serve, which can be taken away at short notice: Allowed (any node),
-                      Never or Only.'
+                    description: 'Use of spot nodes, which can be reclaimed at short notice: Allowed, Never or Only.'
                     enum:
                     - Allowed
                     - Never
@@ -1151,14 +1151,9 @@ spec:
                     maxLength: 253
                     pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                     type: string
-                  image:
-                    description: 'Image of the pods, derived from the runtime image, e.g. with plug-ins. Default: the chart''s.'
-                    maxLength: 512
-                    pattern: ^[A-Za-z0-9][A-Za-z0-9_.:/@-]*$
-                    type: string
                   imagePullSecrets:
                     default: []
-                    description: Secrets that the images are pulled with.
+                    description: Image pull Secrets of the pods.
                     maxItems: 16
                     type: array
                     x-kubernetes-list-type: set
@@ -1172,7 +1167,7 @@ spec:
                       pattern: ^([A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?)?$
                       type: string
                     default: {}
-                    description: Labels of the pods besides the operator's own, e.g. kueue.x-k8s.io/queue-name.
+                    description: Additional pod labels, e.g. kueue.x-k8s.io/queue-name.
                     maxProperties: 32
                     type: object
                   annotations:
@@ -1180,17 +1175,17 @@ spec:
                       maxLength: 4096
                       type: string
                     default: {}
-                    description: Annotations of the pods besides the operator's own.
+                    description: Additional pod annotations.
                     maxProperties: 32
                     type: object
                   schedulerName:
-                    description: Scheduler of the pods; by default the cluster's.
+                    description: 'Scheduler of the pods. Default: the cluster''s scheduler.'
                     maxLength: 253
                     pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                     type: string
                   resources:
                     default: {}
-                    description: Requests and limits of every container; what is stated here counts before what the plan says.
+                    description: Requests and limits of every container. They override the values from the plan.
                     type: object
                     properties:
                       requests:
@@ -1199,7 +1194,7 @@ spec:
                           pattern: ^[0-9]+(\.[0-9]+)?(m|k|Ki|Mi|Gi|Ti|M|G|T)?$
                           type: string
                         default: {}
-                        description: 'E.g. ephemeral-storage: 2Gi.'
+                        description: 'Resource requests, e.g. ephemeral-storage: 2Gi.'
                         maxProperties: 16
                         type: object
                       limits:
@@ -1208,13 +1203,13 @@ spec:
                           pattern: ^[0-9]+(\.[0-9]+)?(m|k|Ki|Mi|Gi|Ti|M|G|T)?$
                           type: string
                         default: {}
-                        description: The same of limits.
+                        description: Resource limits.
                         maxProperties: 16
                         type: object
                   devicePinning:
                     default: Prefer
-                    description: 'Strict: GPUs serve only where they can be asked for one by one (ResourceSlices). Prefer:
-                      elsewhere the kubelet chooses among a node''s GPUs, which are of one type.'
+                    description: 'Strict: use only GPUs that can be requested individually (ResourceSlices). Prefer: on other
+                      nodes, let the kubelet choose among GPUs of the same type.'
                     enum:
                     - Prefer
                     - Strict
@@ -1224,11 +1219,11 @@ spec:
             - inputs
             - outputs
           status:
-            description: What was seen and planned last. Fields that a newer operator wrote are ignored.
+            description: The most recently observed state and plan. Fields that a newer operator wrote are ignored.
             type: object
             properties:
               observedGeneration:
-                description: The spec that this status speaks of.
+                description: Generation that this status refers to.
                 minimum: 0
                 type: integer
               conditions:
@@ -1261,7 +1256,7 @@ spec:
                       format: date-time
                       type: string
                     observedGeneration:
-                      description: The spec that it speaks of; of Ready the last one that served.
+                      description: Generation that the condition refers to. For Ready, the last one that served.
                       minimum: 0
                       type: integer
                   required:
@@ -1271,19 +1266,19 @@ spec:
                   - message
                   - lastTransitionTime
               replicas:
-                description: Whole copies that exist.
+                description: Replicas that exist.
                 minimum: 0
                 type: integer
               readyReplicas:
-                description: Whole copies that serve.
+                description: Replicas that are ready.
                 minimum: 0
                 type: integer
               selector:
-                description: Labels of the pods, for autoscalers.
+                description: Label selector of the pods, for autoscalers.
                 maxLength: 2048
                 type: string
               members:
-                description: Members that are ready, of all, e.g. 3/4.
+                description: Ready members out of all members, e.g. 3/4.
                 maxLength: 64
                 type: string
               devices:
@@ -1295,11 +1290,11 @@ spec:
                 minimum: 0
                 type: integer
               rate:
-                description: Rows per second that the plan promises.
+                description: Predicted throughput in rows per second.
                 minimum: 0
                 type: number
               observedRate:
-                description: Rows per second that were served last.
+                description: Most recently observed throughput in rows per second.
                 minimum: 0
                 type: number
               plan:
@@ -1307,20 +1302,20 @@ spec:
                 maxLength: 64
                 type: string
               bottleneck:
-                description: What keeps the rate from rising.
+                description: The component that limits throughput.
                 maxLength: 1024
                 type: string
               reason:
-                description: Why the first condition is not as wished; absent when all are.
+                description: Reason of the first unhealthy condition. Absent if all are healthy.
                 maxLength: 1024
                 type: string
               matrix:
                 default: []
-                description: Which device serves which members.
+                description: 'The allocation matrix: devices and their members.'
                 maxItems: 4096
                 type: array
                 items:
-                  description: A device that serves, and the members on it.
+                  description: A device in use, and the members on it.
                   type: object
                   properties:
                     node:
@@ -1333,11 +1328,11 @@ spec:
                       maxLength: 1024
                       type: string
                     uuid:
-                      description: As the pod reports it; absent until it does, and on CPU devices.
+                      description: GPU UUID, once the pod has reported it. Absent for CPU devices.
                       maxLength: 1024
                       type: string
                     source:
-                      description: 'What told of the device: Labels, ResourceSlices, Static or a pod that holds it.'
+                      description: 'Inventory source: Labels, ResourceSlices, Static, or a pod that holds the device.'
                       maxLength: 1024
                       type: string
                     cells:
@@ -1365,14 +1360,14 @@ spec:
                   - source
               endpoints:
                 default: []
-                description: Where the ensemble answers.
+                description: URLs of the ensemble.
                 maxItems: 8
                 type: array
                 items:
                   maxLength: 1024
                   type: string
               lastFailure:
-                description: How a container ended last.
+                description: The most recent container failure.
                 type: object
                 properties:
                   pod:
@@ -1392,26 +1387,26 @@ spec:
                 - exitCode
                 - message
               preemptedBy:
-                description: 'Who has taken its devices: NAMESPACE/NAME of an ensemble.'
+                description: NAMESPACE/NAME of the ensemble that preempted this one.
                 maxLength: 1024
                 type: string
               inventory:
-                description: What the plan could choose from.
+                description: Devices that were available to the planner.
                 type: object
                 properties:
                   devices:
                     default: 0
-                    description: Devices of kinds that may serve.
+                    description: Devices of the allowed kinds.
                     minimum: 0
                     type: integer
                   free:
                     default: 0
-                    description: Those that no ensemble holds.
+                    description: Devices that no ensemble holds.
                     minimum: 0
                     type: integer
                   sources:
                     default: []
-                    description: What told of them.
+                    description: Inventory sources.
                     maxItems: 8
                     type: array
                     items:

@@ -21,7 +21,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: What a model costs on a type of device.
+        description: The latency and memory of a model on a device type.
         type: object
         properties:
           apiVersion:
@@ -47,7 +47,7 @@ spec:
               reason: FieldValueInvalid
             properties:
               model:
-                description: Which model was measured.
+                description: The model that was profiled.
                 type: object
                 properties:
                   sha256:
@@ -57,13 +57,13 @@ spec:
                 required:
                 - sha256
               deviceType:
-                description: E.g. NVIDIA-A100-SXM4-40GB, or cpu-1 for one core.
+                description: Device type, e.g. NVIDIA-A100-SXM4-40GB, or cpu-1 for one core.
                 maxLength: 128
                 pattern: ^[A-Za-z0-9][A-Za-z0-9_.:-]*$
                 type: string
               precision:
                 default: FP32
-                description: Floating-point type that it computed in.
+                description: Floating-point precision of the measurement.
                 enum:
                 - FP32
                 - FP32Strict
@@ -71,7 +71,7 @@ spec:
                 - BF16
                 type: string
               partition:
-                description: 'On a pair of devices: the member''s `partition` that it was measured for; without it of any.'
+                description: 'For a device pair: the `partition` that was measured. If omitted, the profile applies to any.'
                 type: object
                 x-kubernetes-validations:
                 - rule: self.objective != 'Memory' || has(self.latencyMs)
@@ -94,15 +94,16 @@ spec:
                 required:
                 - objective
               rowBytes:
-                description: Most bytes of a row that it was measured for, all inputs together; without it of any.
+                description: Maximum bytes per row, over all inputs, that was measured. If omitted, the profile applies to
+                  any size.
                 minimum: 1
                 type: integer
               architecture:
-                description: 'What models share that differ in weights alone: members of one are computed as one.'
+                description: Hash shared by models that differ only in their weights, and can be fused.
                 pattern: ^[0-9a-f]{16}$
                 type: string
               points:
-                description: One for each batch size.
+                description: Measurements, one for each batch size.
                 maxItems: 32
                 minItems: 1
                 type: array
@@ -110,11 +111,11 @@ spec:
                 - batchSize
                 x-kubernetes-list-type: map
                 items:
-                  description: The cost of one batch.
+                  description: The latency and memory at one batch size.
                   type: object
                   properties:
                     batchSize:
-                      description: Rows of the batch.
+                      description: Rows in the batch.
                       maximum: 65536
                       minimum: 1
                       type: integer
@@ -126,38 +127,37 @@ spec:
                       type: number
                     uploadSeconds:
                       default: 0
-                      description: Time of a batch's way to the device, while which that computes others; not part of `seconds`.
+                      description: Host-to-device copy time, which overlaps with compute and is not part of `seconds`.
                       maximum: 3600
                       minimum: 0
                       type: number
                     downloadSeconds:
                       default: 0
-                      description: The same of the way back of its answers.
+                      description: Device-to-host copy time, which overlaps with compute and is not part of `seconds`.
                       maximum: 3600
                       minimum: 0
                       type: number
                     memoryMib:
-                      description: 'Peak memory of a worker: the model and what a batch needs.'
+                      description: 'Peak memory of a worker: the model plus the batch''s working memory.'
                       maximum: 16777216
                       minimum: 0
                       type: number
                     secondMemoryMib:
                       default: 0
-                      description: 'On a pair of devices, e.g. A100:cpu-1: the same on the second; `memoryMib` is of the first
-                        then.'
+                      description: 'For a device pair, e.g. A100:cpu-1: peak memory on the second device. `memoryMib` applies
+                        to the first.'
                       maximum: 16777216
                       minimum: 0
                       type: number
                     contextMib:
                       default: 0
-                      description: 'Of `memoryMib` what workers that share a process hold once: the CUDA context.'
+                      description: 'Part of `memoryMib` that workers in one process share: the CUDA context.'
                       maximum: 16777216
                       minimum: 0
                       type: number
                     furtherSeconds:
                       default: 0
-                      description: 'What it takes of each further member of the architecture that is computed with it; 0:
-                        unknown.'
+                      description: Additional time for each further member of a fused group. 0 means unknown.
                       maximum: 3600
                       minimum: 0
                       type: number
@@ -167,7 +167,7 @@ spec:
                   - memoryMib
               interference:
                 default: []
-                description: Where it was measured; 1 is assumed of all others.
+                description: Measured interference with other models. The factor is 1 for all others.
                 maxItems: 256
                 type: array
                 x-kubernetes-list-map-keys:
@@ -182,8 +182,7 @@ spec:
                       pattern: ^[0-9a-f]{64}$
                       type: string
                     factor:
-                      description: Measured rate of the two side by side over their rate one after the other; above 1 is a
-                        gain.
+                      description: Throughput of the two models running concurrently, divided by their sequential throughput.
                       maximum: 20
                       type: number
                       x-kubernetes-validations:
