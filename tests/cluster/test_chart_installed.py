@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 import yaml
-from test_chart_rendering import EVERYTHING, VALUES, of_kind
 
+from support.chart_values import EVERYTHING, VALUES, of_kind
 from support.testbed.binaries import provide
 from support.testbed.helm import CHART, Helm, Object
 from support.testbed.kwok import Kwok, gpu_node

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 import yaml
-from test_chart_rendering import VALUES
 
+from support.chart_values import VALUES
 from support.testbed.controlplane import ControlPlane
 from support.testbed.helm import Helm
 
