@@ -21,6 +21,7 @@ MODULES = {
     "opentelemetry-exporter-otlp-proto-http": "opentelemetry",
     "opentelemetry-sdk": "opentelemetry",
     "prometheus-client": "prometheus_client",
+    "protobuf": "google",
     "pyyaml": "yaml",
     "ruamel.yaml": "ruamel",
 }
@@ -82,7 +83,7 @@ def test_each_command_prints_version(module: str) -> None:
 def test_the_operators_help_lists_its_settings() -> None:
     command = [sys.executable, "-m", "ensemble_operator.controller", "--help"]
     told = subprocess.run(command, capture_output=True, text=True, timeout=60).stdout
-    assert "ENSEMBLES_RESYNC_SECONDS\n    How often" in told and "ENSEMBLES_RUNTIME_IMAGE_ONNX" in told
+    assert "ENSEMBLES_RESYNC_SECONDS\n    Seconds" in told and "ENSEMBLES_RUNTIME_IMAGE_ONNX" in told
 
 
 def test_commands_compute_in_one_thread() -> None:

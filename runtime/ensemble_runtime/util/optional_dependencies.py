@@ -10,7 +10,7 @@ from importlib import import_module
 EXTRAS = {
     "cli": ("kubernetes", "rich", "ruamel", "scipy", "typer", "yaml"),
     "operator": ("kopf",),
-    "grpc": ("grpc", "grpc_reflection"),
+    "grpc": ("google", "grpc", "grpc_reflection"),
     "otel": ("opentelemetry",),
     "runtime": (
         "aiohttp",
