@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_operator.inventory.node import device_type, parse_node, parse_quantity
+from ensemble_operator.inventory.node import parse_node, parse_quantity
 from ensemble_operator.inventory.usage import collect_broken_devices, collect_held_devices, parse_pod_usage
+from ensemble_runtime.config.base import device_type
 
 
 @pytest.mark.parametrize(
