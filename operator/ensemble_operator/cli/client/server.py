@@ -146,7 +146,7 @@ def auth_headers() -> dict[str, str]:
 
 def is_ready(base: str, *, own: bool = False) -> bool:
     """Return whether the server is ready; `own` skips TLS verification, for a server that this process started."""
-    context = ssl._create_unverified_context() if own else None  # noqa: S323  # whoever has our port can be us alone
+    context = ssl._create_unverified_context() if own else None  # noqa: S323  # the server is our own child process
     try:
         return _get(base, "/v2/health/ready", context)[0] == 200
     except ServerUnreachableError:
