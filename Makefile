@@ -91,10 +91,10 @@ format: $(DEV_READY) ## Format the code and sort the imports
 	$(BIN)/ruff check --fix $(CODE)
 	$(BIN)/ruff format $(CODE)
 
-crds: $(DEV_READY) ## Generate crds/, the chart's copy and docs/api.md from the manifest's models
+crds: $(DEV_READY) ## Generate crds/, the chart's copy and docs/reference/manifest.md from the manifest's models
 	$(BIN)/python -m ensemble_operator.cli.crd_files
 	$(BIN)/python -m ensemble_operator.cli.crd_files charts/ensembles/files/crds
-	$(BIN)/python -m ensemble_operator.cli.reference > docs/api.md
+	$(BIN)/python -m ensemble_operator.cli.reference > docs/reference/manifest.md
 
 lock: $(DEV_READY) ## Pin what images, tests and demo install, with hashes (requirements/)
 	$(LOCK) requirements/build.in -o requirements/build.lock

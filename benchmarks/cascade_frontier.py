@@ -1,4 +1,4 @@
-"""Draws docs/cascades.svg: agreement with the full ensemble against device time."""
+"""Draws docs/images/cascades.svg: agreement with the full ensemble against device time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ensemble_operator.planner.page_parts import drawing
 from ensemble_runtime.config import Combination, Datatype, Rule, TensorSpec
 from ensemble_runtime.evaluation.evaluator import EvaluationRequest, evaluate
 
-DRAWING = Path(__file__).parent.parent / "docs" / "cascades.svg"
+DRAWING = Path(__file__).parent.parent / "docs" / "images/cascades.svg"
 SUITE = SUITES[1]
 _WIDE, _HIGH, _LEFT, _BELOW, _ABOVE = 640, 330, 60, 40, 20
 _STYLE = """<style>svg{font:13px system-ui,sans-serif;--ink:#1b263b;--soft:#cbd2d9;--fill:#1d4e89;--mark:#a8430b}

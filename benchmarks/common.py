@@ -14,7 +14,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from statistics import median
 
-RECORD = Path(__file__).parent.parent / "docs" / "benchmarks.md"
+RECORD = Path(__file__).parent.parent / "docs" / "design/performance.md"
 
 
 @dataclass(frozen=True)
@@ -37,13 +37,13 @@ class Effort:
 
 
 def main(benchmark: Callable[[Effort], Report], *, seconds: float = 8, rounds: int = 3) -> None:
-    """Run a benchmark from the command line and print its report; `--record` also writes it into docs/benchmarks.md."""
+    """Run a benchmark from the command line and print its report; `--record` also writes it into docs/design/performance.md."""
     script = Path(sys.argv[0]).name
     module = sys.modules[benchmark.__module__]
     parser = argparse.ArgumentParser(description=module.__doc__)
     parser.add_argument("--seconds", type=float, default=seconds, help=f"of each timed run (default {seconds:g})")
     parser.add_argument("--rounds", type=int, default=rounds, help=f"timed runs of each side (default {rounds})")
-    parser.add_argument("--record", action="store_true", help="write the report into docs/benchmarks.md")
+    parser.add_argument("--record", action="store_true", help="write the report into docs/design/performance.md")
     options = parser.parse_args()
     try:
         report = benchmark(Effort(options.seconds, options.rounds))

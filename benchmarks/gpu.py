@@ -350,7 +350,7 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=9.5, help="for everything (default 9.5)")
     parser.add_argument(
         "--record", nargs="?", type=Path, const=RECORD, metavar="FILE",
-        help="write the report into a file (default docs/benchmarks.md)",
+        help="write the report into a file (default docs/design/performance.md)",
     )  # fmt: skip
     options = parser.parse_args()
     small = options.small or options.device == "cpu"
@@ -366,7 +366,7 @@ def main() -> None:
         except RuntimeError as error:
             sys.exit(f"gpu.py: {error}")
         if device is None and options.record == RECORD and "\n## gpu\n" in RECORD.read_text():
-            sys.exit("gpu.py: there is no GPU here; what docs/benchmarks.md says of one stays as it is")
+            sys.exit("gpu.py: there is no GPU here; what docs/design/performance.md says of one stays as it is")
         reports = benchmark(chosen, options.device, device, plan) if device else [without_gpu(chosen, plan)]
         _publish_all(reports, options.record)
 

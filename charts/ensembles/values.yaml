@@ -6,7 +6,7 @@ enabled: true
 # What charts above this one state besides is left alone.
 global:
   # Registry of all images that name none of their own. The images are built from operator/Dockerfile and
-  # runtime/Dockerfile; see docs/install.md.
+  # runtime/Dockerfile; see docs/how-to/install.md.
   imageRegistry: localhost
   # Secrets that all pods of this chart are pulled with: [name], or [{name: name}]. Those of an ensemble are in its spec.placement.
   imagePullSecrets: []
@@ -49,7 +49,7 @@ inventory:
   # Nodes and GPUs as stated here instead of as read from nodes and ResourceSlices: for installs that may not read those,
   # and for nodes without labels. [{name, gpus: {type, count, memoryMib}, cores, memoryMib}]
   static: []
-  # Pools that an autoscaler adds nodes to, also from zero: what a node of each would have; see docs/inventory.md.
+  # Pools that an autoscaler adds nodes to, also from zero: what a node of each would have; see docs/design/inventory.md.
   # [{name, labels, taints, gpus: {type, count, memoryMib}, cores, memoryMib, price, spot, maxNodes}]
   pools: []
   # Both in a ConfigMap that somebody else writes: its name, in the release's namespace. It has the keys nodes.yaml and
@@ -58,7 +58,7 @@ inventory:
 
 modelCache:
   # A PersistentVolumeClaim of this name, in the namespace of each ensemble, keeps fetched models for all its pods; see
-  # docs/install.md for one that is a folder on each node. Empty: each pod fetches for itself.
+  # docs/how-to/install.md for one that is a folder on each node. Empty: each pod fetches for itself.
   claimName: ""
   # Most MiB that fetched models take; those that were used longest ago go, never one in use. 0: no limit.
   maxMib: 0

@@ -1,5 +1,5 @@
 # Three ONNX members of the digits example on CPU cores. `make demo` trains them into examples/digits/build; the quick start in
-# docs/install.md puts the files onto a PersistentVolumeClaim (pvc.yaml), applies this and asks it about digits.
+# docs/how-to/install.md puts the files onto a PersistentVolumeClaim (pvc.yaml), applies this and asks it about digits.
 apiVersion: ensembles.dev/v1alpha1
 kind: InferenceEnsemble
 metadata:

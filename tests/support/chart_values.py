@@ -44,7 +44,7 @@ STATED = [
 
 def documented() -> Iterator[dict[str, Any]]:
     """Every set of values that the docs show."""
-    for page in sorted((ROOT / "docs").glob("*.md")):
+    for page in sorted((ROOT / "docs").rglob("*.md")):
         for text in re.findall(r"```yaml\n# values\.yaml.*?\n(.*?)```", page.read_text(), flags=re.DOTALL):
             yield pytest.param(yaml.safe_load(text), id=f"{page.stem}-{len(text)}")
 

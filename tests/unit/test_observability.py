@@ -21,7 +21,7 @@ def of_the_operator() -> set[str]:
 
 def of_the_runtime() -> set[str]:
     """Return the runtime metrics in the docs, which another test compares with the code."""
-    return set(re.findall(r"`(ensemble_\w+)`", (ROOT / "docs" / "metrics.md").read_text()))
+    return set(re.findall(r"`(ensemble_\w+)`", (ROOT / "docs" / "reference/metrics.md").read_text()))
 
 
 def known() -> set[str]:
@@ -55,12 +55,12 @@ def test_autoscaler_uses_existing_metric() -> None:
 
 
 def test_every_metric_of_the_operator_is_explained() -> None:
-    page = (ROOT / "docs" / "metrics.md").read_text()
+    page = (ROOT / "docs" / "reference/metrics.md").read_text()
     assert of_the_operator() == set(re.findall(r"^\| `(ensembles_operator_\w+)`", page, flags=re.MULTILINE))
 
 
 def test_every_alert_has_a_remedy() -> None:
-    page = (ROOT / "docs" / "metrics.md").read_text()
+    page = (ROOT / "docs" / "reference/metrics.md").read_text()
     alerts = yaml.safe_load((FILES / "alerts.yaml").read_text())
     names = {rule["alert"] for group in alerts["groups"] for rule in group["rules"]}
     assert names == set(re.findall(r"^\| `(Ensemble\w+)` \|", page, flags=re.MULTILINE))

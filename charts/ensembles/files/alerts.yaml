@@ -1,4 +1,4 @@
-# Checked by promtool; see docs/metrics.md for what to do.
+# Checked by promtool; see docs/reference/metrics.md for what to do.
 groups:
   - name: ensembles
     rules:

@@ -1,4 +1,4 @@
-"""Prints docs/api.md, the reference of every field: ``python -m ensemble_operator.cli.reference``."""
+"""Prints docs/reference/manifest.md, the reference of every field: ``python -m ensemble_operator.cli.reference``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _HEADER = """\
 # API reference
 
 Every field of the custom resources, generated from `operator/ensemble_operator/api` by `make crds`.
-[manifest.md](manifest.md) explains the fields of `spec` with examples, [operator.md](operator.md#conditions) those of
+[write-a-manifest.md](../how-to/write-a-manifest.md) explains the fields of `spec` with examples, [operator.md](../design/operator.md#conditions) those of
 `status`.
 """
 _BOUNDS = (

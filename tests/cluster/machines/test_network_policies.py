@@ -88,8 +88,8 @@ def started(machines: Machines, namespace: str, name: str, **labels: str) -> Pod
 
 
 def documented() -> dict[str, Manifest]:
-    """The policies that docs/security.md shows, by name."""
-    page = (REPOSITORY / "docs" / "security.md").read_text()
+    """The policies that docs/design/security.md shows, by name."""
+    page = (REPOSITORY / "docs" / "design/security.md").read_text()
     found = [yaml.safe_load(text) for text in re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)]
     return {one["metadata"]["name"]: one for one in found if one.get("kind") == "NetworkPolicy"}
 

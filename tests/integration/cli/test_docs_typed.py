@@ -195,7 +195,7 @@ def test_exempt_commands_appear_in_docs() -> None:
 
 @pytest.mark.parametrize("page", sorted({command.place.partition(":")[0] for command in MINE}))
 def test_page_commands_run_in_order(page: str, terminal: Terminal) -> None:
-    if page == "docs/partition.md" and len(os.sched_getaffinity(0)) < 2:
+    if page == "docs/design/partitioning.md" and len(os.sched_getaffinity(0)) < 2:
         pytest.skip("a partition needs two cores")
     printed = {}
     for command in MINE:

@@ -1,4 +1,4 @@
-"""Each export expression in docs/formats.md produces a valid model file."""
+"""Each export expression in docs/reference/formats.md produces a valid model file."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from ensemble_runtime.backends.registry import read_signature
 from ensemble_runtime.config import ModelFormat
 from support.doc_examples import ROOT
 
-ROWS = re.findall(r"^\| `(\w+)` \| `(\.\w+)` \| (.+) \|$", (ROOT / "docs" / "formats.md").read_text(), re.MULTILINE)
+ROWS = re.findall(
+    r"^\| `(\w+)` \| `(\.\w+)` \| (.+) \|$", (ROOT / "docs" / "reference/formats.md").read_text(), re.MULTILINE
+)
 NOT_RUN = {
     "ONNX": "torch's exporter needs onnxscript, which is none of our tools; test_exporters.py has what it writes"
 }
@@ -37,7 +39,7 @@ def test_documented_expression_exports_model(kind: str, suffix: str, code: str, 
 def test_every_format_is_documented() -> None:
     assert (
         {kind for kind, *_ in ROWS}
-        # not a model format; see docs/text.md
+        # not a model format; see docs/how-to/text.md
         == {kind.value for kind in ModelFormat if kind is not ModelFormat.TOKENIZER}
         == {kind for kind, *_ in MADE} | NOT_RUN.keys()
     )

@@ -55,7 +55,7 @@ def _serve(quick_start: QuickStart, console: Console) -> None:
     _say("train the members of the digits example, unless that has been done", 3)
     quick_start.train()
     quick_start.provide()
-    _say("the quick start of docs/install.md", 4)
+    _say("the quick start of docs/how-to/install.md", 4)
     quick_start.follow(lambda line, said: print(f"\n$ {line}\n{said}", end="", flush=True))
     held_out = quick_start.held_out()
     answers, expected = quick_start.ask(held_out), quick_start.compute(held_out)

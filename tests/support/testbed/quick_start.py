@@ -1,4 +1,4 @@
-"""Runs the quick start of docs/install.md verbatim: it copies models to a volume and applies the example."""
+"""Runs the quick start of docs/how-to/install.md verbatim: it copies models to a volume and applies the example."""
 
 from __future__ import annotations
 
@@ -135,6 +135,6 @@ def _ask(client: tritonclient.http.InferenceServerClient, pixels: NDArray[np.flo
 
 def commands() -> list[str]:
     """Return the documented commands from after training until the ensemble is ready and inspected."""
-    page = (REPOSITORY / "docs" / "install.md").read_text()
+    page = (REPOSITORY / "docs" / "how-to/install.md").read_text()
     (block,) = (b for b in re.findall(r"```console\n(.*?)```", page, re.DOTALL) if "digits-cpu.yaml" in b)
     return [line for line in block.splitlines() if line.startswith("kubectl ")]

@@ -97,4 +97,4 @@ def test_claim_loader_pod_sets_no_user_id() -> None:
 
 
 def test_api_reference_is_up_to_date() -> None:
-    assert (ROOT / "docs" / "api.md").read_text() == reference.render(), "run `make crds`"
+    assert (ROOT / "docs" / "reference/manifest.md").read_text() == reference.render(), "run `make crds`"

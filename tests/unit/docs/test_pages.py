@@ -35,13 +35,13 @@ def _paths(schema: dict[str, Any]) -> Iterator[str]:
 def test_the_manifest_page_names_every_field(plural: str) -> None:
     crd = yaml.safe_load((ROOT / "crds" / f"{plural}.yaml").read_text())
     spec = crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]
-    page = (DOCS / "manifest.md").read_text()
+    page = (DOCS / "how-to/write-a-manifest.md").read_text()
     mentioned = {word for span in re.findall(r"`([^`\n]+)`", page) for word in re.split(r"\W+", span)}
     assert not {path for path in _paths(spec) if path.rpartition(".")[2] not in mentioned}
 
 
 def test_every_exit_code_is_explained() -> None:
-    page = (DOCS / "operations.md").read_text()
+    page = (DOCS / "how-to/operations.md").read_text()
     explained = {(int(code), name) for code, name in re.findall(r"^\| (\d+) \| `(\w+)` \|", page, flags=re.MULTILINE)}
     classes = [
         *vars(errors).values(),
@@ -54,7 +54,7 @@ def test_every_exit_code_is_explained() -> None:
 
 
 def test_every_setting_of_the_operator_is_explained() -> None:
-    table = re.findall(r"^\| `([A-Z_]+)` \| `?([^`|]+)`? \|", (DOCS / "operator.md").read_text(), re.MULTILINE)
+    table = re.findall(r"^\| `([A-Z_]+)` \| `?([^`|]+)`? \|", (DOCS / "design/operator.md").read_text(), re.MULTILINE)
     defaults = {name.upper(): field.get_default() for name, field in Settings.model_fields.items()}
     words = {PydanticUndefined: "required", "": "empty", "{}": "empty"}
     assert dict(table) == {
@@ -64,7 +64,7 @@ def test_every_setting_of_the_operator_is_explained() -> None:
 
 
 def test_every_metric_is_explained() -> None:
-    page = (DOCS / "metrics.md").read_text()
+    page = (DOCS / "reference/metrics.md").read_text()
     source = (ROOT / "runtime" / "ensemble_runtime" / "gateway" / "telemetry" / "prometheus.py").read_text()
     names = set(re.findall(r'"(ensemble_\w+[a-z])"', source)) | {
         f"ensemble_inference_{name}" for name in re.findall(r'(?:_counter|_family)\(\s*"(\w+)"', source)
@@ -74,7 +74,7 @@ def test_every_metric_is_explained() -> None:
 
 
 def test_every_endpoint_is_explained() -> None:
-    page = (DOCS / "requests.md").read_text().replace("NAME", "{model}").replace("REGION", "{region}")
+    page = (DOCS / "reference/inference-api.md").read_text().replace("NAME", "{model}").replace("REGION", "{region}")
     inference: Any = SimpleNamespace(
         config=SimpleNamespace(shard=object(), serving=Serving()), pipeline=None, clients=None
     )
@@ -86,7 +86,7 @@ def test_every_endpoint_is_explained() -> None:
 
 
 def test_every_status_code_is_explained() -> None:
-    page = (DOCS / "requests.md").read_text()
+    page = (DOCS / "reference/inference-api.md").read_text()
     explained = {
         code for row in re.findall(r"^\| (\d{3}(?:, \d{3})*) \|", page, re.MULTILINE) for code in row.split(", ")
     }

@@ -231,7 +231,7 @@ def _example_data(spec: TensorSpec, count: int) -> list[Any]:
 
 
 def _schemas(config: RuntimeConfig) -> Document:
-    parameters = {"type": "object", "description": "See docs/requests.md."}
+    parameters = {"type": "object", "description": "See docs/reference/inference-api.md."}
     inputs = {
         "type": "array",
         "minItems": len(config.inputs),
