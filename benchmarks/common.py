@@ -37,7 +37,7 @@ class Effort:
 
 
 def main(benchmark: Callable[[Effort], Report], *, seconds: float = 8, rounds: int = 3) -> None:
-    """Run a benchmark from the command line and print its report; `--record` also writes it into docs/design/performance.md."""
+    """Run a benchmark from the command line and print its report; `--record` also writes it into the docs."""
     script = Path(sys.argv[0]).name
     module = sys.modules[benchmark.__module__]
     parser = argparse.ArgumentParser(description=module.__doc__)

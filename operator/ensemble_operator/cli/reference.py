@@ -12,7 +12,8 @@ _HEADER = """\
 # API reference
 
 Every field of the custom resources, generated from `operator/ensemble_operator/api` by `make crds`.
-[write-a-manifest.md](../how-to/write-a-manifest.md) explains the fields of `spec` with examples, [operator.md](../design/operator.md#conditions) those of
+[write-a-manifest.md](../how-to/write-a-manifest.md) explains the fields of `spec` with examples,
+[operator.md](../design/operator.md#conditions) those of
 `status`.
 """
 _BOUNDS = (

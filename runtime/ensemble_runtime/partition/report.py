@@ -77,7 +77,7 @@ def report_partitions(
     """Measure and schedule a model at each batch size. See `planning.measure_variants` for `on_progress`.
 
     Yields:
-        One record per batch size, with camelCase keys (see docs/design/partitioning.md) that include `PROFILE_KEYS`. The records
+        One record per batch size, with camelCase keys that include `PROFILE_KEYS`. The records
         stop at the first batch size that has no feasible schedule.
 
     Raises:
