@@ -21,19 +21,22 @@ from hypothesis import strategies as st
 from PIL import Image
 
 from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
-from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.data.files import TextFormat, read_rows, save_outputs
 from ensemble_operator.cli.data.images import ImageFolder, list_images
-from ensemble_operator.cli.data.inputs import map_columns
-from ensemble_operator.cli.data.tables import decode_text, read_table
 from ensemble_operator.cli.options import PixelRange
 from ensemble_runtime.config import Datatype
+from ensemble_runtime.util.columns import map_columns
+from ensemble_runtime.util.tables import DataError, decode_text, read_table
 
 FRAME = pd.DataFrame({"age": [31, 45], "weight": [70.5, None], "city": ["Köln", "Bern"]})
 
 
 def server(*inputs: TensorMetadata) -> ServedModel:
     return ServedModel("http://127.0.0.1:1", "people", inputs, 64, None)
+
+
+def inputs(*tensors: TensorMetadata) -> tuple[TensorMetadata, ...]:
+    return tensors
 
 
 def vector(name: str, *shape: int, datatype: Datatype = Datatype.FP32) -> TensorMetadata:
@@ -175,17 +178,17 @@ def test_one_line_of_json_lines_is_one_row(tmp_path: Path) -> None:
     [
         ("a.csv", b"a,b\nx,1\ny,2\nTotal,3\n", "line 4 holds totals; remove it"),
         ("a.jsonl", b"", "a.jsonl: "),
-        ("a.csv", "größe\n1\n".encode("cp1252"), "line 1 is not in UTF-8; name its code page, e.g. --encoding cp1252"),
-        ("a.csv", b'a,b\n"1,234",2\n', "'1,234' in line 2 may be a fraction or a thousand"),
-        ("a.csv", b"a;b\n1.234;2\n", "'1.234' in line 2 may be a fraction or a thousand"),
+        ("a.csv", "größe\n1\n".encode("cp1252"), "--encoding cp1252"),
+        ("a.csv", b'a,b\n"1,234",2\n', "'1,234' in line 2 may contain a decimal mark"),
+        ("a.csv", b"a;b\n1.234;2\n", "'1.234' in line 2 may contain a decimal mark"),
         ("a.csv", b"a;b\n1,5;2.5\n", "'1,5' in line 2 and '2.5' in line 2 have different decimal marks"),
         ("a.csv", b"a,b\n1,2\n3\n", "line 3 has 1 cells, the header has 2"),
-        ("a.csv", b"5.1,3.5\n4.9,3.0\n", "line 1 is all numbers; put a line with names of the columns above it"),
-        ("a.csv", b"a,a\n1,2\n", "two columns are called 'a'"),
-        ("a.xlsx", b"PK", "a workbook; save its sheet as CSV"),
+        ("a.csv", b"5.1,3.5\n4.9,3.0\n", "line 1 is all numbers"),
+        ("a.csv", b"a,a\n1,2\n", "two columns are named 'a'"),
+        ("a.xlsx", b"PK", "as CSV"),
         ("a.pkl", b"\x80", "never loaded"),
         ("a.parquet", b"PAR1", "not Parquet"),
-        ("a.json", b'{"0": {"1": 2}}', "save it with orient='records'"),
+        ("a.json", b'{"0": {"1": 2}}', "orient='records'"),
     ],
 )
 def test_ambiguous_or_malformed_file_gives_one_line_error(
@@ -205,28 +208,26 @@ def test_encoding_and_decimal_options_are_applied(tmp_path: Path) -> None:
 
 def test_columns_become_inputs() -> None:
     columns = {"id": np.array(["a", "b"]), "p": np.array([1, 2]), "q": np.array([3.0, 4.0])}
-    np.testing.assert_array_equal(map_columns(server(vector("x", 2)), columns)["x"], [[1, 3], [2, 4]])
-    np.testing.assert_array_equal(map_columns(server(vector("x", 2)), columns, ["q", "p"])["x"], [[3, 1], [4, 2]])
-    two = map_columns(server(vector("p", 1), vector("q", 1, datatype=Datatype.INT64)), columns)
+    np.testing.assert_array_equal(map_columns(inputs(vector("x", 2)), columns)["x"], [[1, 3], [2, 4]])
+    np.testing.assert_array_equal(map_columns(inputs(vector("x", 2)), columns, ["q", "p"])["x"], [[3, 1], [4, 2]])
+    two = map_columns(inputs(vector("p", 1), vector("q", 1, datatype=Datatype.INT64)), columns)
     assert (two["p"].tolist(), two["q"].tolist(), two["q"].dtype.kind) == ([[1], [2]], [[3], [4]], "i")
     numbered = {f"x_{i}": np.array([i]) for i in (10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0, 11)} | {"label": np.array([9])}
-    assert map_columns(server(vector("x", 3, 4)), numbered)["x"].tolist() == [
+    assert map_columns(inputs(vector("x", 3, 4)), numbered)["x"].tolist() == [
         [[0, 1, 2, 3], [4, 5, 6, 7], [8, 9, 10, 11]]
     ]
 
 
 def test_column_with_one_invalid_cell_is_rejected_not_skipped() -> None:
     columns = {"p": np.array(["1.5", "#DIV/0!"]), "q": np.array([3.0, 4.0]), "smoker": np.array([True, False])}
-    with pytest.raises(
-        DataError, match=r"column 'p' holds numbers, and '#DIV/0!' in row 1; correct it, or .*--columns"
-    ):
-        map_columns(server(vector("x", 2)), columns)
-    assert map_columns(server(vector("x", 2)), columns, ["q", "smoker"])["x"].tolist() == [[3, 1], [4, 0]]
+    with pytest.raises(DataError, match=r"column 'p' holds .*'#DIV/0!' in row 1.*--columns"):
+        map_columns(inputs(vector("x", 2)), columns)
+    assert map_columns(inputs(vector("x", 2)), columns, ["q", "smoker"])["x"].tolist() == [[3, 1], [4, 0]]
 
 
 def test_column_names_match_inputs_case_insensitively() -> None:
     found = map_columns(
-        server(vector("Age", 1), vector("x", 2)), {"X_1": np.array([2]), "X_0": np.array([1]), "AGE": np.array([3])}
+        inputs(vector("Age", 1), vector("x", 2)), {"X_1": np.array([2]), "X_0": np.array([1]), "AGE": np.array([3])}
     )
     assert (found["Age"].tolist(), found["x"].tolist()) == ([[3]], [[1, 2]])
 
@@ -234,17 +235,17 @@ def test_column_names_match_inputs_case_insensitively() -> None:
 @pytest.mark.parametrize(
     ("tensor", "chosen", "message"),
     [
-        (vector("x", 1), [], "2 columns of numbers (p, q), 'x' takes 1 values; say which, in their order: --columns"),
-        (vector("x", 3), [], "2 columns of numbers (p, q), 'x' takes 3 values"),
-        (vector("x", 2), ["p", "id"], "column 'id' holds text ('a' in row 0), 'x' takes numbers"),
+        (vector("x", 1), [], "(p, q), expected 1 for input 'x'; remove the extra columns, or pass --columns"),
+        (vector("x", 3), [], "(p, q), expected 3"),
+        (vector("x", 2), ["p", "id"], "column 'id': got 'a' in row 0"),
         (vector("x", 2), ["p", "z"], "--columns: there is no 'z'; the data has id, p, q"),
-        (vector("x", 2, datatype=Datatype.INT32), [], "column 'q' lacks a value in row 1"),
+        (vector("x", 2, datatype=Datatype.INT32), [], "column 'q' has no value in row 1"),
     ],
 )
 def test_column_mismatch_error_names_the_columns(tensor: TensorMetadata, chosen: list[str], message: str) -> None:
     columns = {"id": np.array(["a", "b"]), "p": np.array([1, 2]), "q": np.array([3.0, np.nan])}
     with pytest.raises(DataError) as error:
-        map_columns(server(tensor), columns, chosen)
+        map_columns(inputs(tensor), columns, chosen)
     assert message in str(error.value)
 
 
@@ -301,7 +302,7 @@ def test_images_that_do_not_match_the_input_are_rejected(
 def test_saved_outputs_round_trip(tmp_path: Path, name: str) -> None:
     outputs = {"p": np.array([[0.1, 0.9], [1 / 3, 2 / 3]], np.float32), "label": np.array([1, 0])}
     save_outputs(tmp_path / name, outputs)
-    found = map_columns(server(vector("p", 2), vector("label", 1)), read_rows(tmp_path / name))
+    found = map_columns(inputs(vector("p", 2), vector("label", 1)), read_rows(tmp_path / name))
     np.testing.assert_array_equal(found["p"].astype(np.float32), outputs["p"])
     assert found["label"].ravel().tolist() == [1, 0]
 

@@ -11,12 +11,11 @@ import pytest
 
 from ensemble_operator.cli.client.inference import validate_inputs
 from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
-from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.data.files import read_rows, save_outputs
-from ensemble_operator.cli.data.inputs import map_columns
 from ensemble_operator.cli.data.labels import encode_text_output, to_text_targets
-from ensemble_operator.cli.data.tables import text_columns_for
 from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.util.columns import map_columns, text_columns_for
+from ensemble_runtime.util.tables import DataError
 
 TEXT = TensorMetadata("text", Datatype.BYTES, (1,))
 CODE, WEIGHT = TensorMetadata("code", Datatype.BYTES, (1,)), TensorMetadata("weight", Datatype.FP32, (1,))
@@ -25,7 +24,7 @@ PAIR = TensorMetadata("text", Datatype.BYTES, (2,))
 
 def read(file: Path, *inputs: TensorMetadata, columns: tuple[str, ...] = ()) -> dict[str, list[Any]]:
     server = ServedModel("http://h:1", "m", inputs, 64, None)
-    arrays, _ = validate_inputs(server, map_columns(server, read_rows(file, is_text=text_columns_for(inputs)), columns))
+    arrays, _ = validate_inputs(server, map_columns(inputs, read_rows(file, is_text=text_columns_for(inputs)), columns))
     return {name: array.tolist() for name, array in arrays.items()}
 
 
@@ -65,9 +64,9 @@ def test_saved_text_round_trips(tmp_path: Path, name: str) -> None:
 @pytest.mark.parametrize(
     ("inputs", "columns", "message"),
     [
-        ((TEXT,), (), "2 columns of text (title, body), 'text' takes 1; say which: --columns A"),
+        ((TEXT,), (), "2 text columns (title, body), expected 1"),
         ((TEXT,), ("lost",), "--columns: there is no 'lost'"),
-        ((TensorMetadata("text", Datatype.BYTES, (3,)),), (), "2 columns of text (title, body), 'text' takes 3"),
+        ((TensorMetadata("text", Datatype.BYTES, (3,)),), (), "2 text columns (title, body), expected 3"),
     ],
 )
 def test_ambiguous_text_columns_are_rejected(
@@ -89,7 +88,7 @@ def test_numeric_array_is_rejected_for_text_input(tmp_path: Path) -> None:
 
 def test_ragged_text_lists_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text(json.dumps([["a", "b"], ["c"]]))
-    with pytest.raises(DataError, match="rows in none of the known forms"):
+    with pytest.raises(DataError, match="unsupported JSON layout"):
         read(tmp_path / "a.json", PAIR)
 
 

@@ -41,6 +41,8 @@ class TensorMetadata:
     """Upper bound of a text element's size, if reported."""
     examples: tuple[str, ...] = ()
     """Valid example texts, for an input that rejects arbitrary text."""
+    columns: tuple[str, ...] = ()
+    """The column names of a tabular input, if reported."""
 
 
 @dataclass(frozen=True)
@@ -112,8 +114,8 @@ def _parse_tensor(document: Mapping[str, Any], parameters: Mapping[str, str | No
     name, shape = document["name"], tuple(document["shape"][1:])
     bounds = (parameters.get(f"{bound}.{name}") for bound in ("max_length", "max_bytes"))
     max_length, max_bytes = (int(bound) if bound else None for bound in bounds)
-    examples = tuple(json.loads(parameters.get(f"examples.{name}") or "[]"))
-    return TensorMetadata(name, Datatype(document["datatype"]), shape, max_length, max_bytes, examples)
+    examples, columns = (tuple(json.loads(parameters.get(f"{key}.{name}") or "[]")) for key in ("examples", "columns"))
+    return TensorMetadata(name, Datatype(document["datatype"]), shape, max_length, max_bytes, examples, columns)
 
 
 def get_json(base: str, path: str) -> Any:

@@ -11,8 +11,8 @@ from ensemble_operator.cli.client.server import resolve_server
 from ensemble_operator.cli.data.files import parse_rows, read_raw
 from ensemble_operator.cli.data.files import save_outputs as save_answer
 from ensemble_operator.cli.data.inputs import DataOptions, to_inputs
-from ensemble_operator.cli.data.tables import text_columns_for
 from ensemble_operator.cli.output import OutputFormat, emit, format_number, note, progress, titled_table
+from ensemble_runtime.util.columns import text_columns_for
 
 if TYPE_CHECKING:
     import numpy as np

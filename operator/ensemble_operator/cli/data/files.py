@@ -13,10 +13,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from zipfile import BadZipFile
 
-from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.data.images import ImageFolder, list_images
-from ensemble_operator.cli.data.tables import (
+from ensemble_operator.cli.output import note, to_json
+from ensemble_runtime.config import Datatype
+from ensemble_runtime.util.tables import (
     Cell,
+    DataError,
     TextColumns,
     decode_text,
     no_text_columns,
@@ -24,8 +26,6 @@ from ensemble_operator.cli.data.tables import (
     read_table,
     to_text_array,
 )
-from ensemble_operator.cli.output import to_json
-from ensemble_runtime.config import Datatype
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -51,13 +51,13 @@ _FORMATS = {
     ".txt": "table",
 }
 _UNSUPPORTED = {
-    ".xlsx": "a workbook; save its sheet as CSV",
-    ".xls": "a workbook; save its sheet as CSV",
-    ".ods": "a workbook; save its sheet as CSV",
-    ".pkl": "pickled, which is never loaded; save the rows as .npz, .parquet or .csv",
-    ".pickle": "pickled, which is never loaded; save the rows as .npz, .parquet or .csv",
-    ".gz": "compressed; unpack it first",
-    ".zip": "compressed; unpack it first",
+    ".xlsx": "workbooks are not supported; save the sheet as CSV",
+    ".xls": "workbooks are not supported; save the sheet as CSV",
+    ".ods": "workbooks are not supported; save the sheet as CSV",
+    ".pkl": "pickle files are never loaded; save the rows as .npz, .parquet or .csv",
+    ".pickle": "pickle files are never loaded; save the rows as .npz, .parquet or .csv",
+    ".gz": "the file is compressed; extract it first",
+    ".zip": "the file is compressed; extract it first",
 }
 
 
@@ -78,7 +78,7 @@ def read_json_lines(text: str, source: str, is_text: TextColumns = no_text_colum
     """
     lines = [(i, line) for i, line in enumerate(text.splitlines(), 1) if line.strip()]
     if not lines:
-        raise DataError(f"{source}: empty; expected a row a line")
+        raise DataError(f"{source}: the file is empty; expected one row per line")
     return _extract_arrays([_parse_json(line, f"{source}: line {i}") for i, line in lines], source, is_text)
 
 
@@ -87,7 +87,7 @@ def _extract_arrays(value: Any, source: str, is_text: TextColumns) -> dict[str, 
     try:
         return _from_any_layout(value, source, is_text)
     except (AttributeError, LookupError, TypeError, ValueError, RecursionError) as error:
-        raise DataError(f"{source}: rows in none of the known forms: {error}") from error
+        raise DataError(f"{source}: unsupported JSON layout: {error}") from error
 
 
 def _parse_json(text: str, source: str) -> Any:
@@ -96,7 +96,7 @@ def _parse_json(text: str, source: str) -> Any:
     except ValueError as error:
         raise DataError(f"{source}: not JSON: {error}") from error
     except RecursionError as error:
-        raise DataError(f"{source}: nested too deep") from error
+        raise DataError(f"{source}: the JSON is nested too deeply") from error
 
 
 def _from_any_layout(value: Any, source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
@@ -139,7 +139,7 @@ def _from_request_tensor(tensor: Mapping[str, Any], source: str, is_text: TextCo
             raise DataError(f"{source}: '{name}': its data is not {tensor['datatype']}")
         return values.reshape(tensor["shape"]).astype(values.dtype if dtype.kind in "iu" else dtype)
     except (KeyError, TypeError, ValueError) as error:
-        raise DataError(f"{source}: input '{name}' of the request: {error!r}") from error
+        raise DataError(f"{source}: invalid request input '{name}': {error!r}") from error
 
 
 def _from_split(value: Mapping[str, Any], source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
@@ -149,7 +149,7 @@ def _from_split(value: Mapping[str, Any], source: str, is_text: TextColumns) -> 
         records = all(isinstance(row, dict) for row in rows)
         return _from_records(rows, source, is_text) if records else {"": _to_array(rows, source, is_text(""))}
     if any(not isinstance(row, list) or len(row) != len(names) for row in rows):
-        raise DataError(f"{source}: a row of `data` has not the {len(names)} values that `columns` names")
+        raise DataError(f"{source}: every row of `data` must have {len(names)} values, one for each of `columns`")
     return {
         str(name): _to_array([row[i] for row in rows], f"{source}: '{name}'", is_text(str(name)))
         for i, name in enumerate(names)
@@ -161,7 +161,7 @@ def _from_nested(value: Mapping[str, Mapping[str, Any]], source: str, is_text: T
     inner = {key for column in value.values() for key in column}
     outer_counts, inner_counts = (all(key.isdecimal() for key in keys) for keys in (value.keys(), inner))
     if outer_counts == inner_counts:
-        raise DataError(f"{source}: its rows and its columns look alike; save it with orient='records'")
+        raise DataError(f"{source}: cannot distinguish rows from columns; save the file with orient='records'")
     if outer_counts:
         return _from_records(list(value.values()), source, is_text)
     rows = list(next(iter(value.values())))
@@ -189,7 +189,7 @@ def _to_array(values: Any, source: str, text: bool = False) -> NDArray[Any]:
         array = np.asarray(values)
         return np.asarray(values, np.float64) if array.dtype == object else array
     except (ValueError, TypeError, OverflowError) as error:
-        raise DataError(f"{source}: no array of numbers: {error}") from error
+        raise DataError(f"{source}: not a numeric array: {error}") from error
 
 
 def read_parquet(raw: bytes, source: str, is_text: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
@@ -242,7 +242,7 @@ def _import_pyarrow() -> tuple[Any, Any]:
         import pyarrow
         import pyarrow.parquet
     except ImportError as error:
-        raise DataError("Parquet needs a further package: pip install 'ensemblectl[data]'") from error
+        raise DataError("Parquet requires pyarrow; pip install 'ensemblectl[data]'") from error
     return pyarrow, pyarrow.parquet
 
 
@@ -311,7 +311,7 @@ def parse_rows(content: RawFile, text_format: TextFormat, is_text: TextColumns) 
             return read_parquet(raw, source, is_text)
     text = decode_text(raw, source, text_format.encoding)
     if kind == "table" or (kind is None and not text.lstrip().startswith(("{", "["))):
-        return read_table(text, source, text_format.decimal, is_text)
+        return read_table(text, source, text_format.decimal, is_text, note)
     return (read_json_lines if _is_json_lines(text, kind) else read_json)(text, source, is_text)
 
 
@@ -338,8 +338,8 @@ def _read_numpy(raw: bytes, source: str, kind: str) -> Arrays:
         return {"": loaded} if isinstance(loaded, np.ndarray) else {name: loaded[name] for name in loaded.files}
     except (OSError, ValueError, EOFError, BadZipFile) as error:
         if "Object arrays" in str(error):  # typically a pandas string column
-            raise DataError(f"{source}: holds Python's objects; save text as text: array.astype(str)") from error
-        raise DataError(f"{source}: not {kind} with numbers in it: {error}") from error
+            raise DataError(f"{source}: object arrays are never loaded; save text with array.astype(str)") from error
+        raise DataError(f"{source}: not a valid .{kind} file: {error}") from error
 
 
 def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = ()) -> None:
@@ -369,7 +369,7 @@ def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = ()) -> None:
                     lines.writelines(to_json(row) + "\n" for row in _to_records(arrays, names))
             case ".npy":
                 if len(arrays) != 1:
-                    raise DataError(f"{file}: .npy holds one array, the answer has {', '.join(arrays)}; save an .npz")
+                    raise DataError(f"{file}: .npy holds one array, but the outputs are {', '.join(arrays)}; use .npz")
                 np.save(file, next(iter(arrays.values())), allow_pickle=False)
             case _:
                 np.savez(file, allow_pickle=False, **dict(arrays))

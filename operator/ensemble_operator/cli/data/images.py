@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
-from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.options import MEAN_AND_STD, Normalization, PixelRange
+from ensemble_runtime.util.tables import DataError
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
