@@ -214,6 +214,8 @@ def _serve_sequentially(arena: Arena, process: int, doorbell: Doorbell, workers:
     while True:
         # The member with the largest backlog goes first; see `device_turns`.
         worker = workers[0] if len(workers) == 1 else max(workers, key=Worker.backlog)
+        if worker.pause_if_redundant():
+            continue
         if worker.waiting():
             worker.process_batch()
             should_spin = spins and worker.last_batch_short

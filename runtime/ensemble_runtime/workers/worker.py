@@ -44,6 +44,7 @@ from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, ring, wait_for_r
 from ensemble_runtime.shm.member_queue import MemberLock, QueueConsumer
 from ensemble_runtime.shm.request_table import BEGAN, CELL_SHIFT, ENDED, TAKEN
 from ensemble_runtime.shm.rings import WORDS, Entries, entry_rows, entry_rows_from_words, group_by_input_shape
+from ensemble_runtime.workers.consolidation import BatchConsolidator
 from ensemble_runtime.workers.device_turns import DeviceLock, is_device_shared
 from ensemble_runtime.workers.failures import FailureBackoff, split_reports_by_member
 from ensemble_runtime.workers.instances import ModelInstance, VariableShapeAdapter
@@ -114,7 +115,7 @@ class Worker:
         self._fixed = all(spec.fixed for spec in (*config.inputs, *config.outputs))
         self._times = [found for each in self._cells if (found := BatchTimeRecorder.of(arena, each)) is not None]
         self._backoff = FailureBackoff(arena, doorbells, cell)
-        self._lone_rows = InlineCombiner.of(arena, doorbells, cell)
+        self._inline_combiner = InlineCombiner.of(arena, doorbells, cell)
         self._model = instance.model(cell)
         self._sums = bool(summed_groups(config)) and len(self._cells) > 1
         """Whether it sums its members, and writes per-member outputs only on request."""
@@ -127,6 +128,8 @@ class Worker:
         needs_lock = kind is not DeviceKind.GPU and is_device_shared(arena, cell)
         self._device_lock = DeviceLock(arena, doorbells, device, cell) if needs_lock else None
         self._on_cpu = kind is DeviceKind.CPU
+        oversubscribed = self._on_cpu and not doorbells.spins and not needs_lock
+        self._consolidator = BatchConsolidator(arena, cell, self._consumer) if oversubscribed else None
         self.last_batch_short = False
         """Whether the last batch was short."""
         self.last_batch_large = False
@@ -159,6 +162,10 @@ class Worker:
     def backlog(self) -> int:
         """Return the cell's scheduling priority within its process; 0 during a backoff."""
         return 0 if self._backoff.backing_off and self.backoff_remaining() else self._consumer.backlog()
+
+    def pause_if_redundant(self) -> bool:
+        """Pause briefly if another cell of the fused group is about to take the queued rows; return whether it did."""
+        return self._consolidator is not None and self._consolidator.pause_if_redundant()
 
     def park(self) -> None:
         """Hand queued work and a shared device to other processes before this one sleeps."""
@@ -233,6 +240,8 @@ class Worker:
             counters[BUSY_NANOSECONDS] += own
         self.last_batch_short = spent < _SHORT_BATCH_SECONDS * 1e9
         self.last_batch_large = self._on_cpu and count >= _LARGE_BATCH_ENTRIES
+        if self._consolidator is not None:
+            self._consolidator.row_nanoseconds = spent / rows
         if entries is not None:
             self._backoff.record(entries[:, CODE])
             consumer.report(entries if len(self._cells) == 1 else self._split_by_member(entries))
@@ -242,7 +251,7 @@ class Worker:
             consumer.report_arrived(count)
             # A GPU's process can start its next batch while the combiner runs; on a CPU the two only compete.
             at_once = self.last_batch_short or self._on_cpu
-            if not (at_once and self._lone_rows is not None and self._lone_rows.combine(count)):
+            if not (at_once and self._inline_combiner is not None and self._inline_combiner.combine(count)):
                 ring(self._combiner)
         consumer.mark_announced()
 
