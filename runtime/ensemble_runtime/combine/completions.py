@@ -113,7 +113,7 @@ class OutputAccumulators:
             for o, accumulator in enumerate(self._accumulators):
                 combine_at_once(accumulator, self._outputs[o], rows, values[o])
         except Exception:  # a stacking model or a plug-in may raise anything
-            logger.warning("combination failed for a batch; trying one request at a time")
+            logger.warning("combination failed for a batch; retrying each request separately")
             return False
         return True
 

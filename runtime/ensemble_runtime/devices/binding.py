@@ -108,7 +108,7 @@ def _bind_gpu(device: Device) -> str:
     # CUDA reads CUDA_VISIBLE_DEVICES once, at initialization, which torch may already have triggered.
     if "torch" in sys.modules:
         raise DeviceUnavailableError(
-            f"{device.name}: torch is imported already; bind the process before it loads a model"
+            f"{device.name}: torch is already imported; bind the process before it loads a model"
         )
     if device.uuid is None:
         raise DeviceUnavailableError(f"{device.name}: a GPU needs its `uuid` (GPU-... or MIG-...)")

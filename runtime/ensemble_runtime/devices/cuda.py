@@ -77,7 +77,7 @@ class CudaContext:
         try:
             self._library = ctypes.CDLL(LIBRARY)
         except OSError as error:
-            raise DeviceUnavailableError(f"{LIBRARY} is not there: {error}; install NVIDIA's driver") from error
+            raise DeviceUnavailableError(f"{LIBRARY} cannot be loaded: {error}; install NVIDIA's driver") from error
         device, context = c_int(), c_void_p()
         try:
             self.calls = {name: self._load_function(name, types) for name, types in _FUNCTIONS.items()}
@@ -87,7 +87,9 @@ class CudaContext:
             self._context = context
             self.make_current()
         except (CudaError, AttributeError) as error:
-            raise DeviceUnavailableError(f"CUDA does not start: {error}; check the driver with nvidia-smi") from error
+            raise DeviceUnavailableError(
+                f"CUDA failed to initialize: {error}; check the driver with nvidia-smi"
+            ) from error
 
     def make_current(self) -> None:
         """Make the context current on the calling thread."""

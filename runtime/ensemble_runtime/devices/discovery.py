@@ -64,7 +64,7 @@ def discover(
     for gpu, size in zip(found, memory, strict=True):
         if size <= 0:
             free, kept = max(0, gpu.free_bytes) >> 20, gpu_reserve_bytes >> 20
-            logger.warning("%s is left out: %d MiB of its memory are free, %d are kept back", gpu.uuid, free, kept)
+            logger.warning("skipping %s: %d MiB of its memory are free, and %d MiB are reserved", gpu.uuid, free, kept)
     gpus = (
         Device(name=f"gpu{i}", kind=DeviceKind.GPU, type=gpu.product, memory_bytes=size, uuid=gpu.uuid)
         for i, (gpu, size) in enumerate(zip(found, memory, strict=True))
@@ -183,7 +183,7 @@ def _gpu_by_type(device: Device, gpus: Sequence[Gpu]) -> Gpu | None:
     same_type = next((gpu for gpu in gpus if gpu.product == device.type), None)
     if same_type is None and gpus:
         logger.warning(
-            "a GPU of another type than was planned",
+            "the GPU type differs from the planned one",
             extra={"device": device.name, "planned": device.type, "got": gpus[0].product},
         )
     return same_type or next(iter(gpus), None)

@@ -121,7 +121,7 @@ def available_gpus() -> tuple[Gpu, ...]:
     found = gpus()
     for gpu in found:
         if gpu.taken:
-            logger.warning("%s is left out: it admits one process (its compute mode), and has one", gpu.uuid)
+            logger.warning("skipping %s: its compute mode is Exclusive_Process, and it is in use", gpu.uuid)
     return tuple(gpu for gpu in found if not gpu.taken)
 
 
@@ -158,12 +158,12 @@ def _nvml() -> Iterator[bool]:
         return
     except pynvml.NVMLError as error:
         raise DeviceUnavailableError(
-            f"NVML does not start: {error}; check the NVIDIA driver with nvidia-smi"
+            f"NVML failed to initialize: {error}; check the NVIDIA driver with nvidia-smi"
         ) from error
     try:
         yield True
     except pynvml.NVMLError as error:
-        raise DeviceUnavailableError(f"NVML fails: {error}; check the NVIDIA driver with nvidia-smi") from error
+        raise DeviceUnavailableError(f"NVML call failed: {error}; check the NVIDIA driver with nvidia-smi") from error
     finally:
         pynvml.nvmlShutdown()
 
@@ -184,7 +184,7 @@ def _query_gpu(index: int) -> _PhysicalGpu | None:
         handle = pynvml.nvmlDeviceGetHandleByIndex(index)
         mode = _compute_mode(handle)
         if mode == pynvml.NVML_COMPUTEMODE_PROHIBITED:
-            logger.warning("GPU %d is left out: its compute mode is Prohibited", index)
+            logger.warning("skipping GPU %d: its compute mode is Prohibited", index)
             return None
         bus, instances = _pci_bus_id(handle), _mig_instances(handle)
         parts = [handle] if instances is None else instances
@@ -194,7 +194,7 @@ def _query_gpu(index: int) -> _PhysicalGpu | None:
     except _DRIVER_ERRORS:
         raise
     except pynvml.NVMLError as error:  # a GPU that fell off the bus must not hide the others
-        logger.warning("GPU %d is left out: %s", index, error)
+        logger.warning("skipping GPU %d: %s", index, error)
         return None
 
 

@@ -68,7 +68,7 @@ def _host_available_memory(root: Path) -> int:
     for line in _read_text(root / "proc/meminfo").splitlines():
         if line.startswith("MemAvailable:"):
             return int(line.split()[1]) * 1024
-    raise OSError("/proc/meminfo does not tell MemAvailable; Linux 3.14 or later is needed")
+    raise OSError("/proc/meminfo has no MemAvailable; Linux 3.14 or later is needed")
 
 
 def _read_stat(file: Path, key: str) -> int:

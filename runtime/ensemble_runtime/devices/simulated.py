@@ -31,10 +31,14 @@ class SimulatedClock:
         stated: dict[str, dict[int, float]] = getattr(device, stage)
         points = sorted(stated.get(member, {}).items())
         if not points and stage == "seconds":
-            raise ManifestError(f"{where}: no point for member '{member}'; expected batch size: seconds")
+            raise ManifestError(
+                f"{where}: no latency is configured for member '{member}'; expected batch size: seconds"
+            )
         for size, seconds in points:
             if size < 1 or not 0 <= seconds < float("inf"):
-                raise ManifestError(f"{where}.{member}: {size}: {seconds} is no batch size with its seconds")
+                raise ManifestError(
+                    f"{where}.{member}: {size}: {seconds} is not a valid pair of batch size and seconds"
+                )
         points = points or [(1, 0.0)]
         self._sizes = [size for size, _ in points]
         self._seconds = [seconds for _, seconds in points]

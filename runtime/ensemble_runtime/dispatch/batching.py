@@ -148,12 +148,14 @@ class Batcher:
     def lease(self, rows: int, shapes: Sequence[tuple[int, ...]]) -> RowLease:
         """See `port.Pipeline.lease`."""
         if rows > self.max_rows:
-            raise RequestTooLargeError(f"{rows} rows are more than a request may have, {self.max_rows}")
+            raise RequestTooLargeError(f"{rows} rows exceed the limit per request of {self.max_rows}")
         if not self._slots:
             raise OverloadedError(f"{self.in_flight} requests are in the pipeline; try again later", _RETRY_AFTER)
         base = self._rows.take(rows)
         if base is None:
-            raise OverloadedError(f"no room for {rows} rows: {self._rows.free} are free; try again later", _RETRY_AFTER)
+            raise OverloadedError(
+                f"the queue is full: {rows} rows are needed, {self._rows.free} are free; try again later", _RETRY_AFTER
+            )
         lease = RowLease(self._tensors, self._slots.pop(), base, rows, shapes)
         self._leases[lease.slot] = lease
         self._held[0] += 1
@@ -340,7 +342,7 @@ class Batcher:
             if done is not None:
                 done(outcome)
         except Exception:
-            logger.exception("an answer could not be delivered")
+            logger.exception("a response could not be delivered")
             self.release(lease)
 
     # -- deadlines -----------------------------------------------------------------------------------------------------

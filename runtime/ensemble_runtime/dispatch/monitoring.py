@@ -47,7 +47,7 @@ class HealthReader:
             reasons.append(f"still starting {', '.join(late)}{self._format_errors(late)}".rstrip())
         if "combiner" not in processes:
             detail = f"; its last error: {text}" if (text := arena.combiner_error.get()) else ""
-            reasons.append(f"the combination process is being restarted{detail}")
+            reasons.append(f"the combiner is restarting{detail}")
         queued = {name: queued_rows(arena, m) for name, m in zip(self._names, arena.geometry.leaders, strict=True)}
         remotes = tuple(self._remote(i) for i in range(len(self._config.remotes)))
         held = sum(held[0] for held in arena.gateway_tables.held)

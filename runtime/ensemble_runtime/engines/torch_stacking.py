@@ -40,7 +40,7 @@ def _has_stacked(args: Any) -> bool:
 def _shift_axis(axis: Any) -> Any:
     """Map an axis of a member's tensor to the stacked tensor. Negative axes are unchanged."""
     if axis is None:
-        raise UnstackableError("an operator over all axes")
+        raise UnstackableError("cannot fuse an operator over all axes")
     if isinstance(axis, list):
         return list(map(_shift_axis, axis))
     return axis + 1 if axis >= 0 else axis
@@ -118,14 +118,14 @@ def _add(one: Any, other: Any) -> StackedTensor:
 
 def _addmm(bias: Any, x: Any, weight: Any, beta: float = 1, alpha: float = 1) -> StackedTensor:
     if beta != 1 or alpha != 1:
-        raise UnstackableError("addmm with factors")
+        raise UnstackableError("cannot fuse addmm with scale factors")
     transposed_weights = StackedTensor(weight.all.transpose(1, 2)) if isinstance(weight, StackedTensor) else weight.t()
     return _linear(x, transposed_weights, bias)
 
 
 def _matmul(one: Any, other: Any) -> StackedTensor:
     if min(_rank(one), _rank(other)) < 2:
-        raise UnstackableError("a product of a matrix and a vector")
+        raise UnstackableError("cannot fuse a matrix-vector product")
     if isinstance(other, StackedTensor) and other.rank == 2:
         return _linear(one, StackedTensor(other.all.transpose(1, 2)))
     return StackedTensor(torch.matmul(*_align([one, other])))
@@ -164,7 +164,7 @@ def _batch_norm(
     x: Any, scale: Any, shift: Any, mean: Any, variance: Any, train: bool, _: float, eps: float, __: Any = None
 ) -> StackedTensor:
     if train:
-        raise UnstackableError("a batch norm that trains")
+        raise UnstackableError("cannot fuse batch normalization in training mode")
     like = next(value for value in (x, scale, shift, mean, variance) if isinstance(value, StackedTensor))
     factor = torch.rsqrt(_as_stacked(variance, like) + eps)
     if scale is not None:
@@ -191,7 +191,7 @@ def _convolution(
     *__: Any,
 ) -> StackedTensor:  # fmt: skip
     if transposed or not isinstance(weight, StackedTensor):
-        raise UnstackableError("a convolution of another kind")
+        raise UnstackableError("cannot fuse this kind of convolution")
     kernels, per_member = weight.all.flatten(0, 1), None if bias is None else _as_stacked(bias, weight).flatten()
     if not isinstance(x, StackedTensor) and groups == 1:
         images = x
@@ -211,7 +211,7 @@ def _attention(
 ) -> StackedTensor:  # fmt: skip
     like = next(args for args in (query, key, value) if isinstance(args, StackedTensor))
     if like.rank != 4 or dropout:
-        raise UnstackableError("attention of another kind")
+        raise UnstackableError("cannot fuse this kind of attention")
     if mask is not None and _rank(mask) > 2:
         mask = _as_stacked(mask, like).flatten(0, 1)
     per_member = [_as_stacked(args, like).flatten(0, 1) for args in (query, key, value)]
@@ -223,7 +223,7 @@ def _attention(
 
 def _embedding(table: Any, indices: Any, *_: Any) -> StackedTensor:
     if isinstance(indices, StackedTensor):
-        raise UnstackableError("places that members look up for themselves")
+        raise UnstackableError("cannot fuse a lookup whose indices differ between members")
     concatenated = table.all.movedim(0, 1).flatten(1, 2)
     result = functional.embedding(indices, concatenated).unflatten(-1, (table.all.shape[0], -1))
     return StackedTensor(result.movedim(-2, 0))
@@ -235,7 +235,7 @@ def _lstm(
 ) -> list[Any]:  # fmt: skip
     """Run an LSTM step by step, for all members at once."""
     if train or bidirectional or not biases or len(weights) != 4 * layers or _rank(x) != 3:
-        raise UnstackableError("an LSTM of another kind")
+        raise UnstackableError("cannot fuse this kind of LSTM")
     last: list[list[torch.Tensor]] = [[], []]
     for layer in range(layers):
         input_weights, hidden_weights, *shifts = weights[4 * layer : 4 * layer + 4]
@@ -299,13 +299,13 @@ def _repeat(x: StackedTensor, sizes: Sequence[Any]) -> StackedTensor:
 
 def _pad(x: StackedTensor, sizes: Sequence[int], mode: str = "constant", value: float | None = None) -> StackedTensor:
     if mode != "constant":  # other modes depend on the tensor's rank
-        raise UnstackableError("a border of another kind")
+        raise UnstackableError("cannot fuse this kind of padding")
     return StackedTensor(functional.pad(x.all, sizes, mode, value))
 
 
 def _roll(x: StackedTensor, by: Sequence[int], axes: Sequence[int]) -> StackedTensor:
     if not axes:
-        raise UnstackableError("an operator over all axes")
+        raise UnstackableError("cannot fuse an operator over all axes")
     return StackedTensor(x.all.roll(by, _shift_axis(axes)))
 
 
@@ -319,7 +319,7 @@ def _index(x: Any, indices: Sequence[Any]) -> StackedTensor:
     if _has_stacked(indices) or is_indexed != sorted(
         is_indexed, reverse=is_indexed[0]
     ):  # the result axes would precede the member axis
-        raise UnstackableError("an index of another kind")
+        raise UnstackableError("cannot fuse this kind of indexing")
     result: torch.Tensor = torch.ops.aten.index(x.all, [None, *indices])
     return StackedTensor(result)
 
@@ -437,7 +437,7 @@ def _size(args: Sequence[Any]) -> Any:
 
 def _call_along_axes(call: Callable[[Sequence[Any]], Any], arguments: Sequence[str], args: Sequence[Any]) -> Any:
     if not _AXIS_ARGUMENTS & set(arguments):
-        raise UnstackableError("an operator over all axes")
+        raise UnstackableError("cannot fuse an operator over all axes")
     moved = (
         _shift_axis(value) if name in _AXIS_ARGUMENTS else value for name, value in zip(arguments, args, strict=True)
     )
@@ -555,7 +555,7 @@ def _build_steps(graphs: Sequence[Any], device: torch.device) -> tuple[list[_Ste
             else:
                 result.append(node)
     if len(set(map(len, nodes))) > 1:
-        raise UnstackableError("graphs of several lengths")
+        raise UnstackableError("the graphs differ in length")
 
     stacks: dict[tuple[int, ...], Any] = {}
 
@@ -570,14 +570,14 @@ def _build_steps(graphs: Sequence[Any], device: torch.device) -> tuple[list[_Ste
             return stacks[key]
         indices = {per_member.get(name) for name, per_member in zip(value_names, names, strict=True)}
         if len(indices) > 1 or None in indices:
-            raise UnstackableError("graphs that are not alike")
+            raise UnstackableError("the graphs differ in structure")
         return _Value(indices.pop() or "")
 
     steps = []
     for matching in zip(*nodes, strict=True):
         first = matching[0]
         if len({node.kind() for node in matching}) > 1:
-            raise UnstackableError("graphs of several operators")
+            raise UnstackableError("the graphs use different operators")
         produced = _names(first.outputs())
         for node, per_member in zip(matching, names, strict=True):
             per_member |= zip(_names(node.outputs()), produced, strict=True)
@@ -600,19 +600,19 @@ def _stack_constants(each: Sequence[Any], device: torch.device) -> Any:
         return device if isinstance(first, torch.device) else first
     if isinstance(first, torch.Tensor):
         if any(tensor.shape != first.shape for tensor in each):
-            raise UnstackableError("weights of several shapes")
+            raise UnstackableError("the weights differ in shape")
         matching = all(torch.equal(first, tensor) for tensor in each)
         if first.is_floating_point() and (first.dim() or not matching):
             return StackedTensor(torch.stack(list(each)).to(device))
         if not matching:
-            raise UnstackableError("constants that differ")
+            raise UnstackableError("the constants differ")
         return first.to(device) if first.dim() else first  # shape arithmetic stays on the host
     if isinstance(first, list) and any(isinstance(part, torch.Tensor) for part in first):
         return [_stack_constants(parts, device) for parts in zip(*each, strict=True)]
     if isinstance(first, float) and any(constant != first for constant in each):
         return StackedTensor(torch.tensor(each, device=device))
     if any(constant != first for constant in each):
-        raise UnstackableError("constants that differ")
+        raise UnstackableError("the constants differ")
     return device if isinstance(first, torch.device) else first
 
 

@@ -165,10 +165,10 @@ class _PerOperatorBenchmark:
         for identical in kinds.values():
             try:
                 if (size := _gpu_bytes(graph, identical)) > budget:
-                    raise OutOfMemoryError(f"{size} bytes, and there is room for {budget}")
+                    raise OutOfMemoryError(f"{size} bytes exceed the budget of {budget}")
                 self._seconds |= _time_operator_group(graph, identical, own, device)
             except (ModelInvalidError, OutOfMemoryError) as error:
-                logger.info("%s computes no %s: %s", device.name, identical[0], error)
+                logger.info("%s cannot execute %s: %s", device.name, identical[0], error)
 
     def seconds(self) -> Seconds:
         """Return the seconds of each operator that fits."""
@@ -275,7 +275,7 @@ class _TimedProgram:
             except ModelInvalidError as error:
                 if not skip_unsupported:
                     raise
-                logger.info("%s computes no %s: %s", device.name, subgraph.op_type, error)
+                logger.info("%s cannot execute %s: %s", device.name, subgraph.op_type, error)
         supported = [(run, call) for run, call in zip(program.runs, calls, strict=True) if call.subgraph in sessions]
         self.runs = tuple(run for run, _ in supported)
         bound = [(sessions[call.subgraph], call.names) for _, call in supported]
@@ -303,7 +303,7 @@ class _TimedProgram:
         except DeviceUnavailableError:
             raise
         except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-            raise classify_error(error, f"cannot be computed in parts: {summarize_error(error)}") from error
+            raise classify_error(error, f"cannot be executed as subgraphs: {summarize_error(error)}") from error
 
 
 def _time_steps(steps: Sequence[Callable[[], None]]) -> list[float]:

@@ -201,7 +201,7 @@ def load_partitioned(
         winner = _PartitionBenchmark(target, ()).challenge(best, engine.bind(target))
         if winner is not None:
             best = winner
-            logger.info("member on both devices' threads", extra=target.log_fields)
+            logger.info("member runs unpartitioned on the threads of both devices", extra=target.log_fields)
     limit = target.partition.latency_ms
     if limit is not None and (took := 1000 * time_models([best], target.full_batch)[0]) > limit:
         logger.warning("a batch takes %.3g ms, latencyMs permits %.3g", took, limit, extra=target.log_fields)
@@ -238,10 +238,10 @@ def load_split(
     """
     if not format_info(member.model.format).supports_partitioning:
         raise ModelInvalidError(
-            f"member '{member.name}': only ONNX is computed on two devices, not {member.model.format}"
+            f"member '{member.name}': only ONNX models can be partitioned, not {member.model.format}"
         )
     if not all(spec.fixed for spec in inputs):
-        raise ModelInvalidError(f"member '{member.name}': inputs of variable length are not computed on two devices")
+        raise ModelInvalidError(f"member '{member.name}': models with variable-length inputs cannot be partitioned")
     target = PartitionTarget(member, path, inputs, outputs, devices, batch_size)
     try:
         best = _select_model(target, reserved_bytes)
@@ -291,12 +291,12 @@ class _PartitionBenchmark(Benchmark[Any]):
 
     def _on_reject(self, engine: str, reason: str | Exception) -> None:
         if isinstance(reason, str):
-            self.target.warn(f"a partition answers otherwise than the whole model, and is not used: {reason}")
+            self.target.warn(f"discarding a partition whose outputs differ from the whole model's: {reason}")
         elif self.target.minimizes_memory or not isinstance(reason, (ModelInvalidError, OutOfMemoryError)):
             raise reason
         else:
-            label = "a partition" if engine == _SPLIT_ENGINE else "what both devices' threads compute"
-            self.target.warn(f"{label} is left out: {reason}")
+            label = "a partition" if engine == _SPLIT_ENGINE else "the multithreaded model"
+            self.target.warn(f"skipping {label}: {reason}")
 
 
 def _close(model: Model | None) -> None:
@@ -338,7 +338,7 @@ def _select_for_memory(target: PartitionTarget, candidates: _BoundProposals, ben
             model = benchmark.challenge(None, replace(candidate, max_time_ratio=None, propagates_out_of_memory=True))
         except OutOfMemoryError as error:
             memory_error = str(error)
-            target.warn(f"planned again with less room: {memory_error}")
+            target.warn(f"replanning with a smaller memory budget: {memory_error}")
             continue
         return model or target.load_whole(target.devices[target.is_on_gpu and proposal.exceeds_budget])
     if memory_error:
@@ -359,7 +359,7 @@ def _select_for_gpu_latency(
         try:
             (benchmark.reference_seconds,) = time_models([target.load_whole(gpu)], target.full_batch)
         except (ModelInvalidError, OutOfMemoryError) as error:
-            target.warn(f"the whole model is left out: {error}")
+            target.warn(f"skipping the unpartitioned model: {error}")
     fallback = gpu if math.isfinite(benchmark.reference_seconds) else cpu
     return benchmark.challenge(None, candidate) or target.load_whole(fallback)
 
@@ -390,7 +390,7 @@ def _generate_proposals(target: PartitionTarget, names: TensorNames, budget: int
     except ModelInvalidError as error:
         if target.minimizes_memory:
             raise
-        target.warn(f"served whole: {error}")
+        target.warn(f"serving without partitioning: {error}")
         return
     if target.minimizes_memory or target.is_on_gpu:
         return

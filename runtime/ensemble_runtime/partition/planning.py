@@ -243,7 +243,7 @@ def replan(variants: Sequence[GraphVariant], wanted: Partition, costs: CostModel
     found = [choice for variant in variants for choice in _pareto_candidates(variant)]
     within = [choice for choice in found if costs.fits(choice)]
     best = min(within, key=_latency_key) if within else min(found, key=_memory_key)
-    logger.warning("%s; what takes %.3g ms serves", reason, best.schedule.makespan * 1000)
+    logger.warning("%s; using a schedule that takes %.3g ms", reason, best.schedule.makespan * 1000)
     return best
 
 
@@ -268,7 +268,7 @@ def measure_variants(
         try:
             found.append(costs.of(graph, steps))
         except ModelInvalidError as error:
-            logger.warning("not opened into chunks of %s time steps: %s", steps, error)
+            logger.warning("cannot split into chunks of %s time steps: %s", steps, error)
     on_progress(1 + len(others), 1 + len(others))
     return found
 
@@ -331,7 +331,7 @@ def _select_candidate(found: list[Candidate], wanted: Partition, costs: CostMode
             try:
                 choice = costs.remeasure(choice)
             except ModelInvalidError as error:
-                logger.warning("a placement is left out: %s", error)
+                logger.warning("skipping a placement: %s", error)
                 continue
         measured = choice.schedule.makespan
         fastest = min(fastest, measured)
@@ -341,10 +341,10 @@ def _select_candidate(found: list[Candidate], wanted: Partition, costs: CostMode
             tries[id(variant)] += 1
             waiting += _smallest_candidates(variant, limit * predicted / measured)
     if not found:
-        raise NoScheduleError(f"no schedule takes as few as {costs.budget} bytes of {costs.devices[SCARCE].name}")
+        raise NoScheduleError(f"no schedule fits into {costs.budget} bytes of {costs.devices[SCARCE].name}")
     if best is None:
         raise NoScheduleError(
-            f"the quickest schedule takes {fastest * 1000:.3g} ms, latencyMs permits {limit * 1000:.3g}"
+            f"the fastest schedule takes {fastest * 1000:.3g} ms, latencyMs permits {limit * 1000:.3g}"
         )
     return best
 

@@ -62,13 +62,15 @@ class PartitionRequest(Schema):
 
     member: Member
     batch_sizes: tuple[BatchSize, ...] = Field((1,), min_length=1)
-    inputs: tuple[TensorSpec, ...] = Field((), description="The model's inputs in order; variable ones at their most.")
-    shapes: dict[str, tuple[int, ...]] = Field({}, description="Of inputs, rows included, that the model leaves open.")
-    devices: tuple[Device, Device] = Field(description="The scarce one first.")
-    simulated: SimulatedGpu | None = Field(None, description="Costs of the first device, which is not there then.")
-    chart: bool = Field(
-        True, description="The schedule's bars, the curve and the proof; otherwise, for a profile, what a cell takes."
+    inputs: tuple[TensorSpec, ...] = Field(
+        (), description="The model's inputs in order; variable ones at their maximum size."
     )
+    shapes: dict[str, tuple[int, ...]] = Field(
+        {}, description="Shapes, including the batch axis, of inputs with dynamic dimensions."
+    )
+    devices: tuple[Device, Device] = Field(description="The memory-constrained device comes first.")
+    simulated: SimulatedGpu | None = Field(None, description="Simulated costs that replace the first device.")
+    chart: bool = Field(True, description="Whether to report the full schedule, or only what a profile needs.")
 
 
 def report_partitions(
@@ -100,7 +102,7 @@ def report_partitions(
         release_cores(gpu, request.devices[1])
         before = _free_bytes(gpu)
     if request.devices[1].kind is not DeviceKind.CPU:
-        raise ManifestError(f"{request.devices[1].name}: the second device has to be a set of cores")
+        raise ManifestError(f"{request.devices[1].name}: the second device must be a CPU set")
     costs = CostModel(request.devices, request.simulated)
     if gpu is not None:  # this process now has a CUDA context, as a worker will
         costs.budget = min(costs.budget, _free_bytes(gpu))
@@ -136,7 +138,9 @@ def _to_cell(request: PartitionRequest, path: Path, graph: Graph, rows: int, res
 def _to_spec(tensor: Tensor) -> TensorSpec:
     datatype = next((x for x in Datatype if np.dtype(x.numpy) == tensor.datatype), None)
     if datatype is None or not tensor.shape:
-        raise ModelInvalidError(f"'{tensor.name}' is {tensor.datatype} {list(tensor.shape)}, which no row can be")
+        raise ModelInvalidError(
+            f"'{tensor.name}' is {tensor.datatype} {list(tensor.shape)}, which is not a valid row type"
+        )
     return TensorSpec(name=tensor.name, datatype=datatype, shape=tensor.shape[1:])
 
 
@@ -174,7 +178,7 @@ def _plan_with_retries(
             break
         except OutOfMemoryError as error:
             memory_error = str(error)
-            logger.warning("planned again with less room: %s", memory_error)
+            logger.warning("replanning with a smaller memory budget: %s", memory_error)
     raise OutOfMemoryError(memory_error)
 
 
@@ -201,7 +205,7 @@ def _plan_and_measure(
         except ModelInvalidError as error:
             if (whole := planned.baselines[SCARCE]) is None:
                 raise
-            logger.warning("a partition is left out: %s", error)
+            logger.warning("skipping a partition: %s", error)
             planned, ran = replace(planned, choice=whole), None
         pinned = not request.simulated and are_pinned_cpus(request.devices)
         threads = time_multithreaded(measured[0].graph, request.devices) if pinned else None
@@ -373,6 +377,6 @@ def _input_shapes(model: onnx.ModelProto, request: PartitionRequest, rows: int) 
             sizes[0] = rows
         if not all(sizes):
             written = ", ".join(dim.dim_param or str(dim.dim_value) for dim in dims)
-            raise ManifestError(f"input '{value.name}' has shape [{written}]; say how large it is")
+            raise ManifestError(f"input '{value.name}' has shape [{written}]; specify its dimensions")
         found[value.name] = tuple(size for size in sizes if size is not None)
     return found

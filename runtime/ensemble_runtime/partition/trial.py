@@ -168,7 +168,7 @@ def reference_batches(whole: Model, inputs: Sequence[TensorSpec], rows: int) -> 
     except EnsembleError:
         raise
     except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-        raise classify_error(error, f"fails on made-up rows: {summarize_error(error)}") from error
+        raise classify_error(error, f"fails on synthetic inputs: {summarize_error(error)}") from error
 
 
 def mismatch(model: Model, batches: Sequence[ReferenceBatch], tolerance: float) -> str | None:
@@ -187,11 +187,11 @@ def mismatch(model: Model, batches: Sequence[ReferenceBatch], tolerance: float) 
             found = model.predict(batch.batch)
         except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
             if is_out_of_memory(error):
-                raise classify_error(error, f"has no room: {summarize_error(error)}") from error
-            return f"it fails where the whole one does not: {summarize_error(error)}"
+                raise classify_error(error, f"is out of memory: {summarize_error(error)}") from error
+            return f"it fails on inputs that the whole model accepts: {summarize_error(error)}"
         for i, (expected, actual) in enumerate(zip(batch.expected, found, strict=True)):
             if (excess := _relative_error(actual, expected, tolerance)) is not None:
-                most = f"by up to {excess:.2g} of its largest number"
+                most = f"by up to {excess:.2g} of its largest value"
                 return f"output {i} differs {most} in batch {count} of {len(batches)}"
     return None
 

@@ -68,7 +68,7 @@ class GpuProfiler:
         try:
             return self._stream_model.create_executor([size])
         except Exception as error:  # usually out of memory
-            logger.warning("batches of %d are measured with copies that block: %s", size, summarize_error(error))
+            logger.warning("batches of %d are profiled with synchronous copies: %s", size, summarize_error(error))
             return None
 
 
@@ -76,7 +76,7 @@ def _build_stream_model(member: Member, rows: SyntheticBatches) -> StreamModel |
     try:
         device_inputs = DeviceInputs(CudaContext(), rows.adapter.inputs)
     except EnsembleError as error:
-        logger.warning("member '%s' is measured with copies that block: %s", member.name, error)
+        logger.warning("member '%s' is profiled with synchronous copies: %s", member.name, error)
         return None
     for candidate in stream_candidates(rows.adapter, device_inputs):
         try:
@@ -132,7 +132,7 @@ def measure_fused_on_gpu(
         inputs, rows.adapter, max_batch_size, DeviceInputs(CudaContext(), rows.adapter.inputs)
     )
     if isinstance(executor, ConcurrentExecutor):
-        raise ModelInvalidError(f"copies of member '{member.name}' are no quicker as one model")
+        raise ModelInvalidError(f"copies of member '{member.name}' are not faster when fused")
 
     def costs(size: int) -> dict[str, float]:
         unfused, fused = fused_model.seconds[min(known for known in fused_model.seconds if known >= size)]

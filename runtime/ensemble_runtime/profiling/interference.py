@@ -82,7 +82,7 @@ def measure_interference(request: PairsRequest, cache: Path) -> Iterator[dict[st
         EnsembleError: A model or the device is unusable.
     """
     if request.device.kind is DeviceKind.SIMULATED:
-        raise ManifestError(f"device '{request.device.name}': nothing to measure, a simulated device has no caches")
+        raise ManifestError(f"device '{request.device.name}': cannot profile interference on a simulated device")
     members = {member.name: member for member in request.members}
     is_exclusive = _is_exclusive(request.device)
     for one, other in request.pairs:

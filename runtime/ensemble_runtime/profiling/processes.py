@@ -121,8 +121,8 @@ def process_exit_error(process: Any, where: str) -> EnsembleError:
     process.join()
     code = process.exitcode or 0
     if code == -signal.SIGKILL:
-        return OutOfMemoryError(f"{where}: the measuring process was killed, most likely for lack of memory")
-    return ModelInvalidError(f"{where}: the measuring process {describe_exit(code)}{crash_hint(code)}")
+        return OutOfMemoryError(f"{where}: the profiling process was killed, most likely for lack of memory")
+    return ModelInvalidError(f"{where}: the profiling process {describe_exit(code)}{crash_hint(code)}")
 
 
 class BackgroundLoad:
@@ -168,7 +168,7 @@ class BackgroundLoad:
             try:
                 step(peer)
             except EnsembleError as error:
-                logger.warning("measured without a load on %s: %s", peer.device.name, error)
+                logger.warning("profiling without background load on %s: %s", peer.device.name, error)
                 peer.end()
                 assert self._running is not None
                 self._running.remove(peer)

@@ -70,7 +70,7 @@ def measure_fusion_cost(
             record = missing.pop(size)
             yield record | {"furtherSeconds": min(1.0, max(0.01, further)) * record["seconds"]}
     except EnsembleError as error:
-        logger.info("not measured as folds: %s", error)
+        logger.info("cannot profile as a fused group: %s", error)
         yield from missing.values()
     finally:
         process.end()
@@ -102,11 +102,11 @@ class ProfileRequest(Schema):
     members: tuple[Member, ...] = Field(min_length=1)
     inputs: tuple[TensorSpec, ...] = Field(min_length=1)
     outputs: tuple[TensorSpec, ...] = Field(min_length=1)
-    devices: tuple[Device, ...] = Field(min_length=1, description="One of each type.")
+    devices: tuple[Device, ...] = Field(min_length=1, description="One device of each type.")
     batch_sizes: tuple[BatchSize, ...] = Field(min_length=1)
-    folds: bool = Field(False, description="Also measure what members cost as one with others like them.")
+    folds: bool = Field(False, description="Whether to profile the members as fused groups too.")
     known: tuple[KnownSize, ...] = Field(
-        (), description="Of one member on one device: these sizes are measured as folds alone, where that lacks."
+        (), description="Existing points of one member and device, for which only fusion is profiled."
     )
 
     @model_validator(mode="after")
@@ -116,7 +116,7 @@ class ProfileRequest(Schema):
         return self
 
     peers: tuple[Device, ...] = Field(
-        (), description="Core sets that serve as well: while a core set is measured, all others of these are kept busy."
+        (), description="CPU sets that also serve; they are kept busy while another one is profiled."
     )
 
 
@@ -143,7 +143,9 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
     """
     for device in request.devices:
         if device.kind is DeviceKind.SIMULATED:
-            raise ManifestError(f"devices[{device.name}]: nothing to measure, a simulated device states its seconds")
+            raise ManifestError(
+                f"devices[{device.name}]: cannot profile a simulated device, whose latency is configured"
+            )
     known = {point.batch_size: point.model_dump(by_alias=True) for point in request.known}
     sizes = tuple(sorted(set(request.batch_sizes) - known.keys()))
     total = len(request.members) * len(request.devices) * len(sizes)
@@ -273,7 +275,7 @@ class CheckRequest(Schema):
     inputs: tuple[TensorSpec, ...] = Field(min_length=1)
     outputs: tuple[TensorSpec, ...] = Field(min_length=1)
     device: Device
-    batch_size: BatchSize = Field(1, description="Rows that every one of them may compute at once.")
+    batch_size: BatchSize = Field(1, description="The largest batch size that all of them accept.")
 
 
 def check(request: CheckRequest, cache: Path) -> Iterator[dict[str, Any]]:

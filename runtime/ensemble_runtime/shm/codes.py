@@ -19,7 +19,7 @@ REASONS = {
     NOT_FINITE: "returned NaN or infinity",
     DIED: "died or hung on this request",
     SKIPPED: "was skipped",
-    UNREACHABLE: "is out of reach",
+    UNREACHABLE: "is unreachable",
 }
 
 # Queues of a member, in the order in which cells take from them.

@@ -132,12 +132,12 @@ def verified_path(model: FetchedModel) -> Path:
                 while block := file.read(_BLOCK):
                     hasher.update(block)
     except OSError as error:
-        raise ModelUnavailableError(f"model {model.path}: {error.strerror}; it was there before") from error
+        raise ModelUnavailableError(f"model {model.path}: {error.strerror}; it existed at startup") from error
     digest = hasher.hexdigest()
     if digest != model.sha256:
         raise DigestMismatchError(
             f"model {model.path}: its sha256 is {digest}, it was {model.sha256} at the start; "
-            "the file was overwritten: put the former one back, or start anew with this one"
+            "the file was overwritten: restore it, or restart the server"
         )
     return model.path
 
@@ -161,7 +161,7 @@ def _hash_local(source: ModelSource, path: Path, progress: Progress | None, max_
         with path.open("rb") as file:
             status = os.fstat(file.fileno())
             if not stat.S_ISREG(status.st_mode):
-                raise ModelUnavailableError(f"model {source.uri}: {path} is no regular file")
+                raise ModelUnavailableError(f"model {source.uri}: {path} is not a regular file")
             hashing.copy(file, None, status.st_size)
             stamps.append(_file_stamp(status))
 
@@ -180,7 +180,7 @@ def _hash_local(source: ModelSource, path: Path, progress: Progress | None, max_
 def _missing_file_hint(path: Path, error: OSError) -> str:
     if error.filename in (None, str(path)):
         return "check the path in the manifest"
-    return "the model keeps weights in it; put it beside the model, under this name"
+    return "the model stores external weights in this file; put it in the model's folder"
 
 
 def _list_external_data(source: ModelSource, path: Path, hashing: _Hasher) -> tuple[str, ...]:
@@ -288,13 +288,17 @@ class _Hasher:
                 raise ModelUnavailableError(f"model {where}: more than the {self._max_bytes} bytes that are accepted")
             if time.monotonic() > self._deadline:
                 hours = FETCH_SECONDS / 3600
-                raise ModelUnavailableError(f"model {where}: {self.size} bytes after {hours:.0f} hours; given up")
+                raise ModelUnavailableError(
+                    f"model {where}: {self.size} bytes after {hours:.0f} hours; the download timed out"
+                )
             if target is not None:
                 target.write(block)
             if self._progress is not None:
                 self._progress(self.size, None if total is None else before + total)
         if total is not None and self.size != before + total:
-            raise ModelUnavailableError(f"model {where}: cut short at {self.size - before} of {total} bytes; try again")
+            raise ModelUnavailableError(
+                f"model {where}: the download was truncated at {self.size - before} of {total} bytes; try again"
+            )
 
 
 def _check_digest(source: ModelSource, hashing: _Hasher) -> None:
@@ -302,12 +306,12 @@ def _check_digest(source: ModelSource, hashing: _Hasher) -> None:
         return
     if source.sha256 == hashing.first:
         raise DigestMismatchError(
-            f"model {redact_uri(source.uri)}: the manifest pins its first file alone, but it keeps weights in others; "
-            f"pin all of them: sha256: {hashing.digest}"
+            f"model {redact_uri(source.uri)}: the manifest's digest covers only the graph, not its external weights; "
+            f"use sha256: {hashing.digest}"
         )
     raise DigestMismatchError(
         f"model {redact_uri(source.uri)}: its sha256 is {hashing.digest}, the manifest pins {source.sha256}; "
-        "the file was changed or damaged, or the `sha256` in the manifest is that of another one"
+        "the file was changed or damaged, or the `sha256` in the manifest belongs to another file"
     )
 
 
@@ -345,7 +349,7 @@ def _lock_entry(entry: Path) -> Iterator[None]:
         lock = (entry.parent / f"{entry.name}{_LOCK_SUFFIX}").open("ab")
     except OSError as error:
         raise ModelUnavailableError(
-            f"model cache: {error.strerror}: {error.filename}; give a folder that can be written"
+            f"model cache: {error.strerror}: {error.filename}; use a writable folder"
         ) from error
     with lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

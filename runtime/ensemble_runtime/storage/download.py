@@ -29,14 +29,14 @@ _MAX_REDIRECTS = 10
 _RETRY_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
 _PORTS = {"http": 80, "https": 443}
 _BLOCK = 2**20
-_PRIVATE_REPOSITORY = "the repository is private, or there is none of this name"
+_PRIVATE_REPOSITORY = "the repository is private, or does not exist"
 """Hugging Face does not distinguish the two cases for unauthorised clients."""
 _PRIVATE_ERROR_CODES = frozenset({"RepoNotFound", "GatedRepo"})
 _EXTRAS = {"s3": "s3", "gs": "gcs", "gcs": "gcs", "hf": "hf"}
 _MODEL_SUFFIXES = (".onnx", ".pt2", ".pt")
 _STORE_ERRORS: dict[type, str] = {
-    PermissionError: "the store refuses it",
-    FileNotFoundError: "the store has no such file",
+    PermissionError: "access denied by the object store",
+    FileNotFoundError: "the object does not exist",
 }
 """Messages for the errors of object stores, which have no errno."""
 
@@ -83,24 +83,24 @@ def redact_uri(uri: str) -> str:
 def describe_io_error(error: OSError) -> str:
     """Return the message of an I/O error without the URL, which may hold credentials."""
     if isinstance(error, TimeoutError):
-        return f"timed out, nothing came for {READ_TIMEOUT_SECONDS:g} s"
+        return f"timed out: no data for {READ_TIMEOUT_SECONDS:g} s"
     if _is_private_repository(error):
         return _PRIVATE_REPOSITORY
     status = getattr(getattr(error, "response", None), "status_code", None)  # set by huggingface_hub
     if status is not None:
-        return f"the store answers {status}"
+        return f"the object store returned {status}"
     return error.strerror or _STORE_ERRORS.get(type(error)) or type(error).__name__
 
 
 def io_error_hint(error: OSError) -> str:
     """Return the remedy for an I/O error."""
     if error.errno == errno.ENOSPC:
-        return "make room in the cache"
+        return "free disk space in the cache"
     if isinstance(error, PermissionError) and error.errno is None:  # errors of the local disk have an errno
-        return "check the credentials, and what they may read"
+        return "check the credentials and their permissions"
     if _is_private_repository(error):
-        return "check the address, and set HF_TOKEN to a token that may read it"
-    return "check the address, the network and the cache folder"
+        return "check the URL, and set HF_TOKEN to a token that may read it"
+    return "check the URL, the network and the cache folder"
 
 
 def _is_private_repository(error: OSError) -> bool:
@@ -131,9 +131,9 @@ class _RetryPolicy(urllib3.Retry):
 
     def sleep(self, response: BaseHTTPResponse | None = None) -> None:
         """Wait before a retry."""
-        reason, seconds = "the connection broke before there was an answer", None
+        reason, seconds = "the connection closed before a response", None
         if response is not None:
-            reason = f"the server answers {response.status}"
+            reason = f"the server returned {response.status}"
             with contextlib.suppress(InvalidHeader):
                 seconds = self.get_retry_after(response)
         _back_off(self.where, reason, BACKOFF_SECONDS[self._failures - 1] if seconds is None else seconds)
@@ -149,8 +149,8 @@ class _RetryPolicy(urllib3.Retry):
 
 def _back_off(where: str, reason: str, seconds: float) -> None:
     if seconds > MAX_RETRY_AFTER_SECONDS:
-        raise ModelUnavailableError(f"model {where}: {reason} and asks to come back in {seconds:.0f} s")
-    logger.warning("model %s: %s; trying again in %g s", where, reason, seconds)
+        raise ModelUnavailableError(f"model {where}: {reason} with a Retry-After of {seconds:.0f} s")
+    logger.warning("model %s: %s; retrying in %g s", where, reason, seconds)
     time.sleep(seconds)
 
 
@@ -197,7 +197,7 @@ class HttpFile:
                     return block
             self.close()
             broken = True
-            _back_off(self._where, f"the connection broke after {self._offset} bytes", delay)
+            _back_off(self._where, f"the connection closed after {self._offset} bytes", delay)
 
     def close(self) -> None:
         """Close the connection."""
@@ -212,11 +212,11 @@ class HttpFile:
             sent = response.headers.get("Content-Range", "")
             if not sent.lower().startswith(f"bytes {self._offset}-"):
                 raise ModelUnavailableError(
-                    f"model {self._where}: asked from byte {self._offset} on, it sends '{sent}'"
+                    f"model {self._where}: requested the range from byte {self._offset}, got '{sent}'"
                 )
             return
         if _get_validator(response.headers) != self._validator:
-            raise ModelUnavailableError(f"model {self._where}: it was changed while it was fetched; try again")
+            raise ModelUnavailableError(f"model {self._where}: the file changed during the download; try again")
         skip = self._offset  # the server does not support ranges, and sends the whole file
         while skip and (block := response.read(min(skip, _BLOCK))):
             skip -= len(block)
@@ -247,9 +247,9 @@ class HttpFile:
         if response.status in (HTTPStatus.OK, HTTPStatus.PARTIAL_CONTENT):
             return response
         response.close()
-        text = f"model {self._where}: the server answers {response.status} {' '.join(str(response.reason).split())}"
+        text = f"model {self._where}: the server returned {response.status} {' '.join(str(response.reason).split())}"
         if response.status < HTTPStatus.MULTIPLE_CHOICES:
-            text += ": there is no file"
+            text += ": the response has no file"
         if response.headers.get("X-Error-Code") in _PRIVATE_ERROR_CODES:
             text += f"; {_PRIVATE_REPOSITORY}; use hf:// with a token in HF_TOKEN"
         raise ModelUnavailableError(text)
@@ -318,7 +318,7 @@ def _open_http(uri: str) -> Iterator[HttpFile]:
         if isinstance(cause, OSError):
             raise OSError(cause.errno, " ".join(str(cause).split())) from None
         detail = type(cause).__name__ if isinstance(cause, HTTPError | ValueError) else repr(cause)
-        raise ModelUnavailableError(f"model {redact_uri(uri)}: no proper HTTP answer: {detail}") from None
+        raise ModelUnavailableError(f"model {redact_uri(uri)}: invalid HTTP response: {detail}") from None
 
 
 def _wrapped_error(error: BaseException) -> BaseException | None:
@@ -350,11 +350,12 @@ def _open_fsspec(uri: str, scheme: str, **options: bool) -> Any:
         extra = _EXTRAS.get(scheme)
         hint = f"pip install 'ensemblectl[{extra}]'" if extra else str(error)
         raise ModelUnavailableError(
-            f"model {redact_uri(uri)}: reading {scheme}:// needs a further package: {hint}"
+            f"model {redact_uri(uri)}: reading {scheme}:// needs an additional package: {hint}"
         ) from error
     except ValueError as error:
         raise ModelUnavailableError(
-            f"model {redact_uri(uri)}: {scheme}:// is not known; expected file://, http://, https://, s3://, gs:// or hf://"
+            f"model {redact_uri(uri)}: {scheme}:// is not supported; "
+            "expected file://, http://, https://, s3://, gs:// or hf://"
         ) from error
     try:
         file = filesystem.open(path, "rb")
@@ -372,9 +373,9 @@ def _folder_error(uri: str, folder: str, files: Iterable[str]) -> ModelUnavailab
     names = [file.removeprefix(folder).lstrip("/") for file in files]
     models = [name for name in names if name.endswith(_MODEL_SUFFIXES)]
     if models:
-        message = f"a folder; add a file of it: {', '.join(models[:5])}"
+        message = f"this is a folder; name one of its files: {', '.join(models[:5])}"
     elif any(name.endswith((".safetensors", ".bin")) for name in names):
-        message = "weights without a graph; `ensemblectl export` makes a model of them"
+        message = "weights without a graph; convert them with `ensemblectl export`"
     else:
         message = f"a folder without a model; expected files named {', '.join(_MODEL_SUFFIXES)}"
     return ModelUnavailableError(f"model {redact_uri(uri)}: {message}")

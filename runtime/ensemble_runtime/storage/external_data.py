@@ -44,13 +44,13 @@ def external_data_files(path: Path) -> tuple[str, ...]:
         return ()
     if len(names) > _MAX_FILES:
         raise ModelInvalidError(
-            f"keeps its weights in {len(names)} files, at most {_MAX_FILES} are accepted; save it as one"
+            f"keeps its weights in {len(names)} files, at most {_MAX_FILES} are accepted; save them in one file"
         )
     for name in names:
         parts = PurePosixPath(name).parts
         if not parts or ".." in parts or name.startswith("/") or "\\" in name or "\0" in name:
             raise ModelInvalidError(
-                f"keeps weights in {name[:200]!r}, outside of its folder; save it anew with `onnx.save`"
+                f"keeps weights in {name[:200]!r}, outside of its folder; save it again with `onnx.save`"
             )
     return tuple(names)
 

@@ -198,17 +198,17 @@ def find_hung_processes(arena: Arena, records: Mapping[str, ProcessRecord], *, s
     patience = serving.patience
     for role, record in records.items():
         if record.pid and record.stopped and now - record.stopped > patience:
-            logger.error("process stays stopped", extra={"role": role, "pid": record.pid})
+            logger.error("process is stopped and does not resume", extra={"role": role, "pid": record.pid})
             yield record.pid
     roles = gateway_roles(arena.geometry.gateways)
     for role, heartbeat in zip(roles, arena.gateway_tables.heartbeats, strict=True):
         # The liveness probe detects a single hung gateway; with several, another one would respond to it.
         if len(roles) > 1 and records[role].pid and _has_exceeded(heartbeat[0], patience):
-            logger.error("gateway hangs", extra={"role": role, "pid": records[role].pid})
+            logger.error("gateway is unresponsive", extra={"role": role, "pid": records[role].pid})
             yield records[role].pid
     combiner = records[COMBINER].pid
     if combiner and _has_exceeded(arena.combiner_busy_since[0], patience):
-        logger.error("combination hangs", extra={"pid": combiner})
+        logger.error("combiner is unresponsive", extra={"pid": combiner})
         yield combiner
     for process, cells in enumerate(arena.geometry.processes):
         record = records[str(process)]
@@ -220,7 +220,7 @@ def find_hung_processes(arena: Arena, records: Mapping[str, ProcessRecord], *, s
                 detail = f": {text}" if (text := arena.errors[cell].get()) else ""
                 raise StartupError(f"member '{name}' was not ready within {limit}{detail}")
             if (late and arena.state[cell] < READY) or _has_exceeded(arena.batch_started[cell], patience):
-                logger.error("cell hangs", extra={"member": name, "pid": record.pid})
+                logger.error("cell is unresponsive", extra={"member": name, "pid": record.pid})
                 yield record.pid
                 break
 

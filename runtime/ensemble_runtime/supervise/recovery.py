@@ -51,7 +51,7 @@ def requeue_in_flight(arena: Arena, doorbells: Doorbells, cell: int) -> None:
     for doorbell in (doorbells.combiner, *doorbells.gateways, *doorbells.workers, *doorbells.turns):
         ring(doorbell)
     if len(entries):
-        logger.warning("work queued again", extra={"member": name, "again": len(again), "failed": len(lost)})
+        logger.warning("work requeued", extra={"member": name, "again": len(again), "failed": len(lost)})
 
 
 def skip_abandoned(arena: Arena, doorbells: Doorbells, member: int) -> bool:

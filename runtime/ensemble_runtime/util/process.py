@@ -88,6 +88,6 @@ def crash_hint(code: int) -> str:
     if -code not in _CRASH_SIGNALS:
         return ""
     return (
-        ": a library crashed in native code; export the model anew, in another precision or format, or install another "
+        ": a library crashed in native code; export the model again in another precision or format, or install another "
         "version of that library"
     )

@@ -41,7 +41,7 @@ def unpack(text: str) -> list[dict[str, Any]]:
         inflate = zlib.decompressobj(wbits=31)
         lines = inflate.decompress(base64.b64decode(text.strip(), validate=True), _MAX_UNPACKED).decode()
         if not inflate.eof:
-            raise ValueError(f"cut short, or more than {_MAX_UNPACKED} bytes")
+            raise ValueError(f"truncated, or larger than {_MAX_UNPACKED} bytes")
         records = [json.loads(line) for line in lines.splitlines()]
     except (binascii.Error, zlib.error, ValueError) as error:
         raise ValueError(f"no packed records: {error}") from error

@@ -71,11 +71,11 @@ def _iter_texts(raw: bytes | bytearray | memoryview, count: int) -> Iterator[byt
         try:
             (size,) = _LENGTH.unpack_from(view, at)
         except struct.error:
-            raise ValueError(f"expected {count} elements, each behind its length, got {place}") from None
+            raise ValueError(f"expected {count} elements, each with a length prefix, got {place}") from None
         at += _LENGTH.size + size
         yield view[at - size : at].tobytes()
     if at != len(view):
-        raise ValueError(f"expected {count} elements in {len(view)} bytes, by their lengths they have {at}")
+        raise ValueError(f"expected {count} elements in {len(view)} bytes, but their length prefixes add up to {at}")
 
 
 def encode_texts(texts: Iterable[bytes]) -> bytes:
@@ -90,9 +90,7 @@ def validate_texts(texts: Sequence[bytes], most: int) -> Sequence[bytes]:
         ValueError: A text is too long, is not UTF-8, or contains NUL.
     """
     if (longest := max(map(len, texts), default=0)) > most:
-        raise ValueError(
-            f"expected at most {most} bytes a text, got {longest}; `maxBytes` in the manifest is the bound"
-        )
+        raise ValueError(f"expected at most {most} bytes per string, got {longest}; raise `maxBytes` in the manifest")
     joined = b"\n".join(texts)  # the separator keeps a multi-byte character from spanning two texts
     try:
         joined.decode()

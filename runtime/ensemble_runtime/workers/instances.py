@@ -111,7 +111,7 @@ class SyncInstance:
 
 
 def _reject_variable_shapes(rows: Rows, *, individually: bool = True) -> NonFiniteRows:
-    raise AssertionError("rows whose shapes vary have no adapter")
+    raise AssertionError("variable-shape inputs have no adapter")
 
 
 class VariableShapeAdapter:

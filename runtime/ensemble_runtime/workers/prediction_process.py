@@ -73,7 +73,7 @@ def _executor_factory(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Cal
     try:
         uploads = DeviceInputs(CudaContext(), next(iter(adapters.values())).inputs)
     except EnsembleError as error:
-        logger.warning("members copy their rows to the GPU themselves: %s", error)
+        logger.warning("falling back to synchronous copies to the GPU: %s", error)
         return lambda cell: SyncExecutor(adapters[cell])
 
     def create_executor(cell: int) -> BatchExecutor:

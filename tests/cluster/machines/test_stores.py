@@ -97,8 +97,8 @@ def test_node_cache_downloads_once_and_respects_limit(caching: Caching) -> None:
     def said() -> str:
         return served.space.condition(name, "Degraded")[2]
 
-    told = "container fetch-0 ended with 66: ensemble-runtime: model s3://models/first.onnx: the store refuses it; "
-    wait_for(lambda: told + "check the credentials" in said(), "the wrong secret told", 30)
+    told = "container fetch-0 ended with 66: ensemble-runtime: model s3://models/first.onnx: access denied"
+    wait_for(lambda: told in said() and "check the credentials" in said(), "the wrong secret told", 30)
     caching.secret(secret, SECRET)
     (pod,) = served.pods()
     served.cluster.plane.kubectl(

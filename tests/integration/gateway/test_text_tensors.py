@@ -127,8 +127,8 @@ def test_large_text_is_decoded_and_validated(start: Start, lane: str) -> None:
 @pytest.mark.parametrize(
     ("raw", "expected_text"),
     [
-        (b"\x09\0\0\0short", "expected 1 elements in 9 bytes, by their lengths they have 13"),
-        (b"\x01\0\0\0abc", "expected 1 elements in 7 bytes, by their lengths they have 5"),
+        (b"\x09\0\0\0short", "expected 1 elements in 9 bytes, but their length prefixes add up to 13"),
+        (b"\x01\0\0\0abc", "expected 1 elements in 7 bytes, but their length prefixes add up to 5"),
         (b"\x02\0\0\0\xc3(", "expected text in UTF-8, got b'\\xc3('"),
         (b"\x03\0\0\0a\0b", "expected text, got a NUL character"),
         (struct.pack("<I", 17) + b"a" * 17, "got 21; `maxBytes` in the manifest is 16"),

@@ -86,13 +86,13 @@ def test_graph_is_read_with_external_data_from_cache(onnx_mlp, split, tmp_path):
 
 def test_digest_without_external_data_reports_full_digest(split, tmp_path):
     alone = subprocess.run(["sha256sum", split], capture_output=True, text=True, check=True).stdout.split()[0]
-    with pytest.raises(DigestMismatchError, match=r"pins its first file alone.*pin all of them: sha256: [0-9a-f]{64}"):
+    with pytest.raises(DigestMismatchError, match=r"covers only the graph.*sha256: [0-9a-f]{64}"):
         fetch(ModelSource(uri=split.as_uri(), format=ONNX, sha256=alone), tmp_path)
 
 
 def test_missing_external_data_file_is_named(split, tmp_path):
     split.with_name("side.bin").unlink()
-    with pytest.raises(ModelUnavailableError, match=r"No such file.*side\.bin; the model keeps weights in it"):
+    with pytest.raises(ModelUnavailableError, match=r"No such file.*side\.bin; the model stores external weights"):
         fetch(ModelSource(uri=split.as_uri(), format=ONNX), tmp_path)
 
 

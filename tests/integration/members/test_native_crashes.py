@@ -76,7 +76,7 @@ def test_only_crashing_graph_gets_reduced_optimization(monkeypatch: pytest.Monke
 
 def test_graph_that_always_crashes_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(onnx_session.onnxruntime, "InferenceSession", crash)
-    with pytest.raises(ModelInvalidError, match=r"killed by signal 11 \(Segmentation fault\).*export the model anew"):
+    with pytest.raises(ModelInvalidError, match=r"killed by signal 11 \(Segmentation fault\).*export the model again"):
         create_cpu_session(attention(), onnxruntime.SessionOptions())
 
 

@@ -144,7 +144,7 @@ def test_exported_models_are_fully_stacked(
     caplog.set_level(logging.INFO)
     fused = build_with("onnx.fusion.stacked", FusionGroup(members, models, paths, inputs, outputs, core))
     assert fused is not None
-    assert "nodes of their own" not in caplog.text
+    assert "separate nodes" not in caplog.text
     for rows in (1, 5):
         random = np.random.default_rng(rows)
         shape = (rows, *inputs[0].shape)

@@ -49,7 +49,7 @@ def test_operator_is_stacked_without_replication(
     for before in (activation, broadcast, matmul, convolution):
         net, row = Net(np.random.default_rng(opset), opset, dims={"x": (4, 6)}), (4, 6)
         assert_stacking_matches(net, row, broadcast(net, operator(net, operator(net, before(net, "x")))))
-    assert "nodes of their own" not in caplog.text
+    assert "separate nodes" not in caplog.text
 
 
 @pytest.mark.parametrize("varies", [False, True], ids=["", "of sizes that vary"])
@@ -85,7 +85,7 @@ def test_local_functions_are_inlined(caplog: pytest.LogCaptureFixture) -> None:
     x = net.random.normal(size=(2, 4)).astype("f4")
     expected = [run_model(graph, "x", x)[0] for graph in graphs]
     np.testing.assert_allclose(run_model(stack_graphs(graphs, {"x": (4,)}, [last]), "0/x", x), expected, rtol=1e-5)
-    assert "nodes of their own" not in caplog.text
+    assert "separate nodes" not in caplog.text
 
 
 def test_unstackable_graphs_are_rejected() -> None:

@@ -175,7 +175,7 @@ def test_misaligned_overlapping_view_is_rejected(offset: int, fits: bool) -> Non
     if fits:
         assert plan_transfers(runs, spans.__getitem__, {1: ()}, given=(), taken="y").places[0] == spans["whole"]
     else:
-        with pytest.raises(ModelInvalidError, match="part of 'all' begins where no kernel"):
+        with pytest.raises(ModelInvalidError, match="part of 'all' is not aligned"):
             plan_transfers(runs, spans.__getitem__, {1: ()}, given=(), taken="y")
 
 
@@ -402,7 +402,7 @@ def test_transfers_use_pinned_memory_if_permitted(
         for x in batches(2, (3, 1), 12, 24):
             np.testing.assert_allclose(both.compute([x])[0], whole(model).run(None, {"x": x})[0], rtol=1e-5, atol=1e-6)
         assert list(gpu.crossed) and all(x.pinned == permitted for x in gpu.crossed)
-    assert ("cannot be pinned: cuMemHostRegister_v2: CUDA_ERROR_NOT_PERMITTED" in caplog.text) != permitted
+    assert ("staging buffer: cuMemHostRegister_v2: CUDA_ERROR_NOT_PERMITTED" in caplog.text) != permitted
     del both
     assert not gpu.pinned, "the next owner of the memory may pin it"
 

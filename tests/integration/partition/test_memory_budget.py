@@ -239,7 +239,7 @@ def out_of_memory(models: Sequence[Any], rows: Any) -> list[float]:
     [
         ("mismatch", lambda *_: "it is wrong", "answers otherwise"),
         ("time_models", lost, ""),
-        ("time_models", out_of_memory, "a partition is left out: there is no room for a batch"),
+        ("time_models", out_of_memory, "skipping a partition: there is no room for a batch"),
     ],
 )
 def test_rejected_partition_is_freed_before_whole_model_loads(
@@ -310,4 +310,4 @@ def test_out_of_memory_replans_with_smaller_budget(
         with pytest.raises(OutOfMemoryError, match="member 'm': there is no room"):
             load_partitioned(*loadable, devices, ROWS, WHOLE_BYTES)
     assert len(tries) == (3 if loads else 1 + MAX_REPLANS)
-    assert "planned again with less room: there is no room" in caplog.text
+    assert "smaller memory budget: there is no room" in caplog.text

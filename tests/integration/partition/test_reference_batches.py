@@ -108,7 +108,7 @@ def test_out_of_memory_is_not_a_mismatch() -> None:
     def crowded(x: Array) -> Array:
         raise RuntimeError("Failed to allocate memory")
 
-    with pytest.raises(OutOfMemoryError, match="has no room"):
+    with pytest.raises(OutOfMemoryError, match="out of memory"):
         mismatch(FunctionModel(crowded), reference_batches(WHOLE, INPUTS, 3), 1e-4)
 
 
@@ -116,7 +116,7 @@ def test_reference_failure_is_reported_in_one_line() -> None:
     def failing(x: Array) -> Array:
         raise RuntimeError("no such\naddress")
 
-    with pytest.raises(ModelInvalidError, match=r"^fails on made-up rows: RuntimeError: no such$"):
+    with pytest.raises(ModelInvalidError, match=r"^fails on synthetic inputs: RuntimeError: no such$"):
         reference_batches(FunctionModel(failing), INPUTS, 3)
 
 

@@ -101,7 +101,7 @@ def test_simulated_member_without_stated_seconds(refused: Callable[..., Any], si
     (device,) = config.model_dump(by_alias=True)["devices"]
     code, message = refused(changed(config, devices=[{**device, "seconds": {}}]))
     assert code == 65
-    assert "seconds: no point for member 'a'" in message
+    assert "seconds: no latency is configured for member 'a'" in message
 
 
 @pytest.mark.parametrize(

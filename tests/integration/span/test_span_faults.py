@@ -63,7 +63,7 @@ def test_lost_shard_is_named_and_reconnected(start: Any, configs: Any) -> None:
     assert {status for _, status, _ in answers} == {200, 500}
     for _, status, document in answers:
         if status == 500:
-            assert re.search(r"m[23]: is out of reach \(shard 'far' at http://", document["error"])
+            assert re.search(r"m[23]: is unreachable \(shard 'far' at http://", document["error"])
             assert "m0" not in document["error"]
     codes = [status for _, status, _ in answers]
     first, last = codes.index(500), len(codes) - 1 - codes[::-1].index(500)
@@ -83,7 +83,7 @@ def test_quorum_responds_without_lost_shard(start: Any, configs: Any, models: An
     assert {status for _, status, _ in answers} == {200}
     _, document, tensors = head.infer(ROWS)
     assert document["parameters"]["members_used"] == "m0,m1"
-    assert "m2: is out of reach" in document["parameters"]["members_missing"]
+    assert "m2: is unreachable" in document["parameters"]["members_missing"]
     expected = (models.outputs("m0", ROWS) + models.outputs("m1", ROWS)) / 2
     np.testing.assert_allclose(tensors["y"], expected, rtol=1e-5, atol=1e-6)
     assert head.get("/v2/health/ready")[0] == 200  # two members are enough

@@ -88,4 +88,4 @@ def test_fused_members_fail_and_count_for_quorum_individually(start: Any, config
         list(pool.map(ask, range(60)))
     shard.kill()
     missing = answered_by(NEAR, rows(2))
-    assert "m2: is out of reach" in missing and "m3: is out of reach" in missing
+    assert "m2: is unreachable" in missing and "m3: is unreachable" in missing

@@ -160,7 +160,7 @@ def test_rewritten_local_file_with_same_content_is_accepted(in_place):
 def test_deleted_local_file_is_reported(in_place):
     model, path = in_place
     path.unlink()
-    with pytest.raises(ModelUnavailableError, match="it was there before"):
+    with pytest.raises(ModelUnavailableError, match="existed at startup"):
         verified_path(model)
 
 
@@ -174,7 +174,7 @@ def test_invalid_local_paths_are_rejected(tmp_path, cache):
     for uri, message in {
         (tmp_path / "none.onnx").as_uri(): "No such file",
         tmp_path.as_uri(): "directory",
-        "file:///dev/zero": "no regular file",
+        "file:///dev/zero": "not a regular file",
         "file://models/m.onnx": "expected file:///absolute/path or file://./relative/path",
     }.items():
         with pytest.raises(ModelUnavailableError, match=message):
@@ -237,8 +237,8 @@ def test_url_credentials_are_sent_and_not_leaked(url, cache):
 @pytest.mark.parametrize(
     ("path", "message"),
     [
-        ("/none", "the server answers 404"),
-        ("/cut", f"cut short at 1000 of {len(CONTENT)} bytes"),
+        ("/none", "the server returned 404"),
+        ("/cut", f"truncated at 1000 of {len(CONTENT)} bytes"),
         ("/in-circles", "302"),
         ("/to-a-file", "302"),
     ],
@@ -306,8 +306,8 @@ def test_fsspec_file_systems_are_supported(cache):
 @pytest.mark.parametrize(
     ("files", "message"),
     [
-        (["README.md", "onnx/model.onnx"], "a folder; add a file of it: onnx/model.onnx"),
-        (["config.json", "model.safetensors"], "weights without a graph; `ensemblectl export` makes a model of them"),
+        (["README.md", "onnx/model.onnx"], "a folder; name one of its files: onnx/model.onnx"),
+        (["config.json", "model.safetensors"], "weights without a graph; convert them with `ensemblectl export`"),
         (["notes.txt"], "a folder without a model"),
     ],
 )
@@ -374,7 +374,7 @@ def test_a_missing_package_is_named_by_its_extra(cache, monkeypatch, uri, module
 
 
 def test_unknown_scheme_is_rejected(cache):
-    with pytest.raises(ModelUnavailableError, match="nosuch:// is not known; expected file://, http://"):
+    with pytest.raises(ModelUnavailableError, match="nosuch:// is not supported; expected file://, http://"):
         fetch(source("nosuch://a/b"), cache)
 
 

@@ -119,7 +119,7 @@ def test_download_fails_after_last_retry_or_long_retry_after(
         get(server.url)
     assert len(server.requests) == 4
     server.script = [(503, {"Retry-After": "86400"})]
-    with pytest.raises(ModelUnavailableError, match="answers 503 and asks to come back in 86400 s"):
+    with pytest.raises(ModelUnavailableError, match="503 with a Retry-After of 86400 s"):
         get(server.url)
 
 
@@ -150,7 +150,7 @@ def test_disconnect_before_response_is_retried(server: ScriptedServer, get: Call
 
 def test_wrong_content_range_is_rejected(server: ScriptedServer, get: Callable[[str], bytes]) -> None:
     server.script, server.range_offset = [1000], 5
-    with pytest.raises(ModelUnavailableError, match="asked from byte 1000 on, it sends 'bytes 1005-"):
+    with pytest.raises(ModelUnavailableError, match="from byte 1000, got 'bytes 1005-"):
         get(server.url)
 
 
@@ -163,19 +163,19 @@ def test_file_changed_during_download_is_rejected(server: ScriptedServer, get: C
         server.tag = '"two"'
 
     server.send = change
-    with pytest.raises(ModelUnavailableError, match="changed while it was fetched; try again"):
+    with pytest.raises(ModelUnavailableError, match="changed during the download; try again"):
         get(server.url)
 
 
 def test_download_without_validator_is_not_resumed(server: ScriptedServer, get: Callable[[str], bytes]) -> None:
     server.script, server.tag = [1000], None
-    with pytest.raises(ModelUnavailableError, match=f"cut short at 1000 of {len(CONTENT)} bytes"):
+    with pytest.raises(ModelUnavailableError, match=f"truncated at 1000 of {len(CONTENT)} bytes"):
         get(server.url)
 
 
 def test_status_204_is_rejected(server: ScriptedServer, get: Callable[[str], bytes]) -> None:
     server.script = [(204, {})]
-    with pytest.raises(ModelUnavailableError, match="answers 204 No Content: there is no file"):
+    with pytest.raises(ModelUnavailableError, match="204 No Content: the response has no file"):
         get(server.url)
 
 
@@ -204,7 +204,7 @@ def test_credentials_follow_only_same_origin_redirects(one: str, other: str, sam
 @pytest.mark.parametrize("code", ["RepoNotFound", "GatedRepo"])
 def test_hugging_face_error_code_suggests_token(server: ScriptedServer, get: Callable[[str], bytes], code: str) -> None:
     server.script = [(401, {"X-Error-Code": code})]
-    with pytest.raises(ModelUnavailableError, match="private, or there is none of this name; use hf:// with a token"):
+    with pytest.raises(ModelUnavailableError, match="private, or does not exist; use hf:// with a token"):
         get(server.url)
 
 
@@ -221,7 +221,7 @@ def test_store_error_reports_status_without_url() -> None:
     """Errors of huggingface_hub carry the response, and no strerror."""
     error = OSError("403 Forbidden\nhttps://example.org/secret")
     error.response = SimpleNamespace(status_code=403)
-    assert describe_io_error(error) == "the store answers 403"
+    assert describe_io_error(error) == "the object store returned 403"
 
 
 def test_retries_and_redirects_do_not_log_secrets(

@@ -49,9 +49,9 @@ def test_fetch_uses_credentials_from_environment(tmp_path: Path, store: Store) -
 @pytest.mark.parametrize(
     ("wrong", "said"),
     [
-        ({"key": "stranger"}, "the store refuses it; check the credentials"),
-        ({"secret": "hidden-value-of-another"}, "the store refuses it; check the credentials"),
-        ({"name": "none.onnx"}, "the store has no such file; check the address"),
+        ({"key": "stranger"}, "access denied by the object store; check the credentials"),
+        ({"secret": "hidden-value-of-another"}, "access denied by the object store; check the credentials"),
+        ({"name": "none.onnx"}, "does not exist; check the URL"),
     ],
     ids=["key", "secret", "name"],
 )

@@ -59,7 +59,7 @@ def test_json_has_schedule_baselines_and_curve(ensemblectl: Run, model: Path, tm
     html_path = tmp_path / "page.html"
     done = ensemblectl("partition", model, *SIMULATED, "--shape", "x=16,1,8", "-o", "json", "--html", html_path)
     assert done.returncode == 0
-    assert done.stderr == f"measuring operators, then looking for a schedule\nwrote {html_path}\n"
+    assert done.stderr == f"measuring operators, then searching for a schedule\nwrote {html_path}\n"
     report = json.loads(done.stdout)
     assert report["simulated"] is True
     assert [device["kind"] for device in report["devices"]] == ["Simulated", "CPU"]
@@ -99,7 +99,7 @@ def test_table_shows_gantt_chart_and_baselines(ensemblectl: Run, model: Path) ->
         ((*SIMULATED, "--simulated-gpu", "fast"), 65, "--simulated-gpu: got 'fast'"),
         ((*SIMULATED, "--shape", "x=a"), 65, "--shape: got 'x=a'"),
         ((*SIMULATED, "--shape", "z=4"), 65, "no input is named z"),
-        (SIMULATED, 65, "input 'x' has shape [16, rows, 8]; say how large it is"),
+        (SIMULATED, 65, "input 'x' has shape [16, rows, 8]; specify its dimensions"),
         (
             (*SIMULATED, "--shape", "x=16,1,8", "--objective", "memory", "--latency-ms", "0.001"),
             70,
@@ -143,15 +143,18 @@ def test_speedup_is_omitted_without_single_device_baseline() -> None:
     alone = {"makespanMs": 6.0}
     devices = [{"type": "simulated-gpu"}, {"type": "cpu-1"}]
     report = {"devices": devices, "choice": {"makespanMs": 2.0}, "measuredMs": 3.0, "baselines": [None, alone]}
-    assert _describe_speedups(report) == ["3.00x of the quicker device alone", "run as chosen: 3 ms, 2.00x"]
+    assert _describe_speedups(report) == [
+        "3.00x of the faster device alone",
+        "measured with this schedule: 3 ms, 2.00x",
+    ]
     report["baselines"] = [None, None]
-    assert _describe_speedups(report) == ["neither device takes all of it", "run as chosen: 3 ms"]
+    assert _describe_speedups(report) == ["the model fits on neither device alone", "measured with this schedule: 3 ms"]
 
 
 def test_speedup_of_identical_devices_is_capped_at_2() -> None:
     """Operators timed in isolation can be slower than within their model."""
     report = {"choice": {"makespanMs": 2.0}, "baselines": [{"makespanMs": 6.0}] * 2}
-    assert _describe_speedups(report | {"devices": [{"type": "cpu-1"}] * 2}) == ["2.00x of the quicker device alone"]
+    assert _describe_speedups(report | {"devices": [{"type": "cpu-1"}] * 2}) == ["2.00x of the faster device alone"]
 
 
 def test_bar_length_is_proportional_to_duration() -> None:

@@ -68,7 +68,7 @@ def test_missing_gpu_is_named_in_error(with_stub):
 
 def test_gpu_binding_fails_after_torch_import(with_stub):
     finished = with_stub(code(gpu(), before="import types; sys.modules['torch'] = types.ModuleType('torch')"))
-    assert finished.stderr.startswith("69 gpu0: torch is imported already")
+    assert finished.stderr.startswith("69 gpu0: torch is already imported")
 
 
 def test_gpu_without_uuid_is_rejected(with_stub):

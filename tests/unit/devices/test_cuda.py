@@ -16,5 +16,5 @@ def test_missing_driver_error_suggests_installation(monkeypatch: pytest.MonkeyPa
 
 def test_library_without_cuda_symbols_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cuda, "LIBRARY", "libc.so.6")
-    with pytest.raises(DeviceUnavailableError, match=r"CUDA does not start: .*undefined symbol: cuInit"):
+    with pytest.raises(DeviceUnavailableError, match=r"CUDA failed to initialize: .*undefined symbol: cuInit"):
         cuda.CudaContext()

@@ -35,7 +35,7 @@ def test_full_gpu_is_logged(with_stub):
     finished = with_stub("from ensemble_runtime.__main__ import main; exit(main(['devices']))")
     assert finished.returncode == 0
     (line,) = finished.stderr.strip().splitlines()
-    assert "GPU-65656565-0000-0000-0000-000000000001 is left out: " in line and "MiB of its memory are free" in line
+    assert "skipping GPU-65656565-0000-0000-0000-000000000001: " in line and "MiB of its memory are free" in line
 
 
 def test_plan_command_reports_skipped_gpu(with_stub, tmp_path, monkeypatch):
@@ -52,7 +52,7 @@ def test_plan_command_reports_skipped_gpu(with_stub, tmp_path, monkeypatch):
     )
     finished = with_stub(code)
     assert finished.returncode
-    assert "GPU-65656565-0000-0000-0000-000000000001 is left out: 400 MiB" in finished.stderr
+    assert "skipping GPU-65656565-0000-0000-0000-000000000001: 400 MiB" in finished.stderr
 
 
 def test_mig_gpu_is_listed_as_its_instances(discovered):

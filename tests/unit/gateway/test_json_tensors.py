@@ -65,7 +65,7 @@ def test_integers_are_range_checked(datatype: Datatype) -> None:
         ([{}], "FP32", "expected numbers for FP32, found an object"),
         ([1], "BYTES", "expected strings for BYTES, found a int"),
         (["a\0"], "BYTES", "expected text, got a NUL character"),
-        (["ab" * 4096], "BYTES", "expected at most 4096 bytes a text, got 8192; `maxBytes`"),
+        (["ab" * 4096], "BYTES", "expected at most 4096 bytes per string, got 8192; raise `maxBytes`"),
         ([1], "BOOL", "expected true or false for BOOL, found a int"),
         ([1e39], "FP32", "expected FP32 values, at most 3.40282e+38 in magnitude"),
         ([70000], "FP16", "expected FP16 values, at most 65504 in magnitude"),

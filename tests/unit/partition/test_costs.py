@@ -154,5 +154,5 @@ def test_second_device_must_be_cpu(
     source = ModelSource(uri=(tmp_path / "model.onnx").as_uri(), format=ModelFormat.ONNX)
     gpu = Device(name="gpu0", kind=DeviceKind.SIMULATED, type="gpu", memory_bytes=2**30)
     request = PartitionRequest(member=Member(name="m", model=source), devices=(two_cores[0], gpu))
-    with pytest.raises(ManifestError, match="has to be a set of cores"):
+    with pytest.raises(ManifestError, match="must be a CPU set"):
         next(report_partitions(request, tmp_path))

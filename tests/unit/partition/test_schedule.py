@@ -223,12 +223,12 @@ def test_unsupported_tasks_stay_on_other_device() -> None:
 
 
 def test_infeasible_latency_error_reports_fastest_schedule() -> None:
-    with pytest.raises(NoScheduleError, match=r"the quickest schedule takes .* ms, 0.001 ms are permitted"):
+    with pytest.raises(NoScheduleError, match=r"the fastest schedule takes .* ms, 0.001 ms are permitted"):
         minimize_bytes(stacked(2, 2), 1e-6)
 
 
 def test_invalid_problems_are_rejected() -> None:
-    with pytest.raises(ModelInvalidError, match="read before it is made"):
+    with pytest.raises(ModelInvalidError, match="read before it is produced"):
         SchedulingProblem((Task("a", (1.0, 1.0)), Task("b", (1.0, 1.0))), (Flow("x", 1, 1, (0,)),))
     with pytest.raises(ModelInvalidError, match="no finite time"):
         SchedulingProblem((Task("a", (None, None)),), ())

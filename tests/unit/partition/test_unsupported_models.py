@@ -126,7 +126,7 @@ def test_unpartitionable_model_is_served_whole_for_latency_and_rejected_for_memo
         served = load_split(for_latency, path, INPUTS, outputs, two_cores, 2)
     assert isinstance(served, OnnxModel)
     (message,) = (record.getMessage() for record in caplog.records)
-    assert message.startswith("served whole: cannot be partitioned: "), message
+    assert message.startswith("serving without partitioning: cannot be partitioned: "), message
     for rows in (2, 1):
         x = np.random.default_rng(rows).normal(size=(rows, STEPS, HIDDEN)).astype(np.float32)
         assert served.predict([x])[0].shape[0] == rows
@@ -137,7 +137,7 @@ def test_unpartitionable_model_is_served_whole_for_latency_and_rejected_for_memo
 
 def test_data_dependent_shape_is_named_in_error(two_cores: Devices) -> None:
     graph = parse_graph(with_nonzero(), {"x": (2, STEPS, HIDDEN)})
-    with pytest.raises(ModelInvalidError, match="how large 'places' is, which NonZero puts out, depends on the data"):
+    with pytest.raises(ModelInvalidError, match="NonZero output 'places' depends on the data"):
         plan_partition(graph, Partition(objective=LATENCY), CostModel(two_cores), chart=False)
 
 
@@ -163,7 +163,7 @@ def test_range_is_rejected_only_if_bound_depends_on_data(two_cores: Devices) -> 
             helper.make_node("Cast", ["most"], ["end"], to=TensorProto.INT64),
         ]
     )
-    with pytest.raises(ModelInvalidError, match="'steps' is, which Range puts out"):
+    with pytest.raises(ModelInvalidError, match="Range output 'steps'"):
         plan_partition(read, Partition(objective=LATENCY), CostModel(two_cores), chart=False)
 
 
@@ -253,7 +253,7 @@ def test_failing_partition_falls_back_to_whole_model(
     with caplog.at_level(logging.WARNING):
         served = load_split(member, path, INPUTS, tensor_of(model), two_cores, 2)
     assert isinstance(served, OnnxModel)
-    assert "a partition is left out: cannot be computed in parts" in caplog.text
+    assert "skipping a partition: cannot be computed in parts" in caplog.text
 
 
 def test_different_splits_of_one_tensor_have_distinct_names(small_stack: Graph) -> None:

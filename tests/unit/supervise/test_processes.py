@@ -66,7 +66,7 @@ def test_load_crash_names_only_the_loading_member() -> None:
         record_load_crash(arena, (1, 2), signal.SIGSEGV)
         assert list(arena.state) == [READY, WARMING, FAILED, READY]
         health = HealthReader(arena, needed=3).read()
-        assert CRASH in health.reason and "export the model anew" in health.reason
+        assert CRASH in health.reason and "export the model again" in health.reason
 
 
 def test_crash_while_serving_is_not_a_model_error() -> None:

@@ -48,7 +48,7 @@ def show_partition(options: PartitionOptions, *, html: Path | None, output: Outp
         EnsembleError: The model or a device is unusable, or no schedule meets the latency target.
     """
     request = _build_request(options)
-    note_if_no_tty("measuring operators, then looking for a schedule")
+    note_if_no_tty("measuring operators, then searching for a schedule")
     report: dict[str, Any] = {}
     with progress() as bar:
         task = bar.add_task("partitioning", total=None, detail="measuring operators")
@@ -58,7 +58,7 @@ def show_partition(options: PartitionOptions, *, html: Path | None, output: Outp
                 continue
             is_done = record["measured"] == record["of"]
             bar.update(task, completed=record["measured"], total=record["of"] + 1)
-            bar.update(task, detail="looking for a schedule, and trying it" if is_done else "measuring operators")
+            bar.update(task, detail="searching for a schedule and timing it" if is_done else "measuring operators")
     if html is not None:
         save_html(html, render_partition_html(options.file.name, report))
     emit(output, report, lambda: _render(options.file.name, report))
@@ -135,7 +135,7 @@ def _render(name: str, report: Mapping[str, Any]) -> Any:
     remarks = _describe_speedups(report)
     if "gap" in report:
         remarks.append(format_gap(report["gap"]))
-    columns = ["schedule", "time steps a chunk", "ms", f"MiB on {devices[0]}", f"MiB on {devices[1]}"]
+    columns = ["schedule", "time steps per chunk", "ms", f"MiB on {devices[0]}", f"MiB on {devices[1]}"]
     curve = [
         [format_number(point["makespanMs"]), format_number(point["scarceBytes"] / MIB)] for point in report["curve"]
     ]
@@ -147,7 +147,7 @@ def _render(name: str, report: Mapping[str, Any]) -> Any:
         titled_table(f"Memory on {devices[0]} against latency", ["ms", "MiB"], curve, left=0),
     ]
     if report["simulated"]:
-        parts.append(Text(f"{devices[0]} is simulated: its costs were stated, not measured."))
+        parts.append(Text(f"{devices[0]} is simulated: its costs are configured, not measured."))
     return Group(*parts)
 
 
@@ -163,19 +163,19 @@ def _describe_speedups(report: Mapping[str, Any]) -> list[str]:
     def suffix(milliseconds: float) -> str:
         return "" if best is None else f", {speedup(milliseconds)}"
 
-    remarks = ["neither device takes all of it"]
+    remarks = ["the model fits on neither device alone"]
     if best is not None:
-        remarks = [f"{speedup(report['choice']['makespanMs'])} of the quicker device alone"]
+        remarks = [f"{speedup(report['choice']['makespanMs'])} of the faster device alone"]
     if "measuredMs" in report:
-        remarks.append(f"run as chosen: {format_number(report['measuredMs'])} ms{suffix(report['measuredMs'])}")
-    if "threadsMs" in report:
         remarks.append(
-            f"whole, by threads on both: {format_number(report['threadsMs'])} ms{suffix(report['threadsMs'])}"
+            f"measured with this schedule: {format_number(report['measuredMs'])} ms{suffix(report['measuredMs'])}"
         )
+    if "threadsMs" in report:
+        remarks.append(f"unpartitioned, on both: {format_number(report['threadsMs'])} ms{suffix(report['threadsMs'])}")
     return remarks
 
 
 def _schedule_row(title: str, point: Mapping[str, Any]) -> list[str]:
-    steps = {None: "not opened", 0: "whole directions"}.get(point["timeSteps"], str(point["timeSteps"]))
+    steps = {None: "not split", 0: "split by direction"}.get(point["timeSteps"], str(point["timeSteps"]))
     sizes = (point["makespanMs"], point["scarceBytes"] / MIB, point["otherBytes"] / MIB)
     return [title, steps, *map(format_number, sizes)]

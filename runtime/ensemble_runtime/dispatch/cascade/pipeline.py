@@ -194,8 +194,8 @@ class CascadePipeline:
         self.counts[self._widened] = self._steps
         self._update_thresholds()
         logger.warning(
-            "fewer answers than asked for have the whole ensemble's class; the thresholds are wider now. "
-            "`ensemblectl evaluate --write` finds new ones from rows as they come today",
+            "the cascade's agreement with the full ensemble is below its target, so its thresholds were widened; "
+            "`ensemblectl evaluate --write` fits new thresholds to recent data",
             extra={
                 "asked": self._spec.agreement,
                 "audited_rows": self._counts.total(self._audited),

@@ -209,7 +209,7 @@ class QuorumFallback:
         try:
             own = pipeline.lease(len(rows), lease.shapes)
         except OverloadedError:
-            skipped = dict.fromkeys(names, "was not asked: there was no room")
+            skipped = dict.fromkeys(names, "was skipped because the queue was full")
             done(replace(known, missing={**known.missing, **skipped}), Outcome(Verdict.TIMED_OUT, skipped))
             return
         for index in range(len(pipeline.config.inputs)):

@@ -63,7 +63,7 @@ def pin_arrays(cuda: CudaContext, arrays: Sequence[Array]) -> list[PinnedMemory]
     try:
         return [PinnedMemory(cuda, begin, end - begin) for begin, end in spans]
     except (CudaError, OutOfMemoryError) as error:
-        logger.warning("rows cross to the GPU by way of a buffer, since memory cannot be pinned: %s", error)
+        logger.warning("cannot pin shared memory, so inputs are copied to the GPU through a staging buffer: %s", error)
         return []
 
 

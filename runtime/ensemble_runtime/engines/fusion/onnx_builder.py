@@ -202,7 +202,7 @@ def rank(value: Value) -> int:
         UnstackableError: The rank is unknown.
     """
     if value.dims is None:
-        raise UnstackableError("a tensor whose axes are not known")
+        raise UnstackableError("cannot fuse a tensor of unknown rank")
     return len(value.dims)
 
 
@@ -213,7 +213,7 @@ def reshape_sizes(dims: Sequence[int | None]) -> list[int]:
         UnstackableError: More than one dimension is dynamic.
     """
     if sum(dim is None for dim in dims) > 1 or 0 in dims:
-        raise UnstackableError("several sizes that vary")
+        raise UnstackableError("cannot fuse a reshape with several dynamic dimensions")
     return [-1 if dim is None else dim for dim in dims]
 
 
@@ -406,7 +406,7 @@ class NodeContext:
     def output_dims(self) -> Dims:
         """The shape of the node's only output."""
         if sum(map(bool, self.node.output)) > 1 or self.dims[0] is None:
-            raise UnstackableError(f"{self.node.op_type} with several answers, or axes that are not known")
+            raise UnstackableError(f"{self.node.op_type} with several outputs or an unknown rank")
         return self.dims[0]
 
 
@@ -414,7 +414,7 @@ def constant_value(value: Value | None) -> Array:
     """Return the value of a constant that all members share."""
     if isinstance(value, SharedTensor) and value.content is not None:
         return value.content
-    raise UnstackableError("numbers that are worked out while it runs")
+    raise UnstackableError("cannot fuse an operator whose parameters are computed at run time")
 
 
 def constant_integers(value: Value | None) -> list[int]:

@@ -121,7 +121,7 @@ def _single_axis_rule(default: int) -> Callable[[GraphBuilder, NodeContext], lis
         x = context.input(0)
         rest = [value.name for value in context.operands[1:] if isinstance(value, SharedTensor)]
         if len(rest) < len(context.operands) - 1:
-            raise UnstackableError(f"{context.node.op_type} with settings of which each member has its own")
+            raise UnstackableError(f"{context.node.op_type} with parameters that differ between members")
         name, concat_axis, (axis,) = _layout_avoiding_axes(builder, x, [context.attributes.get("axis", default)])
         if concat_axis is not None and concat_axis > axis and not context.attributes.get("keepdims", 1):
             concat_axis -= 1
@@ -137,7 +137,7 @@ def _reduce(builder: GraphBuilder, context: NodeContext) -> list[Value]:
         constant_integers(context.optional_input(1)) if context.optional_input(1) is not None else []
     )
     if not declared and context.attributes.get("noop_with_empty_axes", 0):
-        raise UnstackableError("a sum of each number by itself")
+        raise UnstackableError("cannot fuse a reduction over no axes")
     name, concat_axis, axes = _layout_avoiding_axes(builder, x, declared or range(rank(x)))
     if concat_axis is not None and not keep:
         concat_axis -= sum(axis < concat_axis for axis in axes)
@@ -187,7 +187,7 @@ def _reshape_dynamic(builder: GraphBuilder, context: NodeContext) -> str:
         return builder.copy_node(context.node, [name, *sizes])[0]
     axes = context.attributes.get("axes") or (constant_integers(declared) if declared is not None else [])
     if not axes or kind == "Flatten":
-        raise UnstackableError(f"{kind} of sizes that vary")
+        raise UnstackableError(f"{kind} over dynamic dimensions")
     target_rank = len(context.output_dims) if kind == "Unsqueeze" else rank(context.input(0))
     return builder.add_with_axes(kind, name, [axis % target_rank + 1 for axis in axes])
 
@@ -216,7 +216,7 @@ def _shape(builder: GraphBuilder, context: NodeContext) -> list[Value]:
 def _expand(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     x, sizes = context.input(0), context.input(1)
     if not isinstance(sizes, SharedTensor):
-        raise UnstackableError("sizes of which each member has its own")
+        raise UnstackableError("cannot fuse shapes that differ between members")
     name = builder.stack(x)
     if missing := len(context.output_dims) - rank(x):
         name = builder.add_with_axes("Unsqueeze", name, range(1, missing + 1))
@@ -276,11 +276,11 @@ def _slice(builder: GraphBuilder, context: NodeContext) -> list[Value]:
         or not isinstance(ends, SharedTensor)
         or isinstance(steps, MemberTensor | MemberWeights)
     ):
-        raise UnstackableError("places of which each member has its own")
+        raise UnstackableError("cannot fuse indices that differ between members")
     declared = context.optional_input(3)
     axes = constant_integers(declared) if declared is not None else list(range((starts.dims or (0,))[0] or 0))
     if not axes:
-        raise UnstackableError("a slice along axes that are not known")
+        raise UnstackableError("cannot fuse a Slice along unknown axes")
     name, concat_axis, shifted = _layout_avoiding_axes(builder, x, axes)
     operands = [name, starts.name, ends.name, builder.integers(shifted), *([steps.name] if steps else [])]
     return [MemberTensor((builder.add("Slice", operands)[0],), context.output_dims, concat_axis)]
@@ -300,7 +300,7 @@ def _pad(builder: GraphBuilder, context: NodeContext) -> list[Value]:
         sizes[position], sizes[position + len(sizes) // 2] = before[axis], after[axis]
     fill = context.optional_input(2)
     if isinstance(fill, MemberTensor | MemberWeights):
-        raise UnstackableError("padding of which each member has its own")
+        raise UnstackableError("cannot fuse padding that differs between members")
     names = [name, builder.integers(sizes), *([fill.name] if fill else [])]
     return [MemberTensor(tuple(builder.copy_node(context.node, names)), context.output_dims, concat_axis)]
 
@@ -309,7 +309,7 @@ def _gather(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     x, positions = context.input(0), context.input(1)
     axis = context.attributes.get("axis", 0) % rank(x)
     if not isinstance(positions, SharedTensor):
-        raise UnstackableError("places that members look up for themselves")
+        raise UnstackableError("cannot fuse a lookup whose indices differ between members")
     name, concat_axis, (shifted,) = _layout_avoiding_axes(builder, x, [axis])
     if concat_axis is not None and concat_axis > axis:
         concat_axis += rank(positions) - 1
@@ -327,7 +327,7 @@ def _identity(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     if sum(map(bool, context.node.output)) > 1 or (
         context.optional_input(2) is not None and constant_value(context.optional_input(2)).any()
     ):
-        raise UnstackableError("what is for training")
+        raise UnstackableError("cannot fuse an operator in training mode")
     return [context.input(0)]
 
 
@@ -336,7 +336,7 @@ def _einsum(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     sides, arrow, result_term = equation.partition("->")
     letter = next(x for x in "ABCDEFGHIJKLMNOPQRSTUVWXYZ" if x not in equation)
     if not arrow:
-        raise UnstackableError("an Einsum that does not say what it makes")
+        raise UnstackableError("cannot fuse Einsum with an implicit output")
     operands = list(map(context.input, range(len(context.operands))))
     names = [value.name if isinstance(value, SharedTensor) else builder.stack(value) for value in operands]
     terms = [
@@ -361,14 +361,14 @@ def _elementwise(builder: GraphBuilder, context: NodeContext) -> list[Value]:
 def _prelu(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     """Stack a PRelu, whose slopes may not have a higher rank than its input."""
     if isinstance(context.input(0), SharedTensor):
-        raise UnstackableError("slopes of each member for what they share")
+        raise UnstackableError("cannot fuse per-member slopes on a shared input")
     return _elementwise(builder, context)
 
 
 def _clip(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     """Stack a Clip, whose bounds must be scalars."""
     if not all(value is None or isinstance(value, SharedTensor) for value in context.operands[1:]):
-        raise UnstackableError("limits of which each member has its own")
+        raise UnstackableError("cannot fuse limits that differ between members")
     limits = [value.name if isinstance(value, SharedTensor) else "" for value in context.operands[1:]]
     return [
         _broadcast(
@@ -417,7 +417,7 @@ AXIS_RULES: Mapping[str, StackingRule] = {
 def _matmul(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     one, other, output_dims = context.input(0), context.input(1), context.output_dims
     if min(rank(one), rank(other)) < 2:
-        raise UnstackableError("a product of a matrix and a vector")
+        raise UnstackableError("cannot fuse a matrix-vector product")
     if isinstance(other, MemberWeights) and rank(other) == 2:
         return [_linear(builder, one, other, output_dims)]
     return [
@@ -450,7 +450,7 @@ def _linear(builder: GraphBuilder, x: Value, weights: MemberWeights, output_dims
 def _gemm(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     x, matrix, shift = context.input(0), context.input(1), context.optional_input(2)
     if not isinstance(matrix, MemberWeights) or context.attributes.get("transA", 0):
-        raise UnstackableError("a Gemm of another kind")
+        raise UnstackableError("cannot fuse Gemm with these attributes")
     is_transposed, factor = context.attributes.get("transB", 0), context.attributes.get("alpha", 1.0)
     matrix = builder.transform(
         matrix,
@@ -462,7 +462,7 @@ def _gemm(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     width, factor = matrix.arrays[0].shape[1], context.attributes.get("beta", 1.0)
     per_member = _as_weights(builder, shift)
     if per_member.arrays[0].size not in {1, width} or per_member.dims[:-1] not in {(), (1,)}:
-        raise UnstackableError("a Gemm that adds other numbers to each row")
+        raise UnstackableError("cannot fuse Gemm with a bias per row")
     per_member = builder.transform(
         per_member, ("shift", width, factor), lambda each: np.broadcast_to(_multiply(each.ravel(), factor), width)
     )
@@ -490,7 +490,7 @@ def _convolution(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     """Stack a convolution as a grouped one, or as one with all members' kernels if they share the input."""
     x, kernels, shift = context.input(0), context.input(1), context.optional_input(2)
     if not isinstance(kernels, MemberWeights):
-        raise UnstackableError("a convolution whose kernels are computed")
+        raise UnstackableError("cannot fuse a convolution with computed weights")
     groups, name = context.attributes.get("group", 1), x.name if isinstance(x, SharedTensor) else ""
     if not name or groups > 1 or context.node.op_type == "ConvTranspose":
         name, groups = builder.concatenate(x, 1), groups * builder.count
@@ -526,11 +526,11 @@ def _resize(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     """Stack an upsampling by an integer factor, for which sizes and scales are equivalent."""
     x, output_dims, roi = context.input(0), context.output_dims, context.optional_input(1)
     if rank(x) < 3 or x.dims is None or None in (*x.dims[2:], *output_dims[2:]) or "axes" in context.attributes:
-        raise UnstackableError("images whose size varies")
+        raise UnstackableError("cannot fuse images of dynamic size")
     pairs = [(after or 0, before or 1) for after, before in zip(output_dims[2:], x.dims[2:], strict=True)]
     crops = context.attributes.get("coordinate_transformation_mode") == b"tf_crop_and_resize"
     if x.dims[1] != output_dims[1] or crops or any(after % before for after, before in pairs):
-        raise UnstackableError("images that are resized otherwise")
+        raise UnstackableError("cannot fuse this kind of Resize")
     concat_axis = 1 if isinstance(x, MemberTensor) and x.concat_axis == 1 else 0
     factors = builder.constant(np.array([1, 1, *(after // before for after, before in pairs)], np.float32))
     names = [builder.concatenate(x, concat_axis), roi.name if isinstance(roi, SharedTensor) else "", factors]
@@ -539,7 +539,7 @@ def _resize(builder: GraphBuilder, context: NodeContext) -> list[Value]:
 
 def _batch_norm(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     if context.attributes.get("training_mode", 0):
-        raise UnstackableError("a batch norm that trains")
+        raise UnstackableError("cannot fuse batch normalization in training mode")
     x, per_member = context.input(0), [_as_weights(builder, context.input(position)) for position in range(1, 5)]
     if isinstance(x, MemberTensor) and x.concat_axis == 1:  # ONNX Runtime folds it into the preceding convolution
         names = [x.names[0], *(builder.concatenate(each, 0) for each in per_member)]
@@ -575,7 +575,7 @@ def _layer_norm(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     x, scale, shift = context.input(0), context.input(1), context.optional_input(2)
     axis, output_dims = context.attributes.get("axis", -1) % rank(x), context.output_dims
     if None in output_dims[axis:]:
-        raise UnstackableError("a norm over axes that vary")
+        raise UnstackableError("cannot fuse normalization over dynamic dimensions")
     ones = builder.constant(np.ones(output_dims[axis:], _as_weights(builder, scale).arrays[0].dtype))  # type: ignore[arg-type]
     if isinstance(x, SharedTensor):
         normalized: Value = SharedTensor(builder.copy_node(context.node, [x.name, ones])[0], output_dims)

@@ -76,11 +76,11 @@ def stack_graphs(
     for model in graphs:
         per_member = io_names(model)
         if len(per_member) != len(io_order):
-            raise UnstackableError("graphs that take or give more than others")
+            raise UnstackableError("the graphs differ in their number of inputs or outputs")
         canonicalize_names(model, dict(zip(per_member, io_order, strict=True)))
     _promote_differing_constants(graphs)
     if any(_structure(model) != _structure(first) for model in graphs[1:]):
-        raise UnstackableError("graphs that differ in more than weights")
+        raise UnstackableError("the graphs differ in more than their weights")
     builder = GraphBuilder(len(graphs), opsets[""])
     values = _read_initializers(graphs, builder, read)
     graph_inputs = [value for value in first.graph.input if value.name not in values]
@@ -104,9 +104,9 @@ def stack_graphs(
         if not _stack_node(builder, nodes_by_output[tuple(node.output)], values, static_info)
     ]
     if len(unstack) == sum(not isinstance(values[node.output[0]], SharedTensor) for node in nodes):
-        raise UnstackableError("none of its operators can be common")
+        raise UnstackableError("none of the operators can be fused")
     if unstack:
-        logger.info("folds have nodes of their own for %s", ", ".join(sorted(set(unstack))))
+        logger.info("fused members keep separate nodes for %s", ", ".join(sorted(set(unstack))))
     output_values = {value.name: values[value.name] for value in first.graph.output if value.name in wanted}
     return _build_model(builder, first, graph_inputs, output_values, write or _write_tensor)
 
@@ -199,7 +199,7 @@ def _stack_node(
                 builder, NodeContext(node, node_attributes(node), operands, tuple(info.dims for info in produced))
             )
         except UnstackableError as error:
-            logger.debug("folds have nodes of their own for %s: %s", node.op_type, error)
+            logger.debug("fused members keep separate nodes for %s: %s", node.op_type, error)
             values |= zip(node.output, _replicate_node(builder, nodes, read, produced), strict=True)
             return False
     values |= zip(node.output, result, strict=False)

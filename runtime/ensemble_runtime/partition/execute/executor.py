@@ -398,6 +398,6 @@ class SecondProcessClient:
                 send_handle(self._peer, descriptor, self._process.pid)
             error_reply = self._peer.recv()
         except (EOFError, ConnectionError) as error:
-            raise SystemExit("the process of the other device is gone") from error
+            raise SystemExit("the process of the second device has exited") from error
         if error_reply is not None:
             raise error_reply

@@ -288,7 +288,9 @@ def _is_fully_on_gpu(session: Any) -> bool:
 def _host_inputs(run: Run, session: Any, names: Mapping[str, str]) -> frozenset[str]:
     """Return the inputs that a run's session reads in host memory, such as shapes and sequence lengths."""
     if not hasattr(session, "get_input_memory_infos"):
-        raise LookupError("this ONNX Runtime does not tell where inputs are read; take onnxruntime-gpu 1.27 or newer")
+        raise LookupError(
+            "this ONNX Runtime does not report the devices of inputs; install onnxruntime-gpu 1.27 or newer"
+        )
     places = zip(session.get_inputs(), session.get_input_memory_infos(), strict=True)
     host_names = {x.name for x, place in places if place.name == "Cpu"}
     return frozenset(name for name in run.inputs if names[name] in host_names)

@@ -109,7 +109,7 @@ def _order_operators(graph: Graph, placement: Placement) -> list[Operator]:
     done: set[str] = set()
     for operator in order:
         if any(other not in done for other in graph.predecessors[operator.name]):
-            raise ModelInvalidError(f"the partition's order has operator {operator.name} before what it reads")
+            raise ModelInvalidError(f"the partition's order has operator {operator.name} before its inputs")
         done.add(operator.name)
     if not len(done) == len(order) == len(graph.operators):
         raise ModelInvalidError("the partition's order does not name every operator once")

@@ -124,7 +124,7 @@ class FlagChannel:
         """
         while not self.spin(flags, flag, sequence):
             if self.sleep(flags, flag, sequence) and flags[flag] != sequence:
-                raise SystemExit("the process of the other device is gone")
+                raise SystemExit("the process of the second device has exited")
 
     def _fence(self) -> None:
         """Issue a full memory barrier, through the atomic operations of a lock."""
@@ -278,7 +278,7 @@ class _SecondProcess:
 
     def raise_failure(self) -> None:
         """Raise the error of the last failed batch."""
-        assert self._failure is not None, "asked only after a failure"
+        assert self._failure is not None, "called only after a failure"
         raise self._failure
 
 

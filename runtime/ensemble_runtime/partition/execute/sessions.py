@@ -146,7 +146,7 @@ def open_session(model: bytes | str, device: Device, stream: int | None = None) 
     except DeviceUnavailableError:
         raise
     except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-        raise classify_error(error, f"cannot be computed in parts: {summarize_error(error)}") from error
+        raise classify_error(error, f"cannot be executed as subgraphs: {summarize_error(error)}") from error
 
 
 def make_run_callable(session: Any, binding: Any, *, asynchronous: bool = False) -> Callable[[], None]:

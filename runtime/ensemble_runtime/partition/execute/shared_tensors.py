@@ -320,7 +320,7 @@ def _allocations(spans: Sequence[ByteRange]) -> list[ByteRange]:
     if all((span.start - hull.start) % _KERNEL_ALIGNMENT == 0 for span in apart):
         return [hull]
     if any(after.start < before.stop for before, after in pairwise(apart)):
-        raise ModelInvalidError(f"a part of '{hull.buffer}' begins where no kernel of a GPU can be sure to read it")
+        raise ModelInvalidError(f"a part of '{hull.buffer}' is not aligned for GPU kernels")
     return apart
 
 
@@ -360,7 +360,7 @@ def pin_pages(cuda: CudaContext, copies: Iterable[MemoryCopy]) -> list[PinnedMem
     try:
         found.extend(PinnedMemory(cuda, start, stop - start) for start, stop in _page_ranges(copies))
     except (CudaError, OutOfMemoryError) as error:
-        logger.warning("tensors cross to the GPU and back by way of a buffer, since memory cannot be pinned: %s", error)
+        logger.warning("cannot pin shared memory, so tensors are copied through a staging buffer: %s", error)
     return found
 
 

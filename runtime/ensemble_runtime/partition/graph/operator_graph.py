@@ -165,7 +165,7 @@ def parse_graph(model: onnx.ModelProto, shapes: Shapes, weights: Iterable[onnx.T
     names = [*inputs, *(output for operator in operators for output in operator.outputs)]
     unknown = [name for name in names if name not in found]
     if unknown:
-        raise ModelInvalidError(f"cannot be partitioned: {unknown[0]} is no tensor of a known shape")
+        raise ModelInvalidError(f"cannot be partitioned: {unknown[0]} is not a tensor of a known shape")
     return Graph(
         stripped=stripped,
         large=large,
@@ -341,8 +341,7 @@ def check_static_shapes(graph: Graph) -> None:
         sizes = [node.input[i] for i in _SHAPE_INPUTS.get(node.op_type, ()) if i < len(node.input)]
         if _is_data_dependent(node) or not given.issuperset(filter(None, sizes)):
             raise ModelInvalidError(
-                f"cannot be partitioned: how large '{operator.outputs[0]}' is, which {node.op_type} puts out, "
-                "depends on the data"
+                f"cannot be partitioned: the size of {node.op_type} output '{operator.outputs[0]}' depends on the data"
             )
 
 

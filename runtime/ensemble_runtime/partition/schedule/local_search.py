@@ -83,7 +83,7 @@ def minimize_bytes(instance: SchedulingProblem, seconds: float) -> Schedule:
     fastest = search.minimize_makespan()
     if fastest.makespan > seconds:
         raise NoScheduleError(
-            f"the quickest schedule takes {fastest.makespan * 1000:.3g} ms, {seconds * 1000:.3g} ms are permitted"
+            f"the fastest schedule takes {fastest.makespan * 1000:.3g} ms, {seconds * 1000:.3g} ms are permitted"
         )
     search.sweep()
     return search.minimize_bytes(seconds)

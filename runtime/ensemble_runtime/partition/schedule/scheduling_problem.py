@@ -76,7 +76,7 @@ class SchedulingProblem:
     def __post_init__(self) -> None:
         for flow in self.flows:
             if any(flow.producer is not None and consumer <= flow.producer for consumer in flow.consumers):
-                raise ModelInvalidError(f"tensor '{flow.name}' is read before it is made; tasks must be in order")
+                raise ModelInvalidError(f"tensor '{flow.name}' is read before it is produced; tasks must be in order")
         for task, seconds in zip(self.tasks, self.seconds, strict=True):
             if not any(math.isfinite(s) and s >= 0 for s in seconds):
                 raise ModelInvalidError(f"'{task.name}' has no finite time on either device")
@@ -355,11 +355,11 @@ def workspace_bytes(graph: Graph, name: str) -> int:
 class SimulatedGpu(Schema):
     """The cost model of a simulated GPU: its speedup over the measured CPU, and its transfer cost."""
 
-    speedup: float = Field(8.0, gt=0, description="Of an operator that `speedups` does not name.")
+    speedup: float = Field(8.0, gt=0, description="The speedup of operators that `speedups` does not list.")
     speedups: dict[str, float] = Field({}, description="By operator type, e.g. LSTM: a GPU gains little on few rows.")
     launch_us: float = Field(8.0, ge=0, description="Added to each operator.")
-    latency_us: float = Field(15.0, ge=0, description="Of a copy, either way.")
-    gib_per_second: float = Field(12.0, gt=0, description="Of a copy, either way.")
+    latency_us: float = Field(15.0, ge=0, description="Applies to a copy in either direction.")
+    gib_per_second: float = Field(12.0, gt=0, description="Applies to a copy in either direction.")
 
     def seconds(self, graph: Graph, measured: Seconds) -> Seconds:
         """Derive operator times from the CPU's. Operators that are free on the CPU stay free."""

@@ -129,7 +129,7 @@ class ShardConnection:
         filled = self._fill(0, 1)
         while (end := self._buffer.find(_HEADER_END, 0, filled)) < 0:
             if filled > _MAX_HEADER_BYTES:
-                raise ConnectionLostError("an answer whose head does not end")
+                raise ConnectionLostError("the response headers are too long")
             filled = self._fill(filled, filled + 1)
         start = end + len(_HEADER_END)
         try:
@@ -137,7 +137,7 @@ class ShardConnection:
             length = int(fields.get(b"content-length", b"0"))
             json_bytes = int(fields.get(b"inference-header-content-length", length))
         except ValueError as error:
-            raise ConnectionLostError("an answer that is no HTTP") from error
+            raise ConnectionLostError("the response is not valid HTTP") from error
         self.received = self._fill(filled, start + length)
         body = memoryview(self._buffer)[start : start + length]
         return HttpResponse(status, body[:json_bytes], body[json_bytes:])

@@ -394,7 +394,7 @@ class RemoteProcess:
             self._last_error = error
             fields = {"remote": self._remote.name, "url": self._remote.url}
             if error:
-                logger.warning("shard out of reach", extra={**fields, "error": error})
+                logger.warning("shard unreachable", extra={**fields, "error": error})
             else:
                 logger.info("shard connected", extra=fields)
 
@@ -468,4 +468,4 @@ class RemoteProcess:
                     self._send(connection)
                 elif not connection.retry_at and now - connection.since > self._timeout:
                     connection.retried = True  # a retry would take just as long
-                    self._handle_disconnect(connection, f"no answer within {self._timeout:g} s")
+                    self._handle_disconnect(connection, f"no response within {self._timeout:g} s")

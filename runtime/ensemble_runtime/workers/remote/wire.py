@@ -118,7 +118,7 @@ class ShardCodec:
             summed = partial is not None and not partial.shares.keys() <= missing.keys()
             sums = [_decode_output(spec, rows, *found[spec.name]) for spec in self._outputs] if summed else []
         except (KeyError, TypeError, ValueError, AttributeError) as error:
-            raise InvalidResponseError(f"an answer that cannot be read ({type(error).__name__}: {error})") from error
+            raise InvalidResponseError(f"invalid response ({type(error).__name__}: {error})") from error
         return ShardResponse(outputs, missing, sums)
 
 
