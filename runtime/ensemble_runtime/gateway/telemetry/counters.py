@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable
+from itertools import product
 from time import perf_counter_ns, time
+from typing import Literal
 
-from ensemble_runtime.gateway.errors import FailureReason
+from ensemble_runtime.gateway.errors import FailureReason, RequestError
 from ensemble_runtime.shm.gateway_tables import REQUEST_WORDS, SharedCounters
 
 LATENCY_BOUNDS_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
@@ -14,12 +16,26 @@ LATENCY_BOUNDS_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 
 
 _BOUNDS_NS = tuple(round(bound * 1e9) for bound in LATENCY_BOUNDS_SECONDS)
 
-# Counter layout: scalars, latency buckets, failures by reason, and missing counts by member.
+_REJECTION_REASONS = {
+    401: "unauthenticated",
+    403: "forbidden",
+    408: "timed_out",
+    **dict.fromkeys((413, 414, 431), "too_large"),
+    **dict.fromkeys((400, 415, 417, 501, 505), "invalid"),
+    **dict.fromkeys((429, 503), "unavailable"),
+}
+"""The `reason` label of the rejection metric for each HTTP status."""
+
+# Counter layout: scalars, latency buckets, failures by reason, rejections, and missing counts by member.
 _ROWS, _PARTIAL, _RECEIVE, _PIPELINE, _ENCODE, _FAILED_NS, _LAST, _COMBINATION, _BUCKETS = range(9)
 _FAILED = _BUCKETS + len(LATENCY_BOUNDS_SECONDS) + 1
 _REASONS = {reason: _FAILED + index for index, reason in enumerate(FailureReason)}
+_REJECTIONS = {
+    labels: _FAILED + len(_REASONS) + index
+    for index, labels in enumerate(product(("http", "grpc"), dict.fromkeys(_REJECTION_REASONS.values())))
+}
 _MISSING = REQUEST_WORDS
-assert _FAILED + len(FailureReason) <= _MISSING
+assert max(_REJECTIONS.values()) < _MISSING
 
 
 class RequestCounters:
@@ -54,6 +70,15 @@ class RequestCounters:
         own[_REASONS[reason]] += 1
         own[_FAILED_NS] += now - started
         own[_LAST] = now
+
+    def record_rejection(
+        self, protocol: Literal["http", "grpc"], error: RequestError, *, is_inference: bool = False
+    ) -> None:
+        """Count a request or connection that was rejected before inference. An inference request also has failed."""
+        if (reason := _REJECTION_REASONS.get(error.status)) is not None:
+            self._own[_REJECTIONS[protocol, reason]] += 1
+        if is_inference:
+            self._own[_REASONS[error.reason]] += 1
 
     def record_missing(self, members: Iterable[str]) -> None:
         """Count the members that were missing from a request, whether or not it succeeded."""
@@ -104,6 +129,11 @@ class RequestCounters:
     def failed(self) -> dict[FailureReason, int]:
         """The number of failed requests by reason."""
         return {reason: self._total(index) for reason, index in _REASONS.items()}
+
+    @property
+    def rejected(self) -> dict[tuple[str, str], int]:
+        """The number of rejections by protocol and reason."""
+        return {labels: self._total(index) for labels, index in _REJECTIONS.items()}
 
     @property
     def failed_ns(self) -> int:
