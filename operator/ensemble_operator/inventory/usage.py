@@ -145,6 +145,21 @@ def _parse_container_requests(container: Mapping[str, Any]) -> Counter[str]:
     return Counter(parse_resource_list((container.get("resources") or {}).get("requests") or {}))
 
 
+@dataclass(frozen=True, slots=True)
+class PriorityClass:
+    """The relevant fields of a PriorityClass. The defaults apply to pods without one."""
+
+    value: int = 0
+    preempts: bool = True
+    """False if its `preemptionPolicy` is Never."""
+    is_default: bool = False
+
+
+def parse_priority_class(body: Mapping[str, Any]) -> PriorityClass:
+    """Parse a PriorityClass."""
+    return PriorityClass(int(body["value"]), body.get("preemptionPolicy") != "Never", bool(body.get("globalDefault")))
+
+
 DeviceId = tuple[str, str, str]
 """The driver, pool and name of a published device."""
 

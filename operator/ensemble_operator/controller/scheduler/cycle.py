@@ -472,6 +472,8 @@ class Scheduler:
         dra_drivers: Mapping[str, DriverSchema],
         platforms: Collection[str] = LINUX,
         cache_claim: str = "",
+        *,
+        trust_spec_priority: bool = False,
     ) -> None:
         """Create a scheduler with an empty cache.
 
@@ -480,7 +482,9 @@ class Scheduler:
             dra_drivers: DRA drivers that publish GPUs, besides the built-in ones.
             platforms: Platforms of the runtime images.
             cache_claim: The model cache's PersistentVolumeClaim, which every pod mounts, or an empty string.
+            trust_spec_priority: Whether `spec.priority` counts across namespaces, instead of PriorityClasses.
         """
+        self._trust_spec_priority = trust_spec_priority
         self._cache = SchedulerCache(gpu_reserve_bytes, dra_drivers, platforms, cache_claim)
 
     def __call__(self, state: ClusterState, deadline: float) -> Decisions:

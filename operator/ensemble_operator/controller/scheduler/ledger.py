@@ -20,6 +20,8 @@ from ensemble_runtime.config.base import legacy_device_types
 
 RunningCells = Mapping[tuple[str, str, str], int]
 """Batch size by node, device and member."""
+ALL_VICTIMS = ""
+"""Stands in for a victim ensemble, and means that no ensemble may be preempted."""
 _NOMINAL_PRICE = 1e-3
 """Cost added per device, so that devices without a price still count."""
 

@@ -1,0 +1,78 @@
+"""Removes the victims of a preemption, after checking that the API server would admit the preemptor's pods.
+
+The scheduler only nominates victims. They keep their devices until their pods terminate, so a rejected pod or a denied
+eviction costs them nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_operator.controller.backoff import Backoff
+from ensemble_operator.controller.decision import Decision, Victim
+from ensemble_operator.controller.kube.client import KubeClient, KubeError
+from ensemble_operator.controller.kube.resources import PODS
+from ensemble_operator.controller.rollout.strategy import DeletionBudget
+from ensemble_operator.controller.scheduler.ledger import ALL_VICTIMS
+from ensemble_operator.manifests.replica import build_replica_objects
+from ensemble_operator.manifests.settings import PodSettings
+from ensemble_runtime.errors import EnsembleError
+
+logger = logging.getLogger(__name__)
+
+_INITIAL_BACKOFF, _MAX_BACKOFF = 10.0, 600.0
+
+
+class Preemptor:
+    """Carries out nominations. Its only state is the backoff of those that failed."""
+
+    def __init__(self, kube: KubeClient) -> None:
+        """Send the requests through `kube`."""
+        self._kube = kube
+        self.backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
+
+    def failures(self, now: float) -> dict[tuple[str, str], str]:
+        """Return the errors that are in backoff, by the preemptor's UID and the victim ensemble or `ALL_VICTIMS`."""
+        self.backoff.advance(now)
+        return {key: error for key, error in self.backoff.active_errors(now).items() if isinstance(key, tuple)}
+
+    async def preempt(
+        self, uid: str, ensemble: InferenceEnsemble, decision: Decision, settings: PodSettings, budget: DeletionBudget
+    ) -> bool:
+        """Remove the nominated victims if all dry runs succeed, and return False if a request was rejected."""
+        nomination = decision.nomination
+        if nomination is None or not budget.take(len(nomination.victims)):
+            return True
+        preemptor = f"{ensemble.metadata.namespace}/{ensemble.metadata.name}"
+        victim: Victim | None = None
+        try:
+            objects = build_replica_objects(
+                ensemble, uid, nomination.replica, nomination.plan, decision.digests, settings
+            )
+            for pod in (body for body in objects if body["kind"] == "Pod"):
+                await self._kube.apply(pod, dry_run=True)
+            for victim in nomination.victims:
+                if victim.evict:
+                    await self._kube.evict(victim.namespace, victim.pod, victim.uid, dry_run=True)
+            for victim in nomination.victims:
+                logger.info("preempting pod %s/%s", victim.namespace, victim.pod, extra={"ensemble": preemptor})
+                if victim.evict:
+                    await self._kube.evict(victim.namespace, victim.pod, victim.uid)
+                else:
+                    await self._kube.delete(PODS, victim.namespace, victim.pod, victim.uid)
+        except EnsembleError as error:
+            logger.warning("preemption postponed: %s", error, extra={"ensemble": preemptor})
+            key = uid, victim.ensemble if victim else ALL_VICTIMS
+            self.backoff.record_failure(key, _describe_failure(victim, error), time.monotonic())
+            return False
+        return True
+
+
+def _describe_failure(victim: Victim | None, error: EnsembleError) -> str:
+    """Return the message for the preemptor's status. It leaves out the details of the victim's namespace."""
+    if victim is None:
+        return f"preemption is postponed because the new pod would be rejected: {error}"
+    status = error.status if isinstance(error, KubeError) else 0
+    return f"the eviction of a lower-priority pod was denied (HTTP {status}), usually by a PodDisruptionBudget"
