@@ -12,6 +12,7 @@ import time
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import Decision, Victim
+from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import KubeClient, KubeError
 from ensemble_operator.controller.kube.resources import PODS
 from ensemble_operator.controller.rollout.strategy import DeletionBudget
@@ -28,9 +29,9 @@ _INITIAL_BACKOFF, _MAX_BACKOFF = 10.0, 600.0
 class Preemptor:
     """Carries out nominations. Its only state is the backoff of those that failed."""
 
-    def __init__(self, kube: KubeClient) -> None:
-        """Send the requests through `kube`."""
-        self._kube = kube
+    def __init__(self, kube: KubeClient, cache: ObjectCache) -> None:
+        """Send the requests through `kube`, and write their results through to `cache`."""
+        self._kube, self._cache = kube, cache
         self.backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
 
     def failures(self, now: float) -> dict[tuple[str, str], str]:
@@ -40,11 +41,11 @@ class Preemptor:
 
     async def preempt(
         self, uid: str, ensemble: InferenceEnsemble, decision: Decision, settings: PodSettings, budget: DeletionBudget
-    ) -> bool:
-        """Remove the nominated victims if all dry runs succeed, and return False if a request was rejected."""
+    ) -> None:
+        """Remove the nominated victims if all dry runs succeed, and otherwise start a backoff."""
         nomination = decision.nomination
         if nomination is None or not budget.take(len(nomination.victims)):
-            return True
+            return
         preemptor = f"{ensemble.metadata.namespace}/{ensemble.metadata.name}"
         victim: Victim | None = None
         try:
@@ -58,16 +59,22 @@ class Preemptor:
                     await self._kube.evict(victim.namespace, victim.pod, victim.uid, dry_run=True)
             for victim in nomination.victims:
                 logger.info("preempting pod %s/%s", victim.namespace, victim.pod, extra={"ensemble": preemptor})
-                if victim.evict:
-                    await self._kube.evict(victim.namespace, victim.pod, victim.uid)
-                else:
-                    await self._kube.delete(PODS, victim.namespace, victim.pod, victim.uid)
+                await self._remove(victim)
         except EnsembleError as error:
             logger.warning("preemption postponed: %s", error, extra={"ensemble": preemptor})
             key = uid, victim.ensemble if victim else ALL_VICTIMS
             self.backoff.record_failure(key, _describe_failure(victim, error), time.monotonic())
-            return False
-        return True
+
+    async def _remove(self, victim: Victim) -> None:
+        """Remove a pod and refresh its cache entry. With a stale entry, its own ensemble would recreate it."""
+        if victim.evict:
+            await self._kube.evict(victim.namespace, victim.pod, victim.uid)
+        else:
+            await self._kube.delete(PODS, victim.namespace, victim.pod, victim.uid)
+        if (found := await self._kube.find_by_name(PODS, victim.namespace, victim.pod)) is not None:
+            self._cache.observe(PODS, found)
+        else:
+            self._cache.drop(PODS, victim.namespace, victim.pod, victim.uid)
 
 
 def _describe_failure(victim: Victim | None, error: EnsembleError) -> str:
