@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
+
 from pydantic import Field
 
 from ensemble_runtime.config.base import Datatype, Schema
@@ -39,12 +41,46 @@ class Signature(Schema):
     outputs: tuple[TensorSignature, ...] | None = Field(None, description="None if only a run reveals them.")
 
 
+class LastOperator(StrEnum):
+    """The operator that computes an output, ignoring reshapes and casts."""
+
+    SOFTMAX = "Softmax"
+    LOG_SOFTMAX = "LogSoftmax"
+    SIGMOID = "Sigmoid"
+    ARGMAX = "ArgMax"
+    CLASSIFIER = "a classifier"
+    REGRESSOR = "a regressor"
+    LINEAR = "a linear layer"
+
+
+class ModelEvidence(Schema):
+    """The parts of a model file from which `ensemblectl init` infers the kinds of its outputs."""
+
+    operators: tuple[LastOperator | None, ...] = Field((), description="The last operator of each output, if known.")
+    metadata: dict[str, str] = Field(
+        {}, description="Entries such as `objective`, `problem_type` and `feature_names`; lists are JSON."
+    )
+
+
+class DeclaredTask(Schema):
+    """The task that a model's metadata declares."""
+
+    task: str = Field(description="A value of `ensemblectl init --task`.")
+    source: str = Field(description="The metadata entry, for messages.")
+
+
 class SampleOutput(TensorSignature):
     """An output observed in a run; `shape` has -1 where the size varies with the input."""
 
     lowest: float | None = Field(None, description="The minimum value; None if not numeric.")
     highest: float | None = None
-    distributions: bool = Field(False, description="All values are non-negative and sum to 1 over the last axis.")
+    distributions: bool = Field(False, description="All values are non-negative and sum to 1 over `axis`.")
+    log_distributions: bool = Field(False, description="The exponentials of the values sum to 1 over `axis`.")
+    axis: int = Field(-1, description="The axis of a distribution, counted without the batch axis; -1 is the last.")
+    unit_norm: bool = Field(False, description="Every row has an L2 norm of 1.")
+    integral: bool = Field(False, description="All values are integers, whatever the datatype.")
+    box_layout: str | None = Field(None, description="The detection layout that the values are consistent with.")
+    operator: LastOperator | None = None
 
 
 class Sample(Schema):
@@ -96,6 +132,9 @@ class DescribedModel(Schema):
     images: ImagePreprocessing | None = Field(None, description="From the metadata next to the file.")
     tokenizer: TokenizerInfo | None = Field(None, description="The tokenizer next to a language model.")
     pairs: bool = Field(False, description="Whether the metadata indicates a text-pair model.")
+    task: DeclaredTask | None = None
+    classes: tuple[str, ...] = Field((), description="The class names in the metadata.")
+    columns: tuple[str, ...] = Field((), description="The feature names in the metadata.")
     refused: str | None = None
 
 

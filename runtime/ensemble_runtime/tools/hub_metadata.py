@@ -1,15 +1,19 @@
-"""Reads the Hugging Face files next to a model: the tokenizer, class names, and image or audio preprocessing.
+"""Reads a model's metadata: its task, class and feature names, tokenizer, and image or audio preprocessing.
 
-transformers writes `config.json` and `preprocessor_config.json`; timm keeps everything in `config.json`.
+transformers writes `config.json` and `preprocessor_config.json`; timm keeps everything in `config.json`. Entries in the
+model file itself take precedence over those in `config.json`.
 """
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import json
 import math
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,7 +23,7 @@ from pydantic import ValidationError
 
 from ensemble_runtime.config import ModelFormat, ModelSource
 from ensemble_runtime.config.base import Datatype
-from ensemble_runtime.config.model_description import ImagePreprocessing, Sample, Signature, TokenizerInfo
+from ensemble_runtime.config.model_description import DeclaredTask, ImagePreprocessing, Sample, Signature, TokenizerInfo
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.storage.cache import FetchedModel, fetch
 
@@ -32,6 +36,27 @@ _AUDIO_SECONDS = 10
 """Default maximum audio duration. It is short because profiling uses the longest rows."""
 _CUBIC = ("bicubic", "lanczos", 3, 1)
 """timm's names and Pillow's constants; cubic is the closest that ONNX has to Lanczos."""
+_MAX_LITERAL_LENGTH = 2**20
+_FEATURE_KEYS = ("feature_names", "feature_names_in_", "feature_name", "columns")
+_OBJECTIVE = ("objective", "loss_function")
+_ACTIVATION = ("sbert_ce_default_activation_function", "activation_fn")
+_TASKS = (
+    (("problem_type",), "single_label_classification", "multiclass"),
+    (("problem_type",), "multi_label_classification", "multilabel"),
+    (("problem_type",), "regression", "regression"),
+    (_OBJECTIVE, r"binary(:logistic|:logitraw| .*)?|logloss|cross_?entropy", "binary"),
+    (_OBJECTIVE, r"multi:softprob|multiclass( .*)?|softmax", "multiclass"),
+    (_OBJECTIVE, r"multilogloss|multicrossentropy", "multilabel"),
+    (_OBJECTIVE, r"(reg|count|rank):.*|regression.*|(multi)?rmse|mae|huber|poisson|gamma|tweedie", "regression"),
+    (("task",), "detect", "detection"),
+    (("task",), "classify", "multiclass"),
+    (_ACTIVATION, r".*\.Identity", "reranking"),
+    (("architectures",), r"(Detr|Yolos|TableTransformer)ForObjectDetection", "detection:DETR"),
+    (("architectures",), r".*(Detr(V2)?|Deta|DFine)ForObjectDetection", "detection:DeformableDETR"),
+    (("architectures",), r".*ForSemanticSegmentation", "segmentation"),
+    (("architectures",), r".*For(Sequence|Token|Image|Audio|Video)Classification", "classification"),
+)
+"""Metadata keys, a pattern of their value, and the task that it declares, in order of precedence."""
 
 
 def find_tokenizer(model: str, cache: Path) -> TokenizerInfo | None:
@@ -48,7 +73,7 @@ def find_tokenizer(model: str, cache: Path) -> TokenizerInfo | None:
     try:
         vocabulary = json.dumps(json.loads(file.path.read_bytes())["model"].get("vocab"), sort_keys=True)
     except (ValueError, AttributeError, KeyError, TypeError) as error:
-        raise ModelInvalidError(f"{address}: cannot be read as a tokenizer.json") from error
+        raise ModelInvalidError(f"{address}: not a valid tokenizer.json") from error
     return TokenizerInfo(uri=address, sha256=file.sha256, vocabulary=hashlib.sha256(vocabulary.encode()).hexdigest())
 
 
@@ -106,16 +131,59 @@ class HubMetadata:
     """Audio sampling rate in hertz."""
     pairs: bool = False
     """Whether the model was trained on text pairs."""
+    task: DeclaredTask | None = None
+    columns: tuple[str, ...] = ()
 
 
-def read_hub_metadata(model: str, cache: Path) -> HubMetadata:
-    """Read the metadata next to a model URI, ignoring missing and unrelated files."""
+def read_hub_metadata(model: str, cache: Path, embedded: Mapping[str, str] | None = None) -> HubMetadata:
+    """Read the metadata next to a model URI and `embedded` in the file, ignoring missing and unrelated entries."""
     config, processor = (_read_sibling_json(model, name, cache) for name in ("config.json", "preprocessor_config.json"))
     images = parse_image_preprocessing(config if "pretrained_cfg" in config else processor)
     rate = processor.get("sampling_rate")
     rate = rate if isinstance(rate, int) and 0 < rate <= _MAX_SAMPLING_RATE else None
-    classes = _class_names(config)
-    return HubMetadata(classes, images, rate, _is_pair_model(config, classes))
+    own = {key: _parse_literal(text) for key, text in (embedded or {}).items()}
+    classes = _class_names({"id2label": own.get("names")}) or _class_names(config)  # Ultralytics writes `names`
+    task = _find_task(own, "the model's metadata") or _find_task(config, "config.json")
+    columns = _feature_names(own) or _feature_names(config)
+    return HubMetadata(classes, images, rate, _is_pair_model(config, classes), task, columns)
+
+
+def _parse_literal(text: str) -> Any:
+    """Parse a JSON or Python list or mapping; return any other text unchanged."""
+    if text.startswith(("[", "{")) and len(text) <= _MAX_LITERAL_LENGTH:
+        for parse in (json.loads, ast.literal_eval):
+            with suppress(ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
+                return parse(text)
+    return text
+
+
+def _find_task(config: Mapping[str, Any], source: str) -> DeclaredTask | None:
+    """Return the task that the first recognized entry declares."""
+    entries = dict(config)
+    with suppress(LookupError, TypeError):
+        entries["objective"] = config["learner"]["objective"]["name"]  # XGBoost's `save_config`
+    with suppress(LookupError, TypeError):
+        entries["activation_fn"] = config["sentence_transformers"]["activation_fn"]
+    with suppress(LookupError, TypeError):
+        entries["architectures"] = config["architectures"][0]
+    for keys, pattern, task in _TASKS:
+        for key in keys:
+            if isinstance(value := entries.get(key), str) and re.fullmatch(pattern, value, re.IGNORECASE):
+                return DeclaredTask(task=task, source=f"{key} is {value[:60]} in {source}")
+    if "pretrained_cfg" in config:
+        return DeclaredTask(task="classification", source=f"{source} describes a timm classifier")
+    return None
+
+
+def _feature_names(config: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the feature names, unless they are placeholders such as LightGBM's Column_0 or XGBoost's f0."""
+    names = next((config[key] for key in _FEATURE_KEYS if key in config), None)
+    if isinstance(names, str):
+        names = [name.strip() for name in names.split(",")] if "," in names else names.split()
+    if not isinstance(names, list) or not all(isinstance(name, str) and name for name in names):
+        return ()
+    are_placeholders = all(name in (f"Column_{i}", f"f{i}", str(i)) for i, name in enumerate(names))
+    return () if are_placeholders or len(set(names)) < len(names) else tuple(names)
 
 
 def parse_image_preprocessing(config: Mapping[str, Any]) -> ImagePreprocessing | None:
