@@ -10,14 +10,15 @@ from itertools import islice
 import numpy as np
 
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.planner.fold_parts import members_named, slows_single_rows
 from ensemble_operator.planner.folds import with_one_column_each
 from ensemble_operator.planner.instance import Instance, Matrix, build, mib
 from ensemble_operator.planner.knapsack import refit
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import Problem
-from ensemble_operator.planner.solve import make_plan
+from ensemble_operator.planner.solve import EVALUATIONS, make_plan
 from ensemble_operator.planner.throughput import Steady, steady
-from ensemble_runtime.errors import ManifestError, OutOfMemoryError
+from ensemble_runtime.errors import EnsembleError, ManifestError
 
 _MAX_ALTERNATIVES = 24
 """Maximum number of alternative devices evaluated to explain a cell's placement."""
@@ -70,6 +71,8 @@ class OneMore:
     """Rows per second with the extra device."""
     gain: float
     """Ratio of that rate to the plan's rate."""
+    is_complete: bool = True
+    """False if the search was stopped early, so that a longer one may find a better plan."""
 
 
 def explain(plan: Plan, *, cells: int | None = None) -> Explanation:
@@ -115,8 +118,23 @@ def _expand_fused_cells(cells: Sequence[CellReason], folds: Sequence[Sequence[st
         yield from (dataclasses.replace(cell, member=name, time=cell.time / len(fold)) for name in fold)
 
 
-def one_more(plan: Plan, *, evaluations: int = 500, stop: Callable[[], bool] = lambda: False) -> tuple[OneMore, ...]:
-    """Replan with one extra device of each type, starting from `plan`, and return the results, best first.
+def describe_skipped_fusion(plan: Plan) -> tuple[str, ...]:
+    """Describe each group that is not fused because of single-row latency. The plan's bound excludes such groups."""
+    problem = plan.open_problem
+    return tuple(
+        f"{', '.join(fold.members)} are not fused into one group, because a single row is faster on several devices"
+        for fold in problem.folds
+        if fold.members not in plan.problem.folded
+        and slows_single_rows(problem, members_named(problem, fold.members), [fold])
+    )
+
+
+def one_more(
+    plan: Plan, *, evaluations: int = EVALUATIONS, stop: Callable[[], bool] = lambda: False
+) -> tuple[OneMore, ...]:
+    """Solve the `what_if` problem with one extra device of each type, and return the results, best first.
+
+    Fusion, partitioning and cascade stages are chosen again, so the rate can be lower than the plan's.
 
     Args:
         plan: The plan. The extra device is added to a node that already has its type.
@@ -124,14 +142,15 @@ def one_more(plan: Plan, *, evaluations: int = 500, stop: Callable[[], bool] = l
         stop: Polled often. Once true, the current search returns its best result and other types are skipped.
     """
     outcomes = []
-    running = {(device.node, device.name, member): batch for device, member, batch in plan.cells}
-    for type_ in sorted({d.type for d in plan.problem.devices}):
+    problem = dataclasses.replace(plan.open_problem, move_cost=0.0)
+    for type_ in sorted({d.type for d in problem.devices}):
         if stop():
             break
-        extended = dataclasses.replace(what_if(plan.problem, {type_: 1}), running=running, move_cost=0.0)
-        richer = make_plan(extended, evaluations=evaluations, stop=stop)
-        rate = max(richer.rate, plan.rate)
-        outcomes.append(OneMore(type_, rate, rate / plan.rate))
+        try:
+            rate = make_plan(what_if(problem, {type_: 1}), evaluations=evaluations, stop=stop).rate
+        except EnsembleError:  # the search was stopped, or the objective needs a fusion that is ruled out
+            continue
+        outcomes.append(OneMore(type_, rate, rate / plan.rate, is_complete=not stop()))
     return tuple(sorted(outcomes, key=lambda o: -o.rate))
 
 
@@ -146,9 +165,11 @@ def what_if(problem: Problem, change: Mapping[str, int]) -> Problem:
     devices = list(problem.devices)
     for type_, count in change.items():
         alike = [d for d in devices if d.type == type_]
-        if not alike or len(alike) + count < 0:
+        if alike and len(alike) + count < 0:
+            raise ManifestError(f"what-if: cannot remove {-count} devices of type '{type_}'; there are {len(alike)}")
+        if not alike:
             types = ", ".join(sorted({d.type for d in problem.devices}))
-            raise ManifestError(f"what-if: no {abs(count)} devices of type '{type_}' to change; there are {types}")
+            raise ManifestError(f"what-if: got device type '{type_}', expected one of {types}")
         names = {d.name for d in devices}
         fresh = [n for i in range(len(names) + max(count, 0)) if (n := f"{type_.lower()}-more-{i}") not in names]
         devices += [dataclasses.replace(alike[0], name=n, uuid=None, source="what-if") for n in fresh[: max(count, 0)]]
@@ -160,19 +181,20 @@ def what_if(problem: Problem, change: Mapping[str, int]) -> Problem:
 def curve(problem: Problem, *, points: int = 8, evaluations: int = 300) -> tuple[tuple[int, float], ...]:
     """Return (device count, rows per second) for growing subsets of the devices.
 
-    Device counts at which the members do not fit are omitted.
+    Device counts at which the members do not fit, or no plan meets the objective, are omitted.
     """
-    instance = build(problem)
-    count = len(instance.devices)
+    count = len(problem.devices)
+    ordered = tuple(sorted(problem.devices, key=lambda device: (device.type, device.node, device.name)))
     sizes = sorted({max(1, round(count * (i + 1) / points)) for i in range(points)})
     out: list[tuple[int, float]] = []
     for size in sizes:
         try:
-            part = dataclasses.replace(problem, devices=_sample_devices(instance.devices, size))
+            part = dataclasses.replace(problem, devices=_sample_devices(ordered, size))
             rate = make_plan(part, evaluations=evaluations).rate
-        except (OutOfMemoryError, ManifestError):
+        except EnsembleError:
             continue
-        out.append((size, max([rate, *(r for _, r in out)])))
+        # Extra devices can stay idle, but they can also rule out a fused group.
+        out.append((size, rate if problem.folds else max([rate, *(r for _, r in out)])))
     return tuple(out)
 
 
@@ -191,7 +213,7 @@ def _describe_bottleneck(instance: Instance, state: Steady) -> str:
     members = [(float(p) / state.seconds, _member_name(instance, m)) for m, p in enumerate(state.member_price)]
     time = ", ".join(f"{name} {share:.0%}" for share, name in sorted(names, reverse=True) if share >= 0.005)
     rows = ", ".join(f"{name} {share:.0%}" for share, name in sorted(members, reverse=True)[:3] if share >= 0.005)
-    return f"device time that limits the rate: {time}; members that it goes to: {rows}"
+    return f"limiting device types: {time}; members that use most of their time: {rows}"
 
 
 def _explain_cells(instance: Instance, matrix: Matrix, state: Steady) -> Iterator[CellReason]:
@@ -213,7 +235,11 @@ def _placement_reason(instance: Instance, matrix: Matrix, state: Steady, d: int,
     without[d, m] = 0
     if without[:, m].any():
         lost = 1 - steady(instance, without).rate / state.rate
-        return f"without it the rate falls by {lost:.1%}" if lost > 5e-4 else "spare: the rate does not need it"
+        return (
+            f"without it the rate falls by {lost:.1%}"
+            if lost > 5e-4
+            else "spare capacity: the rate is the same without it"
+        )
     rates = []
     for e in _representative_devices(instance, matrix):
         if e == d or not instance.options[instance.type_of[e], m]:
@@ -223,11 +249,11 @@ def _placement_reason(instance: Instance, matrix: Matrix, state: Steady, d: int,
         if refit(instance, moved, e, np.ones(matrix.shape[1])):
             rates.append((steady(instance, moved).rate, instance.devices[e].name))
     if not rates:
-        return "it fits on no other device beside what is there"
+        return "no other device has enough free memory"
     rate, other = max(rates)
     if rate >= state.rate * (1 - 5e-4):
-        return f"as good as on '{other}'"
-    return f"on '{other}', the next best, the rate falls by {1 - rate / state.rate:.1%}"
+        return f"the rate is the same on '{other}'"
+    return f"on the next best device, '{other}', the rate falls by {1 - rate / state.rate:.1%}"
 
 
 def _representative_devices(instance: Instance, matrix: Matrix) -> list[int]:

@@ -127,10 +127,18 @@ def _is_feasible(problem: Problem, members: Sequence[PlanMember], parts: Sequenc
         least = [part.profiles[type_].points[0] for part in known if type_ in part.profiles]
         if len(least) < len(known) or max(p.memory_bytes for p in least) > max(d.memory_bytes for d in devices):
             return False
+    return not slows_single_rows(problem, members, known)
+
+
+def slows_single_rows(problem: Problem, members: Sequence[PlanMember], parts: Sequence[Fold]) -> bool:
+    """Return whether a single row takes longer in these fused groups than with the members spread over the devices."""
+    for type_ in parts[0].profiles:
+        devices = sum(device.type == type_ for device in problem.devices)
+        fused = [part.profiles[type_].points[0] for part in parts if type_ in part.profiles]
         own = [member.profiles[type_].points[0] for member in members if type_ in member.profiles]
-        if _single_row_seconds(least, len(devices)) > _single_row_seconds(own, len(devices)):
-            return False
-    return True
+        if devices and _single_row_seconds(fused, devices) > _single_row_seconds(own, devices):
+            return True
+    return False
 
 
 def _single_row_seconds(points: Sequence[Point], devices: int) -> float:

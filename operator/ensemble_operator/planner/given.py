@@ -30,6 +30,10 @@ def given_plan(problem: Problem, cells: Mapping[tuple[str, str, str], int]) -> P
         ManifestError: A cell has an unknown device or member or an unprofiled batch size, or a member has no cell.
         OutOfMemoryError: The members do not fit on the current devices.
     """
+    return dataclasses.replace(_evaluate_given(problem, cells), posed=problem)
+
+
+def _evaluate_given(problem: Problem, cells: Mapping[tuple[str, str, str], int]) -> Plan:
     if problem.open_stages is not None:
         return best_for(problem, lambda staged: given_plan(staged, cells))
     if problem.folds:
@@ -40,7 +44,7 @@ def given_plan(problem: Problem, cells: Mapping[tuple[str, str, str], int]) -> P
     for (node, device, member), size in cells.items():
         row, column = places.get((node, device)), columns.get(member)
         if row is None or column is None or size not in _valid_batch_sizes(problem, row, column):
-            raise ManifestError(f"the cell of '{member}' at batch size {size} on {node}/{device} has no profile here")
+            raise ManifestError(f"member '{member}' has no profile for batch size {size} on {node}/{device}")
         batches[row][column] = size
     if unserved := [name for name, column in columns.items() if not any(row[column] for row in batches)]:
         raise ManifestError(f"no cell serves {', '.join(unserved)}")

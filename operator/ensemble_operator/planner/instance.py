@@ -229,7 +229,7 @@ def _select_options(member: PlanMember, type_: str, memory: int, every_batch: bo
     for point in points:
         if point.batch_size < 1 or not 0 < point.seconds < math.inf or point.memory_bytes < 0:
             raise ManifestError(
-                f"profile of member '{member.name}' on '{type_}': {point} makes no sense; measure it again"
+                f"profile of member '{member.name}' on '{type_}': {point} is invalid; run `ensemblectl profile` again"
             )
     fitting = sorted(
         (p for p in points if p.memory_bytes <= memory), key=lambda p: (p.memory_bytes, _seconds_per_row(p))
@@ -253,14 +253,14 @@ def _raise_unplaceable(member: PlanMember, devices: list[Device]) -> NoReturn:
         types = ", ".join(sorted({d.type for d in devices}))
         raise ManifestError(
             f"member '{member.name}': no profile on any of the device types {types}; "
-            "profile it there, or permit a device kind that it has a profile for"
+            "profile it there, or allow a device kind that it has a profile for"
         )
     need = {d.type: min(p.memory_bytes for p in member.profiles[d.type].points) for d in able}
     nearest = min(able, key=lambda d: need[d.type] - d.memory_bytes)
     least, have = need[nearest.type], nearest.memory_bytes
     raise OutOfMemoryError(
         f"member '{member.name}' needs {mib(least)} MiB at its smallest batch size; device '{nearest.name}' has "
-        f"{mib(have)} MiB: short of {mib(least - have)} MiB"
+        f"{mib(have)} MiB, so it is short of {mib(least - have)} MiB"
     )
 
 

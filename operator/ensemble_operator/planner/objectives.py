@@ -70,7 +70,7 @@ def solve_for_latency(search: Search) -> Answer:
         feasible = [a for a in results if a.end.steady.rate > (objective.rate or 0.0)]
         if not feasible:
             raise EnsembleError(
-                f"objective.rate: no plan carries {objective.rate:g} rows/s; the devices carry at most "
+                f"objective.rate: no plan sustains {objective.rate:g} rows/s; the devices sustain at most "
                 f"{search.bound:.1f}. Lower the rate or add devices"
             )
         return min(feasible, key=lambda a: a.p99_seconds or 0.0)
@@ -78,8 +78,8 @@ def solve_for_latency(search: Search) -> Answer:
     if best is None or not best.goodput:
         fastest = _single_request_seconds(search.fine, objective.request_rows).min(axis=0).max()
         raise EnsembleError(
-            f"objective.p99Ms: no plan was found that keeps {objective.p99_ms:g} ms at any rate; a request alone takes "
-            f"{fastest * 1000:.1f} ms on the fastest devices. Allow more time, or add faster devices"
+            f"objective.p99Ms: found no plan that meets {objective.p99_ms:g} ms at any rate; a single request takes "
+            f"{fastest * 1000:.1f} ms on the fastest devices. Raise p99Ms, or add faster devices"
         )
     return best
 
@@ -185,8 +185,8 @@ def fewest_devices(search: Search) -> Answer:
             return Answer(search.fine, end, p99_seconds=p99, fewest_devices=least)
     within = f" within {limit:g} ms" if limit is not None else ""
     raise EnsembleError(
-        f"objective: no plan on these devices carries {rate:g} rows/s{within}; their upper bound is "
-        f"{search.bound:.1f} rows/s. Lower the rate{', allow more time' if limit is not None else ''} or add devices"
+        f"objective: no plan on these devices sustains {rate:g} rows/s{within}; their upper bound is "
+        f"{search.bound:.1f} rows/s. Lower the rate{', raise p99Ms' if limit is not None else ''} or add devices"
     )
 
 

@@ -86,7 +86,7 @@ def exact_fit(instance: Instance) -> Matrix:
         raise OutOfMemoryError(
             f"the members do not fit: they need {total} MiB at their smallest batch sizes, the {devices} devices have "
             f"{int(have.sum())} MiB; the best packing {'' if proven else 'found '}is short of {short}. Add a device, "
-            "permit smaller batch sizes, or drop a member"
+            "allow smaller batch sizes, or remove a member"
         )
     matrix = np.zeros(instance.shape, np.int16)
     chosen = result.x[:n] > 0.5

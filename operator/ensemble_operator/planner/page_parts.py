@@ -6,8 +6,19 @@ The colors match the server's web UI. Text arguments are escaped.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+import warnings
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from html import escape
+from io import StringIO
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+PRIMARY, SECONDARY, ACCENT, MUTED = "#1d4e89", "#7fa8cf", "#a8430b", "#52606d"
+"""Chart colors. `chart` replaces them with CSS variables, so that they follow dark mode."""
+_INK, _GRID = "#1b263b", "#cbd2d9"
+_CSS_VARIABLES = {PRIMARY: "fill", SECONDARY: "second", ACCENT: "mark", MUTED: "soft", _INK: "ink", _GRID: "line"}
 
 
 def html_page(
@@ -71,12 +82,68 @@ def drawing(wide: int, high: int, parts: Iterable[str], label: str, width: int |
     return f'<svg viewBox="0 0 {wide} {high}" style="{size}" {markup}>{"".join(parts)}</svg>'
 
 
+def chart(
+    label: str,
+    draw: Callable[[Axes], None],
+    size: tuple[int, int] = (400, 270),
+    tooltips: Mapping[str, str] | None = None,
+) -> str:
+    """Draw a matplotlib chart as inline SVG, with a legend below it if an artist has a label.
+
+    Args:
+        label: The accessible name, which must be unique on the page.
+        draw: Draws on the axes.
+        size: Width and height in pixels. The default width fits a phone, and wider charts scroll.
+        tooltips: Texts by the `gid` of an artist.
+    """
+    from matplotlib import style
+    from matplotlib.figure import Figure
+
+    output = StringIO()
+    with style.context(["default", _CHART_STYLE | {"svg.hashsalt": label}]), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Glyph .* missing")  # the browser renders the text in its own fonts
+        figure = Figure(figsize=(size[0] / 72, size[1] / 72), layout="constrained")
+        axes = figure.subplots()
+        draw(axes)
+        if axes.get_legend_handles_labels()[0]:
+            figure.legend(loc="outside lower center", ncols=2, frameon=False, columnspacing=1, handletextpad=0.4)
+        metadata = dict.fromkeys(("Creator", "Date", "Format", "Type"))
+        figure.savefig(output, format="svg", transparent=True, metadata=metadata)
+    body = output.getvalue().partition("<svg")[2].partition(">")[2].rpartition("</svg>")[0]
+    body = re.sub(f": ({'|'.join(_CSS_VARIABLES)})", lambda m: f": var(--{_CSS_VARIABLES[m[1]]},{m[1]})", body)
+    body = re.sub(r"(?:'[\w ]+', )+sans-serif", "system-ui, sans-serif", body)
+    titles = {gid: f"<title>{escape(text)}</title>" for gid, text in (tooltips or {}).items()}
+    body = re.sub(r'<g id="([^"]*)">', lambda m: "<g>" + titles.get(m[1], ""), body)
+    return svg(*size, [body], label, width=round(_MAX_SCALE * size[0]))
+
+
+def round_figure(value: float) -> str:
+    """Format a number to three significant digits, with thousands separators: 0.0123, 4.57, 2,000,000."""
+    return f"{float(f'{value:.3g}'):,.0f}" if abs(value) >= 100 else f"{value:.3g}"
+
+
 def natural(name: str) -> list[int | str]:
     """Return a natural sort key, which puts sim2 before sim10."""
     return [int(part) if place % 2 else part for place, part in enumerate(re.split(r"(\d+)", name))]
 
 
-_MIN_SCALE = 0.8
+_MIN_SCALE, _MAX_SCALE = 0.8, 1.3
+
+_CHART_STYLE = {
+    "svg.fonttype": "none",
+    "text.parse_math": False,
+    "font.size": 12,
+    "legend.fontsize": 11,
+    "axes.grid": True,
+    "axes.axisbelow": True,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "axes.formatter.useoffset": False,
+    "grid.color": _GRID,
+    "grid.linewidth": 0.5,
+    "axes.edgecolor": MUTED,
+    **dict.fromkeys(("text.color", "axes.labelcolor", "xtick.color", "ytick.color"), _INK),
+}
 
 _STYLE = """
 :root{color-scheme:light dark;--paper:#fff;--ink:#1b263b;--soft:#52606d;--line:#cbd2d9;--fill:#1d4e89;--pale:#e4ecf4;
@@ -90,7 +157,7 @@ dl{display:grid;grid-template-columns:repeat(auto-fit,minmax(10rem,1fr));gap:.8r
 dl div{border-left:3px solid var(--fill);padding-left:.7rem}dt,small{color:var(--soft);font-size:.9rem}
 dd{margin:0;font-size:1.3rem;font-variant-numeric:tabular-nums}dd small{display:block}
 .wide{overflow-x:auto;position:relative;left:50%;transform:translateX(-50%);width:max-content;min-width:100%;
-max-width:calc(100vw - 3rem)}.wide:focus-visible{outline:3px solid var(--fill)}
+max-width:calc(100vw - 2rem)}.wide:focus-visible{outline:3px solid var(--fill)}
 table{border-collapse:collapse}caption{text-align:left;color:var(--soft)}
 th,td{padding:.3rem .9rem .3rem 0;text-align:left;vertical-align:top;font-weight:normal;
 border-bottom:1px solid var(--line);font-variant-numeric:tabular-nums}thead th{color:var(--soft)}
@@ -98,8 +165,8 @@ th:first-child{position:sticky;left:0;background:var(--paper);z-index:1}th small
 @media (min-width:40rem){th small{white-space:nowrap}}
 .bar{display:block;height:.45rem;min-width:5rem;background:var(--pale)}
 .bar i{display:block;height:100%;background:var(--fill)}
-svg{width:100%;display:block}svg text{font-size:12px;fill:var(--ink)}
-polyline{fill:none;stroke:var(--fill);stroke-width:2}circle{fill:var(--fill)}
+.wide:has(>svg){width:100%}svg{width:100%;display:block}svg text{font-size:12px;fill:var(--ink)}
+h1+p{font-size:1.15rem}
 """
 _PAGE = """<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width,initial-scale=1">

@@ -77,7 +77,7 @@ def compete(problem: Problem, solve: Solve) -> list[Plan]:
         best, split = plans, rest
         found += best
     if not found:
-        assert failure is not None, "a problem without a plan says why"
+        assert failure is not None, "a problem without a plan has an error"
         raise failure
     bound = max(plan.bound for plan in found)
     ranked = sorted(found, key=lambda plan: (tuple(-x for x in worth(plan)), bool(plan.problem.companions)))

@@ -41,6 +41,13 @@ class Plan:
     """Goodput only: the highest arrival rate, in rows per second, that meets the objective's p99."""
     fewest_devices: int | None = None
     """FewestDevices only: a lower bound on the number of devices that sustain the rate."""
+    posed: Problem | None = dataclasses.field(default=None, compare=False, repr=False)
+    """The planner's input. `problem` differs from it by the chosen fused groups, device pairs and cascade stages."""
+
+    @property
+    def open_problem(self) -> Problem:
+        """The problem without this plan's choices. Replanning starts from it, so that those are made again."""
+        return dataclasses.replace(self.posed or self.problem, fixed=False)
 
     @property
     def gap(self) -> float:

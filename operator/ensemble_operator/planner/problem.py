@@ -78,7 +78,7 @@ class Problem:
             raise ManifestError("members: names must be unique")
         for member in self.members:
             if not 0 < member.load <= 1:
-                raise ManifestError(f"load of '{member.name}': got {member.load}, expected a share above 0, at most 1")
+                raise ManifestError(f"load of '{member.name}': got {member.load}, expected a fraction in (0, 1]")
         for name, value in (("nodeCost", self.node_cost), ("moveCost", self.move_cost)):
             if not 0 <= value <= 1:
                 raise ManifestError(f"{name}: got {value}, expected a fraction between 0 and 1")

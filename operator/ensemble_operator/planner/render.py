@@ -5,11 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 from types import MappingProxyType
+from typing import TYPE_CHECKING
 
-from ensemble_operator.planner.explain import Explanation, OneMore
-from ensemble_operator.planner.page_parts import bar, figures, html_page, natural, svg, table
+from ensemble_operator.planner.explain import Explanation, OneMore, describe_skipped_fusion
+from ensemble_operator.planner.page_parts import (
+    ACCENT,
+    PRIMARY,
+    bar,
+    chart,
+    figures,
+    html_page,
+    natural,
+    round_figure,
+    table,
+)
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.saving import Saving
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
 
 _COLD, _HOT = (27, 38, 59), (168, 67, 11)
 """White text is legible on both colors and on every blend of them."""
@@ -70,6 +84,7 @@ def html(
     measured: float | None = None,
     change: Mapping[str, int] = MappingProxyType({}),
     saving: Saving | None = None,
+    name: str = "",
 ) -> str:
     """Render a self-contained HTML report with key figures, the matrix, utilization, reasons and the scaling curve.
 
@@ -81,50 +96,67 @@ def html(
         measured: The measured throughput in rows per second.
         change: Hypothetical devices added or removed, by type.
         saving: The gain from the cascade.
+        name: The name of the ensemble.
     """
-    sections = [
-        ("Who runs where", _matrix_table(plan)),
+    sections = [("Summary", figures(_key_figures(plan, measured, saving)))]
+    if len(points) > 1:
+        sections.append(("Throughput by number of devices", _scaling_chart(plan, points)))
+    if more:
+        lines = [
+            (
+                escape(one.type),
+                ("" if one.is_complete else "at least ") + round_figure(one.rate),
+                f"{one.gain - 1:+.1%}",
+            )
+            for one in more
+        ]
+        sections.append(("With one more device", table(["type", "rows/s", "change"], lines)))
+    sections += [
+        ("Allocation matrix", _matrix_table(plan)),
         ("Devices", _device_table(explanation)),
-        ("Why", _reason_table(explanation)),
+        ("Placement reasons", _reason_table(explanation)),
     ]
     if saving is not None:
         stages = [(escape(", ".join(names)), bar(share, f"{share:.1%}")) for share, names in saving.stages]
-        sections.append(("Cascade", table(["members asked together", "of all rows"], stages)))
-    if more:
-        lines = [(escape(one.type), f"{one.rate:,.1f}", f"{one.gain - 1:+.1%}") for one in more]
-        sections.append(("One more device", table(["type", "rows/s with it", "gain"], lines)))
-    if len(points) > 1:
-        sections.append(("Throughput against devices", _scaling_chart(points)))
-    intro = f"{len(plan.problem.members)} members on {len(plan.problem.devices)} devices, plan {plan.digest}"
-    remarks = [f"Bottleneck: {explanation.bottleneck}."]
+        sections.append(("Cascade", table(["members of the stage", "rows that reach it"], stages)))
+    members, devices = len(plan.problem.members), len(plan.open_problem.devices)
+    intro = (
+        f"The predicted throughput is {round_figure(plan.rate)} rows/s for {members} member{'s' * (members > 1)} "
+        f"on {devices} device{'s' * (devices > 1)} (plan {plan.digest})."
+    )
+    remarks = [f"Bottleneck ({explanation.bottleneck}).", *(f"Members {x}." for x in describe_skipped_fusion(plan))]
     if change:
         changes = ", ".join(f"{abs(n)} {'more' if n > 0 else 'fewer'} {type_}" for type_, n in change.items())
-        remarks.insert(0, f"What if there were {changes}? These are not the devices that are there.")
-    return html_page(
-        "Allocation plan", intro, [("Figures", figures(_key_figures(plan, measured, saving))), *sections], remarks
-    )
+        remarks.insert(0, f"This is a what-if plan for {changes}, not for the actual devices.")
+    return html_page(f"Allocation plan for {name}" if name else "Allocation plan", intro, sections, remarks)
+
+
+def describe_gap(plan: Plan) -> str:
+    """Describe the optimality gap, and the plans that it applies to."""
+    limited = " without further fusion" if describe_skipped_fusion(plan) else ""
+    return f"within {plan.gap:.1%} of the best possible{limited}"
 
 
 def _key_figures(plan: Plan, measured: float | None, saving: Saving | None) -> Iterator[tuple[str, str, str]]:
-    yield "predicted", f"{plan.rate:,.1f} rows/s", f"no plan can be more than {plan.gap:.2%} better"
+    yield "Predicted throughput", f"{round_figure(plan.rate)} rows/s", describe_gap(plan)
     if measured is not None:
-        yield "measured", f"{measured:,.1f} rows/s", f"{measured / plan.rate:.0%} of the prediction"
+        yield "Measured throughput", f"{round_figure(measured)} rows/s", f"{measured / plan.rate:.0%} of the prediction"
     if plan.goodput is not None:
-        yield "goodput", f"{plan.goodput:,.1f} rows/s", "predicted"
+        yield "Goodput", f"{round_figure(plan.goodput)} rows/s", "predicted"
     if plan.p99_seconds is not None:
-        yield "99 of 100 within", f"{plan.p99_seconds * 1000:,.1f} ms", "predicted"
+        yield "p99 latency", f"{round_figure(plan.p99_seconds * 1000)} ms", "predicted"
     if saving is not None:
-        yield "members a row", f"{saving.members:.1f} of {saving.of}", f"the cascade: {saving.told}"
-    yield "gain", f"{plan.gain:.2f}×", f"over {plan.baseline_rate:,.1f} rows/s with one worker a member"
+        yield "Members per row", f"{saving.members:.1f} of {saving.of}", saving.told
+    yield "Speedup", f"{plan.gain:.2f}×", f"over {round_figure(plan.baseline_rate)} rows/s with one worker per member"
 
 
 def _matrix_table(plan: Plan) -> str:
     lines = []
     for (node, name, type_), cells, count in rows(plan):
         many = f" ×{count}" if count > 1 else ""
-        drawn = (bar(share, f"batches of {batch}, {share:.0%}") if batch else "" for batch, share in cells)
+        drawn = (bar(share, f"batch {batch}, {share:.0%}") if batch else "" for batch, share in cells)
         lines.append((f"{escape(f'{node}/{name}{many}')}<small>{escape(type_)}</small>", *drawn))
-    caption = "Rows of a batch, and the share of the device's time that the member takes"
+    caption = "Batch size and share of the device's time, for each member"
     return table(["device", *(member.name for member in plan.problem.members)], lines, caption)
 
 
@@ -139,15 +171,15 @@ def _device_table(explanation: Explanation) -> str:
         )
         for d in devices[:_MAX_TABLE_ROWS]
     ]
-    return table(["device", "type", "busy", "memory"], lines) + _truncation_note(len(devices), "devices")
+    return table(["device", "type", "utilization", "memory"], lines) + _truncation_note(len(devices), "devices")
 
 
 def _reason_table(explanation: Explanation) -> str:
     lines = [
-        (escape(c.device), escape(c.member), str(c.batch_size), f"{c.rate:,.1f}", escape(c.reason))
+        (escape(c.device), escape(c.member), str(c.batch_size), round_figure(c.rate), escape(c.reason))
         for c in sorted(explanation.cells, key=lambda cell: natural(cell.device))[:_MAX_TABLE_ROWS]
     ]
-    heads = ["device", "member", "rows of a batch", "rows/s", "why"]
+    heads = ["device", "member", "batch size", "rows/s", "reason"]
     return table(heads, lines) + _truncation_note(len(explanation.cells), "workers")
 
 
@@ -155,15 +187,16 @@ def _truncation_note(count: int, what: str) -> str:
     return f"<p>and {count - _MAX_TABLE_ROWS:,} more {what}</p>" if count > _MAX_TABLE_ROWS else ""
 
 
-def _scaling_chart(points: Sequence[tuple[int, float]]) -> str:
-    width, height, most, top = 560, 220, points[-1][0], max(r for _, r in points)
-    at = [(40 + 480 * n / most, height - 30 - (height - 60) * r / top) for n, r in points]
-    line = " ".join(f"{x:.1f},{y:.1f}" for x, y in at)
-    marks = "".join(
-        f'<circle cx="{x:.1f}" cy="{y:.1f}" r="3"/>'
-        f'<text x="{x:.1f}" y="{height - 10}" text-anchor="middle">{n}</text>'
-        f'<text x="{x:.1f}" y="{y - 8:.1f}" text-anchor="middle">{r:,.0f}</text>'
-        for (x, y), (n, r) in zip(at, points, strict=True)
-    )
-    legend = "<p>Rows per second above, devices below.</p>"
-    return svg(width, height, [f'<polyline points="{line}"/>', marks], "Rows per second by devices") + legend
+def _scaling_chart(plan: Plan, points: Sequence[tuple[int, float]]) -> str:
+    def draw(axes: Axes) -> None:
+        from matplotlib.ticker import EngFormatter, MaxNLocator
+
+        devices = len(plan.open_problem.devices)
+        counts, rates = zip(*sorted((dict(points) | {devices: plan.rate}).items()), strict=True)
+        axes.plot(counts, rates, "o-", color=PRIMARY, label="best plan")
+        axes.plot([devices], [plan.rate], "D", color=ACCENT, markersize=8, label="this plan")
+        axes.set(xlabel="Devices", ylabel="Predicted throughput (rows/s)", ylim=(0, 1.1 * max(rates)))
+        axes.xaxis.set_major_locator(MaxNLocator(6, integer=True))
+        axes.yaxis.set_major_formatter(EngFormatter(sep="") if max(rates) >= 10_000 else "{x:,g}")
+
+    return chart("Predicted throughput by number of devices", draw)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ensemble_operator.api.objective import Goal
+from ensemble_operator.planner.page_parts import round_figure
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.planner.staging import with_loads
@@ -34,8 +35,8 @@ class Saving:
     def told(self) -> str:
         """A one-line summary of the comparison."""
         if self.gain is None or self.without is None:
-            return "no plan meets the objective that asks every member for every row"
-        return f"{self.gain:.2f}x over all members for every row, which is {_format_number(self.without)} {self.what}"
+            return "no plan meets the objective without the cascade"
+        return f"{self.gain:.2f}x compared with {round_figure(self.without)} {self.what} without the cascade"
 
     def document(self) -> dict[str, Any]:
         """Return the comparison as plain data."""
@@ -63,7 +64,7 @@ def saving(plan: Plan, *, evaluations: int = 500, stop: Callable[[], bool] = lam
     what, value = _objective_metric(plan)
     without: float | None = None
     try:
-        whole = with_loads(plan.problem, (1.0,) * len(members))
+        whole = with_loads(plan.open_problem, (1.0,) * len(members))
         without = _objective_metric(make_plan(whole, evaluations=evaluations, stop=stop))[1]
     except EnsembleError:
         pass  # only the cascade meets the objective
@@ -84,7 +85,3 @@ def _objective_metric(plan: Plan) -> tuple[str, float]:
         case Goal.LOWEST_COST:
             return "an hour", plan.price
     return "rows/s", plan.rate
-
-
-def _format_number(value: float) -> str:
-    return f"{value:,.1f}" if value % 1 else f"{value:,.0f}"

@@ -72,10 +72,26 @@ def candidates(
     progress: Callable[[Progress], None] = lambda _: None,
 ) -> list[Plan]:
     """Return up to `count` distinct plans, best first, for live measurement. See `make_plan` for the arguments."""
+    plans = _search(
+        problem, count, seed=seed, evaluations=evaluations, exact_nodes=exact_nodes, stop=stop, progress=progress
+    )
+    return [dataclasses.replace(plan, posed=problem) for plan in plans]
+
+
+def _search(
+    problem: Problem,
+    count: int,
+    *,
+    seed: int,
+    evaluations: int,
+    exact_nodes: int,
+    stop: Callable[[], bool],
+    progress: Callable[[Progress], None],
+) -> list[Plan]:
     if problem.fixed:
         return [given_plan(problem, problem.running)]
     recurse = partial(
-        candidates,
+        _search,
         count=count,
         seed=seed,
         evaluations=evaluations,

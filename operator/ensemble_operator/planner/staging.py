@@ -43,7 +43,7 @@ def in_stages(
         except EnsembleError as error:
             failure = failure or error
     if not found:
-        assert failure is not None, "a problem without a plan says why"
+        assert failure is not None, "a problem without a plan has an error"
         raise failure
     first = found[0]
     # A fused group lies within one stage, so different stages need different groups.

@@ -151,7 +151,7 @@ class ProfileStore:
         except FileNotFoundError:
             return None
         except (OSError, ValidationError) as error:
-            logger.warning("profile %s cannot be read and is measured anew: %s", path, str(error).splitlines()[0])
+            logger.warning("cannot read profile %s; measuring it again: %s", path, str(error).splitlines()[0])
             return None
 
     def _find_file(self, path: Path) -> Path | None:

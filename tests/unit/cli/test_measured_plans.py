@@ -97,4 +97,4 @@ def test_unwritable_cache_is_reported(
 ) -> None:
     (tmp_path / "cache").write_text("")
     assert not save_measured_plan(prepared, MeasuredPlan(find_best_plans(prepared.problem)[0], 1.0))
-    assert "cannot be kept" in capsys.readouterr().err
+    assert "cannot save" in capsys.readouterr().err

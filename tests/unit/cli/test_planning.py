@@ -39,7 +39,7 @@ def test_first_ctrl_c_is_deferred_and_second_interrupts(capsys: pytest.CaptureFi
         with pytest.raises(KeyboardInterrupt):
             signal.raise_signal(signal.SIGINT)
     assert signal.getsignal(signal.SIGINT) is before
-    assert "the best plan so far counts" in capsys.readouterr().err
+    assert "best plan so far" in capsys.readouterr().err
 
 
 def test_plans_are_distinct_and_sorted_by_rate(problem: Problem) -> None:
@@ -82,5 +82,5 @@ def test_cascade_plan_reports_members_per_row_and_gain(
     assert cascade["stages"] == [{"reached": 1.0, "members": ["small"]}, {"reached": 0.25, "members": ["big"]}]
     assert cascade["gain"] == pytest.approx(found["rate"] / 640) and found["rate"] == pytest.approx(1600)
     table = ensemblectl("plan", manifest).stdout
-    assert "a row sees 1.25 of 2 members" in table and "2.50x over all members for every row" in table
-    assert "1.2 of 2" in page.read_text() and "members asked together" in page.read_text()
+    assert "1.25 of 2 members" in table and "2.50x" in table
+    assert "1.2 of 2" in page.read_text() and "Cascade" in page.read_text()

@@ -56,7 +56,7 @@ def test_what_if_adds_and_removes_devices(plan: Plan) -> None:
     count = len(plan.problem.devices)
     assert len(what_if(plan.problem, {"fast-40g": 2}).devices) == count + 2
     assert len(what_if(plan.problem, {"fast-40g": -1}).devices) == count - 1
-    with pytest.raises(ManifestError, match="no 1 devices of type 'fast-41g'"):
+    with pytest.raises(ManifestError, match="type 'fast-41g'"):
         what_if(plan.problem, {"fast-41g": 1})
 
 

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner.explain import explain
+from ensemble_operator.planner.explain import curve, describe_skipped_fusion, explain, one_more, what_if
 from ensemble_operator.planner.fold_parts import as_one
 from ensemble_operator.planner.folds import with_folds
 from ensemble_operator.planner.given import given_plan
@@ -124,6 +124,19 @@ def test_members_form_fewest_feasible_groups(
     assert plan.rate > 1.5 * make_plan(replace(case, folds=())).rate
     cells = {(device.node, device.name, member): batch for device, member, batch in plan.cells}
     assert given_plan(case, cells).problem.folded == plan.problem.folded
+
+
+@pytest.mark.parametrize(("members", "cores"), [(3, 2), (3, 1), (5, 2), (8, 3)])
+def test_one_more_and_curve_agree_with_what_if(members: int, cores: int) -> None:
+    case = folds_of(members, cores, (1e-5, 1e-6), 0.3)
+    plan, larger = make_plan(case), make_plan(what_if(case, {"cpu-1": 1}))
+    cells = {(device.node, device.name, member): batch for device, member, batch in plan.cells}
+    for known in (plan, given_plan(case, cells)):
+        assert [more.rate for more in one_more(known)] == [larger.rate]
+    assert dict(curve(larger.open_problem))[cores] == pytest.approx(plan.rate)
+    # With a core for each member, a single row is faster without fusion.
+    assert bool(describe_skipped_fusion(larger)) is (members == cores + 1) is (not larger.problem.folded)
+    assert plan.problem.folded and not describe_skipped_fusion(plan)
 
 
 def test_fused_groups_stay_within_cascade_stages() -> None:

@@ -27,7 +27,7 @@ def test_unknown_or_missing_cells_are_rejected(draw: Callable[..., Problem]) -> 
     cells = {(d.node, d.name, m): b for d, m, b in make_plan(problem, evaluations=50).cells}
     one = next(iter(cells))
     for key, size in ((one, 7777), (("elsewhere", *one[1:]), cells[one])):
-        with pytest.raises(ManifestError, match="has no profile here"):
+        with pytest.raises(ManifestError, match="has no profile"):
             given_plan(problem, {**cells, key: size})
     gone = {key: size for key, size in cells.items() if key[2] != one[2]}
     with pytest.raises(ManifestError, match=one[2]):

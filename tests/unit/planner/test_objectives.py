@@ -80,7 +80,7 @@ def test_fewest_devices_meet_p99(problem: Problem) -> None:
     [
         ({"goal": Goal.LATENCY, "rate": 1e6}, "objective.rate"),
         ({"goal": Goal.GOODPUT, "p99_ms": 0.001}, "objective.p99Ms"),
-        ({"goal": Goal.FEWEST_DEVICES, "rate": 1e6}, "carries 1e.06 rows/s"),
+        ({"goal": Goal.FEWEST_DEVICES, "rate": 1e6}, "sustains 1e.06 rows/s"),
     ],
 )
 def test_infeasible_objective_names_field(problem: Problem, objective: dict[str, object], field: str) -> None:

@@ -101,5 +101,5 @@ def test_saving_reports_objective_infeasible_without_cascade(draw: Draw) -> None
     plan = make_plan(with_open_stages(problem, 0.01, goal=Goal.FEWEST_DEVICES, rate=rate))
     found = saving(plan)
     assert found is not None and found.without is None and "no plan meets" in found.told
-    with pytest.raises(EnsembleError, match="carries"):
+    with pytest.raises(EnsembleError, match="sustains"):
         make_plan(with_open_stages(problem, goal=Goal.FEWEST_DEVICES, rate=100 * rate))

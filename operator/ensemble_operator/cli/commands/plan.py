@@ -55,7 +55,7 @@ def show_plan(
     else:
         plan, rate = _show_best_plan(prepared, change, seconds, output)
     if page is not None:
-        write_plan_html(plan, page, rate, change)
+        write_plan_html(prepared.ensemble.metadata.name, plan, page, rate, change)
 
 
 def _show_best_plan(
@@ -108,9 +108,7 @@ def _measure_plans(prepared: PlanningInput, plans: Sequence[Plan], output: Outpu
     }
     emit(output, document, lambda: _render_trials(trials, best))
     if save_measured_plan(prepared, MeasuredPlan(best.plan, best.rate)):
-        note(
-            f"kept: `ensemblectl up` serves plan {best.plan.digest} until manifest, models, profiles or devices change"
-        )
+        note(f"saved plan {best.plan.digest}; `ensemblectl up` uses it until the manifest, models or devices change")
     return best.plan, best.rate
 
 
@@ -121,4 +119,4 @@ def _render_trials(trials: Sequence[PlanTrial], best: PlanTrial) -> RenderableTy
         [t.plan.digest, format_number(t.plan.rate), "failed" if t.failure else format_number(t.rate)] for t in trials
     ]
     columns = ["plan", "predicted rows/s", "measured rows/s"]
-    return Group(titled_table("Plans tried", columns, rows), render_explanation(best.plan, best.rate))
+    return Group(titled_table("Measured plans", columns, rows), render_explanation(best.plan, best.rate))

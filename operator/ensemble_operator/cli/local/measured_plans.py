@@ -144,7 +144,7 @@ def save_measured_plan(prepared: PlanningInput, measured: MeasuredPlan) -> bool:
         stored = _StoredPlans(rate=measured.rate, split=split, folds=plan.problem.folded, cells=cells)
         replace_file(path, stored.model_dump_json(by_alias=True))
     except OSError as error:
-        note(f"the plan cannot be kept: {error.strerror}: {error.filename}")
+        note(f"cannot save the plan: {error.strerror}: {error.filename}")
         return False
     return True
 
@@ -162,14 +162,14 @@ def load_measured_plan(prepared: PlanningInput) -> MeasuredPlan | None:
         if stored.split is not None:
             problem = with_pairs(problem, frozenset(stored.split)) or problem
         cells = {(cell.node, cell.device, cell.member): cell.batch_size for cell in stored.cells}
-        measured = MeasuredPlan(given_plan(problem, cells), stored.rate)
+        measured = MeasuredPlan(replace(given_plan(problem, cells), posed=prepared.problem), stored.rate)
     except FileNotFoundError:
         return None
     except (OSError, ValidationError, EnsembleError) as error:
-        note(f"the plan that was measured earlier cannot be used ({path}): {str(error).splitlines()[0]}")
+        note(f"ignoring the saved plan ({path}): {str(error).splitlines()[0]}")
         return None
     note(
-        f"plan {measured.plan.digest}, which `ensemblectl plan --measure` found to be the fastest: "
+        f"using plan {measured.plan.digest}, the fastest in `ensemblectl plan --measure`: "
         f"{format_number(measured.rate)} rows/s measured"
     )
     return measured

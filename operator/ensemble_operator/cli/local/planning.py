@@ -89,7 +89,7 @@ def measure_profiles(
                 tolerated = {OutOfMemoryError.exit_code, *([ModelInvalidError.exit_code] if want.partition else [])}
                 if error.exit_code not in tolerated and want.batch_sizes:
                     raise
-                note(f"{error}; the planner does without it")
+                note(f"{error}; planning without this profile")
     return build_table(measured.values())
 
 
@@ -317,7 +317,7 @@ def find_best_plans(
         task = bar.add_task("planning", detail="")
 
         def report(at: Progress) -> None:
-            detail = f"{format_number(at.rate)} rows/s, at most {format_number(at.bound)} possible"
+            detail = f"{format_number(at.rate)} rows/s, upper bound {format_number(at.bound)}"
             bar.update(task, completed=at.evaluated, total=at.of, detail=detail)
 
         def stop() -> bool:
@@ -340,7 +340,7 @@ def defer_first_interrupt() -> Iterator[Callable[[], bool]]:
         if interrupted:
             raise KeyboardInterrupt
         interrupted = True
-        note("stopping the search; the best plan so far counts")
+        note("stopping the search and using the best plan so far")
 
     before = signal.signal(signal.SIGINT, handle)
     try:

@@ -10,9 +10,10 @@ from itertools import cycle
 from string import ascii_uppercase
 from typing import TYPE_CHECKING, Any
 
-from ensemble_operator.planner.page_parts import html_page, svg, table
+from ensemble_operator.planner.page_parts import ACCENT, MUTED, PRIMARY, chart, html_page, round_figure, table
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
     from rich.console import Console, ConsoleOptions, RenderableType
 
 
@@ -21,7 +22,6 @@ _MIN_COLUMNS, _MAX_COLUMNS = 20, 100
 _COLOURS = ("#8db8e0", "#f6b26b", "#93cc88", "#cdaed2", "#f09a9a", "#9ed0cb", "#efd877", "#cfae98")
 """Light enough for dark text."""
 
-_WIDTH, _LANE_HEIGHT, _CHARACTER_WIDTH = 1000, 34, 7.5
 _MAX_LEGEND_ROWS = 24
 _MIB = 2**20
 
@@ -101,26 +101,30 @@ def render_partition_html(name: str, report: Mapping[str, Any]) -> str:
         if base is not None
     ]
     lines = [
-        (escape(title), f"{point['makespanMs']:.3f}", *_format_memory(point))
+        (escape(title), round_figure(point["makespanMs"]), *_format_memory(point))
         for title, point in [*schedules, ("chosen", report["choice"])]
     ]
-    measured = {"measuredMs": "chosen, as measured", "threadsMs": "whole, by threads on both, as measured"}
-    lines += [(title, f"{report[key]:.3f}", "", "") for key, title in measured.items() if key in report]
-    remarks = [f"{format_gap(report['gap'])}."] if "gap" in report else []
+    measured = {"measuredMs": "chosen (measured)", "threadsMs": "unpartitioned, threads on both (measured)"}
+    lines += [(title, round_figure(report[key]), "", "") for key, title in measured.items() if key in report]
+    remarks = [f"The schedule is {format_gap(report['gap'])}."] if "gap" in report else []
     if report["simulated"]:
-        remarks.append(f"{devices[0]} is simulated: its costs were stated, not measured.")
-    heads = ["schedule", "ms", f"MiB on {devices[0]}", f"MiB on {devices[1]}"]
+        remarks.append(f"{devices[0]} is simulated: its costs are declared, not measured.")
+    heads = ["schedule", "latency (ms)", f"MiB on {devices[0]}", f"MiB on {devices[1]}"]
     sections = [
-        ("What it takes", table(heads, lines)),
+        ("Latency and memory", table(heads, lines)),
         ("Schedule", _schedule_chart(devices, report) + _legend(devices, report)),
-        ("Memory on the first device against latency", _memory_chart(report["curve"])),
+        ("Trade-off between memory and latency", _memory_chart(devices[0], report)),
     ]
-    intro = f"{report['objective']}, {report['batchSize']} row(s)"
+    intro = (
+        f"The chosen schedule takes a predicted {round_figure(report['choice']['makespanMs'])} ms at batch size "
+        f"{report['batchSize']} and uses {_format_memory(report['choice'])[0]} MiB on {devices[0]} "
+        f"(objective: {report['objective']})."
+    )
     return html_page(f"Partition of {name}", intro, sections, remarks, _STYLE)
 
 
 def _format_memory(point: Mapping[str, Any]) -> tuple[str, str]:
-    return f"{point['scarceBytes'] / _MIB:.2f}", f"{point['otherBytes'] / _MIB:.2f}"
+    return round_figure(point["scarceBytes"] / _MIB), round_figure(point["otherBytes"] / _MIB)
 
 
 def _legend(devices: Sequence[str], report: Mapping[str, Any]) -> str:
@@ -130,10 +134,10 @@ def _legend(devices: Sequence[str], report: Mapping[str, Any]) -> str:
         times.setdefault(_operator_name(one["name"]), [0.0, 0.0])[one["device"]] += one["endMs"] - one["startMs"]
     longest = sorted(times.items(), key=lambda entry: -sum(entry[1]))
     lines = [
-        (f'<i class="swatch" style="background:{_colour(name)}"></i>{escape(name)}', *(f"{ms:.3f}" for ms in spent))
+        (f'<i class="swatch" style="background:{_colour(name)}"></i>{escape(name)}', *map(round_figure, spent))
         for name, spent in longest[:_MAX_LEGEND_ROWS]
     ]
-    rest = f"<p>and {len(longest) - _MAX_LEGEND_ROWS:,} shorter ones</p>" if len(longest) > _MAX_LEGEND_ROWS else ""
+    rest = f"<p>and {len(longest) - _MAX_LEGEND_ROWS:,} faster operators</p>" if len(longest) > _MAX_LEGEND_ROWS else ""
     return table(["operator", *(f"ms on {device}" for device in devices)], lines) + rest
 
 
@@ -143,64 +147,39 @@ def format_gap(gap: Mapping[str, Any]) -> str:
 
 
 def _schedule_chart(devices: Sequence[str], report: Mapping[str, Any]) -> str:
-    end = max(report["choice"]["makespanMs"], 1e-9)
-    scale = _WIDTH / end
-    parts = []
-    for device, name in enumerate(devices):
-        top = device * 2 * _LANE_HEIGHT
-        parts.append(f'<text x="0" y="{top + 11}">{escape(name)}</text>')
-        for bar in report["bars"]:
-            if bar["device"] == device:
-                width = max((bar["endMs"] - bar["startMs"]) * scale, 0.2)
-                tooltip = f"{bar['name']}: {bar['startMs']:.3f} to {bar['endMs']:.3f} ms"
-                parts.append(
-                    f'<rect x="{bar["startMs"] * scale:.2f}" y="{top + 16}" width="{width:.2f}" '
-                    f'height="{_LANE_HEIGHT}" fill="{_colour(bar["name"])}"><title>{escape(tooltip)}</title></rect>'
-                )
-                if width > _CHARACTER_WIDTH * len(bar["name"]):
-                    middle = (bar["startMs"] * scale + width / 2, top + 16 + _LANE_HEIGHT / 2 + 4)
-                    parts.append(
-                        f'<text class="on" x="{middle[0]:.1f}" y="{middle[1]}" text-anchor="middle">'
-                        f"{escape(bar['name'])}</text>"
-                    )
-    for transfer in report["transfers"]:
-        ends = (_LANE_HEIGHT + 16, 2 * _LANE_HEIGHT + 16)
-        y1, y2 = ends if transfer["from"] == 0 else ends[::-1]
-        tooltip = f"{transfer['name']}: {transfer['bytes']:,} bytes"
-        parts.append(
-            f'<line x1="{transfer["startMs"] * scale:.2f}" y1="{y1}" x2="{transfer["endMs"] * scale:.2f}" y2="{y2}">'
-            f"<title>{escape(tooltip)}</title></line>"
-        )
-    height = 4 * _LANE_HEIGHT + 4
-    parts.append(
-        f'<text x="0" y="{height}">0</text><text x="{_WIDTH}" y="{height}" text-anchor="end">{end:.3f} ms</text>'
-    )
-    return svg(_WIDTH, height + 4, parts, "What each device computes when")
+    bars, transfers = report["bars"], report["transfers"]
+
+    def draw(axes: Axes) -> None:
+        for i, bar in enumerate(bars):
+            width, colour = bar["endMs"] - bar["startMs"], _colour(bar["name"])
+            axes.barh(bar["device"], width, 0.6, bar["startMs"], color=colour, ec=MUTED, lw=0.3, gid=f"bar{i}")
+        for i, transfer in enumerate(transfers):
+            lanes = (0.3, 0.7) if transfer["from"] == 0 else (0.7, 0.3)
+            times, label = (transfer["startMs"], transfer["endMs"]), None if i else "tensor transfer"
+            axes.plot(times, lanes, color=ACCENT, lw=1, label=label, gid=f"transfer{i}")
+        axes.set_yticks(range(len(devices)), [device["name"] for device in report["devices"]])
+        axes.set(xlabel="Time (ms)", xlim=(0, max(report["choice"]["makespanMs"], 1e-9)), ylim=(1.5, -0.5))
+        axes.yaxis.grid(visible=False)
+
+    tooltips = {f"bar{i}": f"{b['name']}: {b['startMs']:.3g} to {b['endMs']:.3g} ms" for i, b in enumerate(bars)}
+    tooltips |= {f"transfer{i}": f"{t['name']}: {t['bytes']:,} bytes" for i, t in enumerate(transfers)}
+    return chart("Operators on each device over time", draw, (700, 200), tooltips)
 
 
-def _memory_chart(points: Sequence[Mapping[str, Any]]) -> str:
+def _memory_chart(device: str, report: Mapping[str, Any]) -> str:
     """Plot the memory on the first device against the makespan."""
-    height, left = 260, 60
-    last = max(point["makespanMs"] for point in points)
-    most = max(1, *(point["scarceBytes"] for point in points))
-    at = [
-        (left + (_WIDTH / 2 - left) * p["makespanMs"] / last, height - 30 - (height - 60) * p["scarceBytes"] / most)
-        for p in points
-    ]
-    marks = "".join(
-        f'<circle cx="{x:.1f}" cy="{y:.1f}" r="3"><title>{p["makespanMs"]:.3f} ms, {p["scarceBytes"] / _MIB:.2f} MiB'
-        "</title></circle>"
-        for (x, y), p in zip(at, points, strict=True)
-    )
-    line = " ".join(f"{x:.1f},{y:.1f}" for x, y in at)
-    axes = (
-        f'<text x="0" y="34">{most / _MIB:.1f} MiB</text><text x="0" y="{height - 30}">0</text>'
-        f'<text x="{_WIDTH / 2}" y="{height - 8}" text-anchor="end">{last:.3f} ms</text>'
-    )
-    return svg(_WIDTH, height, [f'<polyline points="{line}"/>', marks, axes], "Memory by latency")
+
+    def draw(axes: Axes) -> None:
+        for points, marker, colour, label in (
+            (report["curve"], "o-", PRIMARY, "Pareto frontier"),
+            ([report["choice"]], "D", ACCENT, "chosen schedule"),
+        ):
+            latencies, sizes = [p["makespanMs"] for p in points], [p["scarceBytes"] / _MIB for p in points]
+            axes.plot(latencies, sizes, marker, color=colour, label=label)
+        axes.set(xlabel="Latency (ms)", ylabel=f"Memory on {report['devices'][0]['name']} (MiB)")
+        axes.locator_params(nbins=5)
+
+    return chart(f"Memory on {device} by latency", draw)
 
 
-_STYLE = """
-rect{stroke:var(--paper);stroke-width:.5}line{stroke:var(--ink);stroke-width:.7}svg .on{fill:#1b263b}
-.swatch{display:inline-block;width:.9rem;height:.9rem;margin-right:.5rem;vertical-align:-.1rem}
-"""
+_STYLE = ".swatch{display:inline-block;width:.9rem;height:.9rem;margin-right:.5rem;vertical-align:-.1rem}"

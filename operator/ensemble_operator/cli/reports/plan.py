@@ -38,22 +38,26 @@ def render_plan(plan: Plan, measured: float | None = None) -> RenderableType:
 
 
 def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, str]]:
-    yield "predicted", f"{format_number(plan.rate)} rows/s, within {plan.gap:.1%} of the best possible"
+    from ensemble_operator.planner.explain import describe_skipped_fusion
+    from ensemble_operator.planner.render import describe_gap
+
+    yield "predicted", f"{format_number(plan.rate)} rows/s, {describe_gap(plan)}"
     if measured is not None:
         yield "measured", f"{format_number(measured)} rows/s, {measured / plan.rate:.0%} of the prediction"
-    yield "baseline", f"{format_number(plan.baseline_rate)} rows/s with the best batch sizes and one worker a member"
+    yield "baseline", f"{format_number(plan.baseline_rate)} rows/s with the best batch sizes and one worker per member"
     yield "gain", f"{plan.gain:.2f}x"
     for fold in plan.problem.folded:
-        yield "as one", f"{', '.join(fold)}: {len(fold)} folds of one model"
+        yield "fused", f"{', '.join(fold)}: {len(fold)} members of one architecture"
+    yield from (("fusion", reason) for reason in describe_skipped_fusion(plan))
     yield "bottleneck", f"device {plan.bottleneck}, member {plan.bottleneck_member}"
     if plan.members_per_row < len(plan.problem.members):
-        yield "cascade", f"a row sees {format_number(plan.members_per_row)} of {len(plan.problem.members)} members"
+        yield "cascade", f"{format_number(plan.members_per_row)} of {len(plan.problem.members)} members per row"
     if plan.p99_seconds is not None:
         yield "p99", f"{format_number(plan.p99_seconds * 1000)} ms, predicted"
     if plan.goodput is not None:
         yield "goodput", f"{format_number(plan.goodput)} rows/s, predicted"
     if plan.fewest_devices is not None:
-        yield "fewest", f"no plan meets the rate with less than {plan.fewest_devices} devices"
+        yield "fewest", f"no plan meets the rate with fewer than {plan.fewest_devices} devices"
 
 
 def _render_allocation(plan: Plan) -> RenderableType:
@@ -64,7 +68,7 @@ def _render_allocation(plan: Plan) -> RenderableType:
 
     heat = Text.from_markup(terminal(plan))
     if has_colour() and fits_stdout(heat):
-        title = f"Batch sizes, on the colour of their share of time; device {plan.bottleneck} is the bottleneck\n\n"
+        title = f"Batch sizes, coloured by share of device time; device {plan.bottleneck} is the bottleneck\n\n"
         return Text.assemble((title, "bold"), heat, "\n")
     return matrix if fits_stdout(matrix := _matrix_table(plan)) else _cells_table(plan)
 
@@ -125,7 +129,7 @@ def render_explanation(plan: Plan, measured: float | None = None, gateway_limit:
     explanation = explain(plan, cells=_MAX_LINES)
     return Group(
         render_plan(plan, measured),
-        *([f"{'way in:':<12} {gateway_limit}"] if gateway_limit else []),
+        *([f"{'gateway:':<12} {gateway_limit}"] if gateway_limit else []),
         *_saving_lines(_cascade_saving(plan)),
         "",
         *_reason_tables(explanation, len(plan.cells)),
@@ -133,17 +137,18 @@ def render_explanation(plan: Plan, measured: float | None = None, gateway_limit:
     )
 
 
-def write_plan_html(plan: Plan, file: Path, measured: float | None, change: Mapping[str, int]) -> None:
+def write_plan_html(name: str, plan: Plan, file: Path, measured: float | None, change: Mapping[str, int]) -> None:
     """Write the explained plan as an HTML report, with a chart of throughput against device count."""
     from ensemble_operator.planner.explain import curve, explain, one_more
     from ensemble_operator.planner.render import html
 
     with progress() as bar:
-        bar.add_task("explaining", total=None, detail="planning again with more and with fewer devices")
+        bar.add_task("explaining", total=None, detail="replanning with more and fewer devices")
         cascade_saving = _cascade_saving(plan)
-        points = curve(plan.problem)
+        points = curve(plan.open_problem)
+        more = one_more(plan)
         page = html(
-            plan, explain(plan), one_more(plan), points, measured=measured, change=change, saving=cascade_saving
+            plan, explain(plan), more, points, measured=measured, change=change, saving=cascade_saving, name=name
         )
     save_html(file, page)
 
@@ -166,17 +171,17 @@ def _reason_tables(explanation: Explanation, workers: int) -> Iterator[Renderabl
 
     ordered = sorted(explanation.devices, key=lambda device: natural(device.name))
     devices = [[d.name, d.type, f"{d.time:.0%}", f"{d.memory_mib:,} of {d.of_mib:,}"] for d in ordered[:_MAX_LINES]]
-    yield titled_table("Devices", ["device", "type", "busy", "MiB"], devices, left=2)
+    yield titled_table("Devices", ["device", "type", "utilization", "memory (MiB)"], devices, left=2)
     yield from _omitted_lines(len(explanation.devices), "devices")
     by_device = sorted(explanation.cells, key=lambda cell: natural(cell.device))
     cells = [[c.device, c.member, c.reason, str(c.batch_size), format_number(c.rate)] for c in by_device]
-    yield titled_table("Why", ["device", "member", "reason", "batch size", "rows/s"], cells, left=3)
+    yield titled_table("Placement reasons", ["device", "member", "reason", "batch size", "rows/s"], cells, left=3)
     yield from _omitted_lines(workers, "workers")
 
 
 def _omitted_lines(count: int, noun: str) -> Iterator[str]:
     if count > _MAX_LINES:
-        yield f"and {count - _MAX_LINES} more {noun}; -o json gives them all\n"
+        yield f"and {count - _MAX_LINES} more {noun}; use -o json to list all\n"
 
 
 def _plan_extra_devices(plan: Plan) -> Sequence[OneMore]:
@@ -184,12 +189,13 @@ def _plan_extra_devices(plan: Plan) -> Sequence[OneMore]:
 
     deadline = time.monotonic() + _REPLAN_SECONDS
     with progress() as bar:
-        bar.add_task("explaining", total=None, detail="planning again with one more device")
+        bar.add_task("explaining", total=None, detail="replanning with one more device")
         return one_more(plan, stop=lambda: time.monotonic() > deadline)
 
 
 def _extra_device_lines(outcomes: Sequence[OneMore]) -> Iterator[str]:
     for more in outcomes:
-        yield f"one more {more.type}: {format_number(more.rate)} rows/s, {more.gain - 1:+.1%}"
+        caveat = "" if more.is_complete else f" (search stopped early; use --what-if devices=+1x{more.type})"
+        yield f"one more {more.type}: {format_number(more.rate)} rows/s, {more.gain - 1:+.1%}{caveat}"
     if not outcomes:
-        yield "one more device: ask with --what-if devices=+1xTYPE"
+        yield "one more device: use --what-if devices=+1xTYPE"
