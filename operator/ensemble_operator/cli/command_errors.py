@@ -1,12 +1,7 @@
 """Errors that only the CLI raises, each with its own exit code."""
 
 from ensemble_runtime.errors import EnsembleError
-
-
-class DataError(EnsembleError):
-    """The input data cannot be read, or does not match the ensemble's inputs."""
-
-    exit_code = 65
+from ensemble_runtime.util.tables import DataError as DataError
 
 
 class ServerUnreachableError(EnsembleError):
