@@ -78,7 +78,7 @@ def test_cascade_is_explained_with_stage_ratios_from_pods(capsys: pytest.Capture
     assert copy["cascade"]["membersPerRow"] == 2.1
 
     show_explanation(FakeCluster(body, pods, profiles), "trio", OutputFormat.TABLE)
-    assert "way in:" not in capsys.readouterr().out
+    assert "gateway:" not in capsys.readouterr().out
     for profile in profiles:
         profile["spec"]["points"][0]["seconds"] = 5e-5
     show_explanation(FakeCluster(body, pods, profiles), "trio", OutputFormat.TABLE)
