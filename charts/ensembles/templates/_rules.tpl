@@ -13,6 +13,10 @@
 - apiGroups: [""]
   resources: [pods, configmaps, services]
   verbs: [list, watch, create, patch, delete]
+# Preemption across namespaces honours disruption budgets.
+- apiGroups: [""]
+  resources: [pods/eviction]
+  verbs: [create]
 # What a namespace demands of its pods.
 - apiGroups: [""]
   resources: [limitranges, resourcequotas]
@@ -44,6 +48,9 @@
 {{- define "ensembles.rules.cluster" -}}
 - apiGroups: [""]
   resources: [nodes, persistentvolumes]
+  verbs: [list, watch]
+- apiGroups: [scheduling.k8s.io]
+  resources: [priorityclasses]
   verbs: [list, watch]
 - apiGroups: [resource.k8s.io]
   resources: [resourceslices, resourceclaims, devicetaintrules]

@@ -47,7 +47,10 @@ class Objective(Schema):
         None,
         gt=0,
         le=1e9,
-        description="Arrival rate in rows per second. Required by Latency, FewestDevices and LowestCost.",
+        description=(
+            "Arrival rate per replica, in rows per second: every replica is sized for it, so divide the total rate by "
+            "`replicas`. Required by Latency, FewestDevices and LowestCost."
+        ),
     )
     p99_ms: float | None = Field(
         None, gt=0, le=3_600_000, description="Upper bound on p99 latency. Required by Goodput."

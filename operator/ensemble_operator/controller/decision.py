@@ -23,7 +23,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import NodeRecord
 from ensemble_operator.inventory.slices import ResourceSlice, TaintRule
 from ensemble_operator.inventory.static import StaticInventory, parse_static_inventory
-from ensemble_operator.inventory.usage import ClaimUsage
+from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
 from ensemble_operator.manifests.profiling import RowSize
 from ensemble_operator.manifests.resource_limits import ResourceLimits, merge_limits
 from ensemble_operator.planner.plan import Plan
@@ -59,12 +59,15 @@ class ClusterState:
     slices: Mapping[ObjectKey, ResourceSlice] = field(default_factory=dict)
     taint_rules: Mapping[ObjectKey, TaintRule] = field(default_factory=dict)
     claims: Mapping[ObjectKey, ClaimUsage] = field(default_factory=dict)
+    priority_classes: Mapping[ObjectKey, PriorityClass] = field(default_factory=dict)
     static_inventory: Mapping[ObjectKey, Mapping[str, str]] = field(default_factory=dict)
     """The data of the static inventory's ConfigMap, if one is configured."""
     profiling_failures: Mapping[ObjectKey, str] = field(default_factory=dict)
     """The last error of each profiling pod that is in backoff."""
     rejections: Mapping[tuple[str, str], str] = field(default_factory=dict)
     """By ensemble UID and node, the reason why the node rejected a pod."""
+    preemption_failures: Mapping[tuple[str, str], str] = field(default_factory=dict)
+    """By ensemble UID and victim ensemble, the error of a preemption that is in backoff."""
     reached: Mapping[str, StageRatios] = field(default_factory=dict)
     """The observed stage ratios of cascades, by ensemble UID."""
     pool_shapes: str = ""
@@ -88,6 +91,7 @@ class ClusterIndex:
         }
         """The remaining quota of CPU, memory and GPUs, by namespace."""
         self.rejections = _nest(state.rejections)
+        self.preemption_failures = _nest(state.preemption_failures)
         self.profiling_failures = _nest(state.profiling_failures)
         self.profiles = {
             namespace: tuple(records[name] for name in sorted(records))
@@ -165,6 +169,28 @@ class Rollback:
 
 
 @dataclass(frozen=True, slots=True)
+class Victim:
+    """A pod that must terminate before another ensemble can have its devices."""
+
+    ensemble: str
+    """namespace/name"""
+    namespace: str
+    pod: str
+    uid: str
+    evict: bool
+    """Whether to use the Eviction API, which honours PodDisruptionBudgets."""
+
+
+@dataclass(frozen=True, slots=True)
+class Nomination:
+    """A proposed preemption: the plan that a waiting replica gets once the victims terminate."""
+
+    replica: int
+    plan: Plan
+    victims: tuple[Victim, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Decision:
     """The scheduler's result for one ensemble."""
 
@@ -190,6 +216,7 @@ class Decision:
     accelerated: Mapping[int, frozenset[str]] = field(default_factory=dict)
     """By replica, the members that last ran on GPUs and must not fall back to CPU."""
     preempted_by: str | None = None
+    nomination: Nomination | None = None
     stranded: frozenset[int] = frozenset()
     """Replicas that lost devices and have no plan. Their remaining pods are kept."""
     taken: frozenset[tuple[str, str]] = frozenset()

@@ -27,6 +27,7 @@ from ensemble_operator.controller.kube.resources import (
     NODES,
     PODS,
     POLICIES,
+    PRIORITY_CLASSES,
     PROFILES,
     QUOTAS,
     REVISIONS,
@@ -79,7 +80,10 @@ async def run(settings: Settings) -> None:
     _configure_logging(settings)
     metrics, cache, heartbeat = Metrics(), ObjectCache(), Heartbeat(_LIVENESS_SECONDS)
     reserve, claim = settings.gpu_reserve_mib * _MIB, settings.model_cache_claim
-    worker = PlanningProcess(partial(Scheduler, reserve, settings.dra_drivers, settings.platforms, claim))
+    trust = settings.cross_namespace_preemption == "SpecPriority"
+    worker = PlanningProcess(
+        partial(Scheduler, reserve, settings.dra_drivers, settings.platforms, claim, trust_spec_priority=trust)
+    )
     async with (
         connect(partial(_record_request, metrics, heartbeat)) as kube,
         serve_health_and_metrics(
@@ -135,12 +139,16 @@ async def discover_resources(kube: KubeClient, settings: Settings) -> dict[Resou
             sources[resource] = ""
     if not settings.namespace:
         sources[NODES] = ""
-        if await kube.can_list(VOLUMES):
-            sources[VOLUMES] = ""
+        for resource in (VOLUMES, PRIORITY_CLASSES):
+            if await kube.can_list(resource):
+                sources[resource] = ""
         if await kube.is_served(SLICES):
             sources |= {SLICES: "", CLAIMS: "", TEMPLATES: PART_OF_SELECTOR}
-            if await kube.is_served(TAINT_RULES) and await kube.can_list(TAINT_RULES):
-                sources[TAINT_RULES] = ""
+            served = [version for version in TAINT_RULES if await kube.is_served(version)]
+            if not served:
+                logger.info("the API server serves no known version of DeviceTaintRule, so none is applied")
+            elif await kube.can_list(served[0]):
+                sources[served[0]] = ""
     return sources
 
 

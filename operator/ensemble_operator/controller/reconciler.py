@@ -42,6 +42,7 @@ from ensemble_operator.controller.kube.resources import (
     NODES,
     PODS,
     POLICIES,
+    PRIORITY_CLASSES,
     PROFILES,
     QUOTAS,
     REVISIONS,
@@ -55,6 +56,7 @@ from ensemble_operator.controller.kube.resources import (
 from ensemble_operator.controller.kube.writer import ObjectWriter, ResourceKey
 from ensemble_operator.controller.metrics import Metrics
 from ensemble_operator.controller.planning_process import DecisionError, PlanningProcess
+from ensemble_operator.controller.preemption import Preemptor
 from ensemble_operator.controller.profiling import (
     ProfilingManager,
     ProfilingRequest,
@@ -243,7 +245,8 @@ class Reconciler:
         self._parsed, self._profiling = EnsembleParser(), ProfilingManager()
         self._backoff, self._rejections = Backoff(), NodeRejections(settings.node_patience_seconds)
         self._observed: dict[str, RuntimeStats] = {}
-        self._timers = (self._backoff, self._profiling.backoff, self._rejections)
+        self._preemptor = Preemptor(kube, cache)
+        self._timers = (self._backoff, self._profiling.backoff, self._rejections, self._preemptor.backoff)
 
     def trigger(self) -> None:
         """Request a reconcile cycle."""
@@ -340,6 +343,7 @@ class Reconciler:
         waiting.sort(key=lambda snapshot: self._reconciled_at.get(snapshot.record.uid, 0.0))
         until = time.monotonic() + _APPLY_SECONDS
         await _run_bounded(_MAX_CONCURRENT, (self._reconcile_isolated(snapshot, budget, until) for snapshot in waiting))
+        await self._run_preemptions(snapshots, budget)
         try:
             await self._run_profiling(snapshots, budget)
         except Exception as error:  # a profiling failure must not affect serving ensembles
@@ -369,7 +373,9 @@ class Reconciler:
             volumes=records(VOLUMES),
             quotas=records(QUOTAS),
             slices=records(SLICES),
-            taint_rules=records(TAINT_RULES),
+            taint_rules={key: rule for version in TAINT_RULES for key, rule in records(version).items()},
+            priority_classes=records(PRIORITY_CLASSES),
+            preemption_failures=self._preemptor.failures(now),
             claims=records(CLAIMS),
             static_inventory=self._read_static_inventory(),
             profiling_failures=self._profiling.failures(now),
@@ -484,6 +490,16 @@ class Reconciler:
             if seen is not None:
                 await self._writer.delete(deletion.resource, record.namespace, deletion.name, seen.uid)
         return complete and granted == len(now.remove)
+
+    async def _run_preemptions(self, snapshots: list[EnsembleSnapshot], budget: DeletionBudget) -> None:
+        """Remove the nominated victims. This follows the other writes, so that no victim is recreated in this cycle."""
+        for snapshot in snapshots:
+            record, decision = snapshot.record, snapshot.decision
+            if decision.nomination is not None:
+                ensemble = self._effective_ensemble(record, decision)
+                settings = namespace_pod_settings(record.namespace, self._pod_settings, self._cache)
+                await self._preemptor.preempt(record.uid, ensemble, decision, settings, budget)
+                self.trigger()
 
     async def _run_profiling(self, snapshots: list[EnsembleSnapshot], budget: DeletionBudget) -> None:
         """Start profiling pods, and collect the results of finished ones."""

@@ -70,6 +70,14 @@ class Settings(BaseModel):
         20, gt=0, le=600, description="Planning time limit per cycle; the best plans so far are then used."
     )
     max_pod_changes: int = Field(100, ge=1, le=100_000, description="Maximum number of pods that one cycle deletes.")
+    cross_namespace_preemption: Literal["PriorityClass", "SpecPriority"] = Field(
+        "PriorityClass",
+        description=(
+            "Ranking of ensembles in different namespaces. PriorityClass: by the PriorityClass of their pods, and "
+            "victims are evicted within their disruption budgets. SpecPriority: by spec.priority, and victims are "
+            "deleted; use it only if all authors of ensembles trust each other."
+        ),
+    )
     static_inventory: str = Field(
         "", description="Name of a ConfigMap that lists the devices, for installs that may not read nodes."
     )

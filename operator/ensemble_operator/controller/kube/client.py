@@ -17,7 +17,7 @@ import aiohttp
 from kubernetes.aio.client import ApiClient, Configuration
 from kubernetes.aio.config import load_incluster_config, load_kube_config
 
-from ensemble_operator.controller.kube.resources import BY_KIND, LEASES, Resource
+from ensemble_operator.controller.kube.resources import BY_KIND, LEASES, PODS, Resource
 from ensemble_runtime.errors import EnsembleError
 
 MANAGER = "ensemble-operator"
@@ -165,20 +165,21 @@ class KubeClient:
         """Return one object, or None if it does not exist."""
         return await self._request_or_none("get", "GET", resource, resource.path(namespace, name))
 
-    async def apply(self, body: Body, *, manager: str = MANAGER, force: bool = True) -> Body:
+    async def apply(self, body: Body, *, manager: str = MANAGER, force: bool = True, dry_run: bool = False) -> Body:
         """Create or update an object with server-side apply, and return the result.
 
         Args:
             body: The fields to apply.
             manager: The field manager.
             force: Whether to take over fields that another manager owns.
+            dry_run: Whether to run validation and admission only.
 
         Raises:
             KubeError: The request failed.
         """
         resource, meta = BY_KIND[body["kind"]], body["metadata"]
         path = resource.path(meta.get("namespace", ""), meta["name"])
-        query = {"fieldManager": manager, "force": str(force).lower()}
+        query = {"fieldManager": manager, "force": str(force).lower()} | ({"dryRun": "All"} if dry_run else {})
         return await self._request("apply", "PATCH", resource, path, query, body)
 
     async def create(self, body: Body) -> Body | None:
@@ -228,6 +229,20 @@ class KubeClient:
             if error.status == _CONFLICT:
                 return None
             raise
+
+    async def evict(self, namespace: str, name: str, uid: str, *, dry_run: bool = False) -> None:
+        """Evict the pod with this UID, if it exists.
+
+        Raises:
+            KubeError: The request failed, with status 429 if a PodDisruptionBudget forbids the eviction.
+        """
+        options = {"preconditions": {"uid": uid}, **({"dryRun": ["All"]} if dry_run else {})}
+        body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}, "deleteOptions": options}
+        try:
+            await self._request_or_none("evict", "POST", PODS, PODS.path(namespace, name, "eviction"), {}, body)
+        except KubeError as error:
+            if error.status != _CONFLICT:
+                raise
 
     async def _request_or_none(
         self,
@@ -313,6 +328,8 @@ async def retry_until_available(request: Callable[[], Awaitable[_Result]], secon
 
 def _should_retry(status: int, method: str, body: Body | None) -> bool:
     """Return whether a retry may succeed. A conflict between patches is transient, one on a name or UID is not."""
+    if (body or {}).get("kind") == "Eviction":  # 429 and 500 are the verdicts of disruption budgets
+        return status == 0
     is_patch_race = method == "PATCH" and "uid" not in (body or {}).get("metadata", {})
     return status in (0, _TOO_MANY) or status >= 500 or (status == _CONFLICT and is_patch_race)
 

@@ -20,6 +20,7 @@ from ensemble_operator.controller.kube.resources import (
     LIMIT_RANGES,
     NODES,
     PODS,
+    PRIORITY_CLASSES,
     PROFILES,
     QUOTAS,
     REVISIONS,
@@ -38,6 +39,7 @@ from ensemble_operator.inventory.usage import (
     compute_injected_requests,
     parse_claim_usage,
     parse_pod_usage,
+    parse_priority_class,
 )
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.labels import MANAGER
@@ -401,7 +403,8 @@ _PARSERS: dict[Resource, Callable[[Body], object | None]] = {
     SLICES: parse_slice,
     VOLUMES: parse_volume,
     CLAIMS: parse_claim_usage,
-    TAINT_RULES: parse_taint_rule,
+    **dict.fromkeys(TAINT_RULES, parse_taint_rule),
+    PRIORITY_CLASSES: parse_priority_class,
     LIMIT_RANGES: parse_limit_range,
     QUOTAS: parse_quota,
 }
