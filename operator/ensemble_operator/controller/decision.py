@@ -70,6 +70,8 @@ class ClusterState:
     """By ensemble UID and victim ensemble, the error of a preemption that is in backoff."""
     reached: Mapping[str, StageRatios] = field(default_factory=dict)
     """The observed stage ratios of cascades, by ensemble UID."""
+    stuck_pods: frozenset[str] = frozenset()
+    """UIDs of the pods that are still terminating after their deadline."""
     pool_shapes: str = ""
     """The persisted `ClusterOverview.pool_shapes`."""
 
@@ -227,6 +229,10 @@ class Decision:
     """The spec to apply, as canonical JSON, if it differs from the desired one."""
     unavailable_nodes: frozenset[str] = frozenset()
     """Nodes of its pods that are deleted or NotReady."""
+    draining_nodes: frozenset[str] = frozenset()
+    """Nodes of its pods that are cordoned or tainted for removal."""
+    replaceable: bool = False
+    """Whether it has a single replica, and another node has a spare device that could replace it."""
     rollback: Rollback | None = None
     """Set if the rollout failed. Plans and digests then belong to the last good spec revision."""
 

@@ -1,8 +1,7 @@
 """Pod revisions, which decide whether a pod is up to date, and spec revisions, which are kept for rollbacks.
 
 A pod revision is computed from the spec and the plan, never from the rendered pod. An operator upgrade that renders
-pods
-differently therefore restarts nothing, and neither does a change that no pod would notice, such as `replicas`.
+pods differently therefore restarts nothing, and neither does a change that no pod would notice, such as `replicas`.
 
 A spec revision covers all fields that replicas are planned and built from. Like those of a StatefulSet, it is stored in
 a ControllerRevision that is named after its content. The other fields always follow the current spec.
@@ -95,7 +94,7 @@ FAILURE_ANNOTATION = f"{labels.GROUP}/failure"
 ON_GPUS_ANNOTATION = f"{labels.GROUP}/on-gpus"
 """Maps comma-separated members that run, or last ran, on GPUs to the replicas in which they do."""
 
-_UNVERSIONED_FIELDS = {"replicas", "suspend", "mode", "priority", "preemption", "rollout"}
+_UNVERSIONED_FIELDS = {"replicas", "suspend", "mode", "priority", "preemption", "rollout", "service"}
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,9 @@
 """Rollout strategies: which pods to create and delete next. No I/O.
 
 A replica is served by a set of pods with one revision and one plan. If the new set uses other devices, it surges: the
-old
-set is deleted once the new one is ready. If they share devices, the old set is deleted first, one replica at a time.
+old set is deleted once the new one is ready. If they share devices, the old set is deleted first, within the limit of
+unavailable replicas. The Service switches to the new revision at once if every replica can surge. Otherwise it selects
+both revisions, so that every ready replica serves.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from ensemble_operator.api.rollout import Strategy
 
 Slot = tuple[str, str]
 """Node and device name."""
+IN_PLACE = "it must stop before its replacement starts"
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +54,22 @@ class RunningPod:
     """Whether it lost its node or a device, so that replacing it is not a spec change."""
     placed: bool = True
     """Whether it is scheduled."""
+    draining: bool = False
+    """Whether its node is cordoned or tainted for removal."""
+    stuck: bool = False
+    """Whether it is still terminating after its deadline."""
+
+
+@dataclass(frozen=True, slots=True)
+class RolloutLimits:
+    """The limits of `spec.rollout`, in replicas. None selects the default that the field describes."""
+
+    max_surge: int | None = None
+    max_unavailable: int | None = None
+    mix_revisions: bool | None = None
+
+
+_DEFAULT_LIMITS = RolloutLimits()
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +87,14 @@ class RolloutStep:
     create: tuple[str, ...] = ()
     delete: tuple[PodRemoval, ...] = ()
     serving: str | None = None
-    """The revision that the Service should select."""
+    """The revision with the most ready replicas. The Service selects it, unless `mixed` is set."""
     ready_replicas: int = 0
     blocked: str | None = None
     """The reason why the rollout is blocked."""
     must_stop: str | None = None
     """A message that names the pods which must stop first, because there is no capacity to surge."""
+    mixed: bool = False
+    """Whether the Service should select all revisions."""
 
 
 def next_rollout_step(
@@ -83,6 +103,7 @@ def next_rollout_step(
     strategy: Strategy,
     stranded: frozenset[int] = frozenset(),
     taken: frozenset[Slot] = frozenset(),
+    limits: RolloutLimits = _DEFAULT_LIMITS,
 ) -> RolloutStep:
     """Return the next step of an ensemble's rollout.
 
@@ -92,56 +113,160 @@ def next_rollout_step(
         strategy: The update strategy.
         stranded: Desired replicas without a plan. Their remaining pods are kept.
         taken: Devices that the stranded replicas must release.
+        limits: The limits of a rolling update.
     """
-    existing = sorted(pods, key=lambda pod: pod.name)
-    present = {pod.name for pod in existing}
-    by_replica: dict[int, list[RunningPod]] = defaultdict(list)
-    for pod in existing:
-        by_replica[pod.replica].append(pod)
-    replicas = {pod_set.replica for pod_set in wanted}
-    available = {
-        replica for replica in replicas | stranded if any(pod.head and _is_ready(pod) for pod in by_replica[replica])
-    }
-    waiting = not replicas <= available  # while a replica is unavailable, no other is taken down
-    create: list[str] = []
-    delete = [PodRemoval(pod, "it ended, and is made anew") for pod in existing if pod.ended and not pod.deleting]
-    blocked: str | None = None
-    must_stop: list[str] = []
-    serving = _serving_revision(wanted, existing) if wanted or stranded else None
-    needed = {slot for pod_set in wanted if not _is_set_ready(pod_set, existing) for slot in pod_set.devices}
-    for pod_set in wanted:
-        others = [pod for pod in by_replica[pod_set.replica] if not pod.ended and not _is_in_set(pod, pod_set)]
+    return _StepBuilder(wanted, pods, strategy, stranded, limits).build(taken)
+
+
+class _StepBuilder:
+    """The working state of one rollout step."""
+
+    def __init__(
+        self,
+        wanted: Sequence[DesiredPodSet],
+        pods: Iterable[RunningPod],
+        strategy: Strategy,
+        stranded: frozenset[int],
+        limits: RolloutLimits,
+    ) -> None:
+        self._wanted, self._strategy, self._stranded, self._limits = wanted, strategy, stranded, limits
+        self._max_surge = len(wanted) if limits.max_surge is None else limits.max_surge
+        self._pods = sorted(pods, key=lambda pod: pod.name)
+        self._by_replica: dict[int, list[RunningPod]] = defaultdict(list)
+        self._holders: dict[Slot, set[int]] = defaultdict(set)
+        for pod in self._pods:
+            self._by_replica[pod.replica].append(pod)
+            for slot in pod.devices if not pod.ended and not pod.deleting else ():
+                self._holders[slot].add(pod.replica)
+        self._replicas = {pod_set.replica for pod_set in wanted}
+        self._available = {replica for replica in self._replicas | stranded if _is_serving(self._by_replica[replica])}
+        self._create: list[str] = []
+        self._delete: list[PodRemoval] = []
+        self._blocked: str | None = None
+        self._superseded: list[RunningPod] = []
+        """Old pods whose replacement is ready."""
+        self._can_surge: list[tuple[DesiredPodSet, list[RunningPod]]] = []
+        """Sets that could start beside the serving old pods of their replica."""
+        self._must_stop: list[list[RunningPod]] = []
+        """By replica, the old pods that must stop before their replacement can start."""
+        self._surging = 0
+        """The number of replicas whose replacement is starting beside their serving pods."""
+
+    def build(self, taken: frozenset[Slot]) -> RolloutStep:
+        self._remove((pod for pod in self._pods if pod.ended and not pod.deleting), "it has terminated")
+        for pod_set in self._wanted:
+            self._classify(pod_set)
+        self._start_surges()
+        serving = _serving_revision(self._wanted, self._pods) if self._wanted or self._stranded else None
+        mixed = self._should_mix(serving)
+        self._remove_superseded(None if mixed else serving)
+        must_stop = self._stop_in_place()
+        for pod in self._pods:
+            stays = pod.replica in self._stranded and not pod.unhealthy and not pod.devices & taken
+            if pod.replica not in self._replicas and not (stays or pod.deleting or pod.ended):
+                self._remove([pod], "its replica is not desired")
+        create, delete = tuple(self._create), tuple(self._delete)
+        return RolloutStep(create, delete, serving, len(self._available), self._blocked, must_stop, mixed)
+
+    def _remove(self, pods: Iterable[RunningPod], reason: str) -> None:
+        self._delete += [PodRemoval(pod, reason) for pod in pods]
+
+    def _classify(self, pod_set: DesiredPodSet) -> None:
+        """Create a replica's pods if that needs no budget, and otherwise record what the replica waits for."""
+        own = self._by_replica[pod_set.replica]
+        others = [pod for pod in own if not pod.ended and not _is_in_set(pod, pod_set)]
         old = [pod for pod in others if not pod.deleting]
-        if _is_set_ready(pod_set, by_replica[pod_set.replica]):
-            # Keep old pods until the Service selects the new revision, so that capacity does not drop.
-            kept = [p for p in old if p.ready and p.revision == serving != pod_set.revision and not p.devices & needed]
-            delete += [PodRemoval(pod, "replaced by a set that is ready") for pod in old if pod not in kept]
-            continue
-        if strategy is not Strategy.ON_DELETE:
+        if _is_set_ready(pod_set, own):
+            self._superseded += old
+            return
+        if self._strategy is not Strategy.ON_DELETE:
             # An obsolete pending pod would cause a needless scale-up.
-            delete += [PodRemoval(pod, "it has no node, and is not needed") for pod in old if not pod.placed]
+            self._remove((pod for pod in old if not pod.placed), "it is unscheduled and obsolete")
             old = [pod for pod in old if pod.placed]
-        blocking = [pod for pod in others if pod.unhealthy or pod.devices & pod_set.devices or pod.name in pod_set.pods]
+        blocking = [
+            pod
+            for pod in others
+            if (pod.unhealthy and not pod.stuck) or pod.devices & pod_set.devices or pod.name in pod_set.pods
+        ]
         of_sets = {(pod.revision, pod.plan) for pod in blocking}
         conflicting = [pod for pod in old if (pod.revision, pod.plan) in of_sets]
-        lost = any(pod.lost for pod in old) and {pod.revision for pod in old} == {pod_set.revision}
-        if old and strategy is Strategy.ON_DELETE and not lost:
+        is_move = {pod.revision for pod in old} == {pod_set.revision}
+        lost, draining = is_move and any(pod.lost for pod in old), is_move and any(pod.draining for pod in old)
+        missing = [name for name in pod_set.pods if all(pod.name != name for pod in own)]
+        if old and self._strategy is Strategy.ON_DELETE and not (lost or draining):
             names = ", ".join(pod.name for pod in old)
-            blocked = f"copy {pod_set.replica}: strategy OnDelete waits until {names} is deleted"
-        elif conflicting or (old and strategy is Strategy.RECREATE):
-            leaving = old if strategy is Strategy.RECREATE else conflicting
-            must_stop += [pod.name for pod in conflicting]
-            serves = any(pod.head and _is_ready(pod) for pod in leaving)
-            if strategy is Strategy.RECREATE or not waiting or not serves:
-                delete += [PodRemoval(pod, "what replaces it needs its devices") for pod in leaving]
-                waiting |= serves
-        elif not blocking:
-            create += [name for name in pod_set.pods if name not in present]
-    surplus = [pod for pod in existing if pod.replica not in replicas and not pod.deleting and not pod.ended]
-    stays = {pod.name for pod in surplus if pod.replica in stranded and not pod.unhealthy and not pod.devices & taken}
-    delete += [PodRemoval(pod, "this copy is not wanted") for pod in surplus if pod.name not in stays]
-    first = f"strategy {strategy} takes {', '.join(must_stop)} down first" if must_stop else None
-    return RolloutStep(tuple(create), tuple(delete), serving, len(available), blocked, first)
+            self._blocked = f"replica {pod_set.replica}: strategy OnDelete waits until {names} is deleted"
+        elif old and self._strategy is Strategy.RECREATE and (conflicting or not draining):
+            self._must_stop.append(old)
+        elif conflicting:
+            self._must_stop.append(conflicting)
+        elif blocking:
+            return
+        elif lost or not _is_serving(old) or any(self._holders[slot] - {pod_set.replica} for slot in pod_set.devices):
+            self._create += missing  # a set that waits for another replica's devices must not delay that replica
+        elif len(missing) == len(pod_set.pods):
+            self._can_surge.append((pod_set, old))
+        else:
+            self._create += missing
+            self._surging += 1
+
+    def _start_surges(self) -> None:
+        doubled = len({pod.replica for pod in self._superseded if _is_serving([pod])})
+        for pod_set, old in self._can_surge:
+            if self._surging + doubled < self._max_surge:
+                self._create += pod_set.pods
+                self._surging += 1
+            else:
+                self._must_stop.append(old)
+
+    def _should_mix(self, serving: str | None) -> bool:
+        """Return whether the Service should select all revisions.
+
+        This starts before a new pod is ready, so that each one is an endpoint before an old pod is deleted for it.
+        """
+        if self._limits.mix_revisions is False or self._strategy is Strategy.RECREATE or len(self._wanted) < 2:
+            return False
+        live = [pod for pod in self._pods if pod.replica in self._replicas and not pod.deleting and not pod.ended]
+        if all(pod.revision == self._wanted[0].revision for pod in live):
+            return False
+        selected = {pod.replica for pod in self._pods if pod.revision == serving and _is_serving([pod])}
+        is_gradual = self._must_stop or self._blocked or self._max_surge < len(self._wanted)
+        return bool(self._limits.mix_revisions or is_gradual or not selected >= self._available)
+
+    def _remove_superseded(self, selected: str | None) -> None:
+        """Delete replaced pods, but keep those that the Service still selects exclusively."""
+        if not self._superseded:
+            return
+        unready = (one for one in self._wanted if not _is_set_ready(one, self._by_replica[one.replica]))
+        needed = {slot for pod_set in unready for slot in pod_set.devices}
+        for pod in self._superseded:
+            if not (pod.ready and pod.revision == selected != self._wanted[0].revision and not pod.devices & needed):
+                self._remove([pod], "its replacement is ready")
+
+    def _stop_in_place(self) -> str | None:
+        """Delete old pods ahead of their replacements, within the limit, and return a message that names them."""
+        if not self._must_stop:
+            return None
+        claimed = {slot for pod_set in self._wanted for slot in pod_set.devices}
+        leaving = [*(removal.pod for removal in self._delete), *(pod for pod in self._pods if pod.deleting)]
+        frees_devices = any(pod.devices - claimed and not pod.stuck and not pod.lost for pod in leaving)
+        is_surging = self._max_surge > 0 and (self._surging > 0 or frees_devices)
+        limit = self._limits.max_unavailable
+        if limit is None:  # while a surge is in progress, the next replica can take the devices that it frees
+            limit = 0 if is_surging else max(1, len(self._wanted) // 4)
+        left = limit - len(self._replicas - self._available)
+        for old in self._must_stop:
+            is_exempt = self._strategy is Strategy.RECREATE or (limit == 0 and any(pod.unhealthy for pod in old))
+            if is_exempt or not _is_serving(old) or left > 0:
+                self._remove(old, IN_PLACE)
+                left -= _is_serving(old)
+        if is_surging and self._strategy is not Strategy.RECREATE:
+            return None
+        if limit == 0 and self._strategy is not Strategy.RECREATE:
+            self._blocked = "maxUnavailable is 0, and no spare device allows a surge"
+            return None
+        names = ", ".join(pod.name for old in self._must_stop for pod in old)
+        return f"strategy {self._strategy} stops {names} first"
 
 
 def select_removals(budget: int, removals: Sequence[PodRemoval]) -> tuple[PodRemoval, ...]:
@@ -151,6 +276,10 @@ def select_removals(budget: int, removals: Sequence[PodRemoval]) -> tuple[PodRem
 
 def _is_ready(pod: RunningPod) -> bool:
     return pod.ready and not pod.deleting
+
+
+def _is_serving(pods: Iterable[RunningPod]) -> bool:
+    return any(pod.head and _is_ready(pod) for pod in pods)
 
 
 def _is_set_ready(pod_set: DesiredPodSet, pods: Iterable[RunningPod]) -> bool:

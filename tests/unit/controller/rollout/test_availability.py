@@ -13,6 +13,7 @@ from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS
 from ensemble_operator.controller.rollout.diff import ObservedObjects, compute_changes
+from ensemble_operator.controller.rollout.strategy import IN_PLACE
 from ensemble_operator.controller.scheduler.cycle import Scheduler
 from support.sample_objects import A100, IMAGES, L4, Body, cluster_state, ensemble, make_object, node, pool, profile
 
@@ -141,5 +142,5 @@ def test_last_serving_pod_is_deleted_only_for_an_in_place_rollout(seed: int) -> 
         ended = cluster.cycle()
         for name, pods in before.items():
             if pods and not cluster.serving(name):
-                assert ended.get(name) == {"what replaces it needs its devices"}, (event, ended)
+                assert ended.get(name) == {IN_PLACE}, (event, ended)
         cluster.schedule()
