@@ -92,7 +92,7 @@ def test_only_missing_fusion_costs_are_measured_once(manifest: Path, monkeypatch
 def check_reports_show_fusion(manifest: Path, known: PlanningInput) -> None:
     text = StringIO()
     Console(file=text, width=120).print(render_plan(make_plan(known.problem)))
-    assert "0, 1, 2: 3 folds of one model" in text.getvalue()
+    assert "0, 1, 2: 3 members" in text.getvalue()
     shown = StringIO()
     with redirect_stdout(shown):
         show_profiles(manifest, [], refresh=False, pairs=False, output=OutputFormat.TABLE)
@@ -154,4 +154,4 @@ def test_missing_model_is_planned_from_its_stored_profile(
         path.unlink()
     manifest.write_text(text)
     assert {point.further_seconds for point in points(prepare_planning(manifest, []))} == {0.0}
-    assert "the planner does without it" in capsys.readouterr().err
+    assert "without this profile" in capsys.readouterr().err

@@ -70,7 +70,7 @@ def test_json_has_schedule_baselines_and_curve(ensemblectl: Run, model: Path, tm
     assert sizes == sorted(sizes, reverse=True)
     assert sizes[-1] == 0
     html = html_path.read_text()
-    assert html.count("<rect") == len(report["bars"])
+    assert html.count(" ms</title>") == len(report["bars"])
     assert not re.search(r"<script|https?://|src=", html)
 
 
