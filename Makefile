@@ -16,14 +16,15 @@ INSTALL := $(BIN)/python -m pip install --disable-pip-version-check
 ENCLOSED = $(BIN)/python tests/support/testbed/enclosure.py
 # A machine that is lent for its GPU may have torch, but no network to make .venv with.
 TORCH_PYTHON = $(firstword $(wildcard $(BIN)/python) $(PYTHON))
-CODE := operator runtime tests examples benchmarks
+CODE := operator runtime tests examples benchmarks tools
+REGISTRY ?= localhost
 
 # The tests start hundreds of Python processes, and without cached bytecode each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds lock clean \
+.PHONY: help venv demo test test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
 	test-gpu test-hub test-quick test-parsers bench-plumbing bench-grpc bench-folds bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-images bench-partition bench-partition-gpu \
 	bench-gpu bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
 
@@ -91,10 +92,18 @@ format: $(DEV_READY) ## Format the code and sort the imports
 	$(BIN)/ruff check --fix $(CODE)
 	$(BIN)/ruff format $(CODE)
 
-crds: $(DEV_READY) ## Generate crds/, the chart's copy and docs/reference/manifest.md from the manifest's models
+crds: $(DEV_READY) ## Generate crds/ and the chart's copy from the manifest's models
 	$(BIN)/python -m ensemble_operator.cli.crd_files
 	$(BIN)/python -m ensemble_operator.cli.crd_files charts/ensembles/files/crds
-	$(BIN)/python -m ensemble_operator.cli.reference > docs/reference/manifest.md
+
+reference: crds ## Generate the CRDs and the reference pages for the manifest, the CLI and the Helm values
+	$(BIN)/python tools/reference.py
+
+docs: $(DEV_READY) ## Build the documentation site into build/site
+	$(BIN)/mkdocs build --strict
+
+release: $(DEV_READY) ## Build the wheel, sdist, chart, install.yaml and SBOMs into dist/ (REGISTRY=ghcr.io/OWNER)
+	$(BIN)/python tools/release.py --registry "$(REGISTRY)" $(if $(TAG),--tag "$(TAG)")
 
 lock: $(DEV_READY) ## Pin what images, tests and demo install, with hashes (requirements/)
 	$(LOCK) requirements/build.in -o requirements/build.lock

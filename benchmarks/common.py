@@ -1,4 +1,4 @@
-"""Shared benchmark code: command line, machine description, alternating rounds, and recording in docs/."""
+"""Shared benchmark code: command line, machine description, alternating rounds, and recorded results."""
 
 from __future__ import annotations
 
@@ -6,15 +6,19 @@ import argparse
 import os
 import platform
 import re
+import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from statistics import median
 
-RECORD = Path(__file__).parent.parent / "docs" / "design/performance.md"
+RESULTS = Path(__file__).parent / "results"
+_TARGET = r"(?:(?:growth|share|time) )?at (?:least|most) [^:(),]+: (?:met by threads|met|missed)"
+_VERDICT = re.compile(rf" ?\((?:{_TARGET})\)|{_TARGET}|(?<=within chance): met|\d+ of \d+ met,.*")
 
 
 @dataclass(frozen=True)
@@ -37,19 +41,19 @@ class Effort:
 
 
 def main(benchmark: Callable[[Effort], Report], *, seconds: float = 8, rounds: int = 3) -> None:
-    """Run a benchmark from the command line and print its report; `--record` also writes it into the docs."""
+    """Run a benchmark from the command line and print its report; `--record` also saves it in results/."""
     script = Path(sys.argv[0]).name
     module = sys.modules[benchmark.__module__]
     parser = argparse.ArgumentParser(description=module.__doc__)
     parser.add_argument("--seconds", type=float, default=seconds, help=f"of each timed run (default {seconds:g})")
     parser.add_argument("--rounds", type=int, default=rounds, help=f"timed runs of each side (default {rounds})")
-    parser.add_argument("--record", action="store_true", help="write the report into docs/design/performance.md")
+    parser.add_argument("--record", action="store_true", help="save the report in benchmarks/results/")
     options = parser.parse_args()
     try:
         report = benchmark(Effort(options.seconds, options.rounds))
     except RuntimeError as error:
         sys.exit(f"{script}: {error}")
-    publish(script, report, file=RECORD if options.record else None)
+    publish(script, report, file=RESULTS / f"{Path(script).stem}.md" if options.record else None)
 
 
 def publish(script: str, report: Report, *, file: Path | None) -> None:
@@ -60,10 +64,21 @@ def publish(script: str, report: Report, *, file: Path | None) -> None:
 
 
 def record(script: str, report: Report, file: Path) -> None:
-    """Write a report into its script's section of a file."""
+    """Write a report to a file, with the date and the commit. Targets are left out: only the terminal shows them."""
+    describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
+    commit = subprocess.run(describe, cwd=RESULTS.parent, capture_output=True, text=True).stdout.strip() or "unknown"
+    origin = f"Measured on {datetime.now(UTC):%Y-%m-%d}, at commit {commit}."
     file.parent.mkdir(parents=True, exist_ok=True)
-    document = file.read_text() if file.exists() else "# Benchmarks\n"
-    file.write_text(replace_section(document, Path(script).stem, _rendered(script, report)))
+    file.write_text(f"# {Path(script).stem}\n\n{origin}\n\n{_rendered(script, without_verdicts(report))}")
+
+
+def without_verdicts(report: Report) -> Report:
+    """Remove targets and verdicts, and the rows and columns that hold nothing else."""
+    rows = [[_VERDICT.sub("", cell).strip(" ,:") for cell in row] for row in report.rows]
+    rows = [row for row in rows if any(row[1:]) or len(row) == 1]
+    kept = [i for i in range(len(report.header)) if any(row[i] for row in rows)]
+    header = [report.header[i] for i in kept]
+    return Report(_VERDICT.sub("", report.method), header, [[row[i] for i in kept] for row in rows])
 
 
 def _rendered(script: str, report: Report) -> str:
@@ -82,15 +97,6 @@ def render(command: str, report: Report) -> str:
         *(f"| {' | '.join(row)} |" for row in report.rows),
     ]
     return "\n".join(lines) + "\n"
-
-
-def replace_section(document: str, title: str, text: str) -> str:
-    """Replace the section `## title` of a document, or append it."""
-    section = f"## {title}\n\n{text}"
-    pattern = re.compile(rf"^## {re.escape(title)}\n.*?(?=^## |\Z)", re.MULTILINE | re.DOTALL)
-    if pattern.search(document):
-        return pattern.sub(lambda found: section + ("\n" if found.end() < len(document) else ""), document)
-    return f"{document.rstrip()}\n\n{section}"
 
 
 def machine() -> str:

@@ -25,7 +25,7 @@ from typing import Any
 
 import gpu_packages
 import numpy as np
-from common import RECORD, Report, Rounds, cores, progress, publish, ratio, record, verdict
+from common import RESULTS, Report, Rounds, cores, progress, publish, ratio, record, verdict
 from gpu_cases import Case, Work, cases
 from gpu_load import responses_per_second
 from gpu_sides import (
@@ -341,6 +341,7 @@ def _publish_all(reports: Iterable[Report], file: Path | None) -> None:
 
 def main() -> None:
     """Run from the command line."""
+    default_file = RESULTS / "gpu.md"
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda", help="cpu: small models on cores")
     parser.add_argument("--small", action="store_true", help="small models: whether all sides work, in minutes")
@@ -349,12 +350,12 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=2, help="timed runs of each side (default 2)")
     parser.add_argument("--minutes", type=float, default=9.5, help="for everything (default 9.5)")
     parser.add_argument(
-        "--record", nargs="?", type=Path, const=RECORD, metavar="FILE",
-        help="write the report into a file (default docs/design/performance.md)",
+        "--record", nargs="?", type=Path, const=default_file, metavar="FILE",
+        help="write the report into a file (default benchmarks/results/gpu.md)",
     )  # fmt: skip
     options = parser.parse_args()
     small = options.small or options.device == "cpu"
-    if small and options.record == RECORD:
+    if small and options.record == default_file:
         parser.error("--record: what small models reach is no result; leave out --small and --device cpu")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the servers are stopped
     plan = Plan(options.seconds, options.rounds, time.monotonic() + 60 * options.minutes)
@@ -365,8 +366,8 @@ def main() -> None:
             device = find_device(options.device)
         except RuntimeError as error:
             sys.exit(f"gpu.py: {error}")
-        if device is None and options.record == RECORD and "\n## gpu\n" in RECORD.read_text():
-            sys.exit("gpu.py: there is no GPU here; what docs/design/performance.md says of one stays as it is")
+        if device is None and options.record == default_file:
+            sys.exit("gpu.py: there is no GPU on this machine, so nothing is recorded")
         reports = benchmark(chosen, options.device, device, plan) if device else [without_gpu(chosen, plan)]
         _publish_all(reports, options.record)
 
