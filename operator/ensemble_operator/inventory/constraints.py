@@ -171,6 +171,21 @@ def must_leave(node: Node, terms: NodeConstraints, *, chosen: bool = False) -> b
     )
 
 
+_REMOVAL_TAINTS = frozenset(
+    {
+        "karpenter.sh/disrupted",
+        "karpenter.sh/disruption",
+        "ToBeDeletedByClusterAutoscaler",
+        "cloud.google.com/impending-node-termination",
+    }
+)
+
+
+def is_draining(node: Node) -> bool:
+    """Return whether a node is cordoned or tainted for removal, so that its pods will soon be evicted."""
+    return node.excluded == "Cordoned" or any(taint.key in _REMOVAL_TAINTS for taint in node.taints)
+
+
 def _is_tolerated(taint: Taint, tolerations: Iterable[Toleration]) -> bool:
     return taint.key == GPU or any(_matches_taint(toleration, taint) for toleration in tolerations)
 

@@ -35,7 +35,7 @@ from ensemble_operator.controller.scheduler.placement import (
     trim_to_limit,
     warm_started,
 )
-from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable, must_leave
+from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable, is_draining, must_leave
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
@@ -48,6 +48,7 @@ _MIN_GAIN = 1.1
 """Minimum improvement factor for moving a running replica, since its pods must restart."""
 
 
+_KARPENTER_LABEL = "karpenter.sh/nodepool"
 _NO_CPU_FALLBACK = "; it ran on GPUs, and goes to cores only where spec.devices.kinds names CPU"
 
 _GIB = 2**30
@@ -67,6 +68,8 @@ class Grant:
     """The ensemble that preempted this one."""
     stranded: Mapping[int, Replica] = field(default_factory=dict)
     """Waiting replicas that lost devices, e.g. with a node, and their previous devices."""
+    replaceable: bool = False
+    """Whether the ensemble has a single replica, and another node has a spare device for it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +133,8 @@ class _Allocator:
         for node, (gpus, cores) in _count_by_node(self._free.claim(busy)).items():
             if cores:  # GPUs in a pod with CPU devices need exclusive host cores
                 self._free.book(node, GPU_EXCLUSIVE_MILLIS * gpus, 0)
+        self._draining = frozenset(name for name, node in capacity.nodes.items() if is_draining(node))
+        self._offer_counts: dict[int, Counter[Offer]] = {}
         self._states = [_EnsembleState(request) for request in ranked]
 
     def run(self) -> Allocation:
@@ -139,12 +144,21 @@ class _Allocator:
         for position, state in enumerate(serving):
             self._place_replicas(state, serving[position + 1 :])
         for state in serving:
+            self._surge(state)
+        for state in serving:
             self._improve(state)
+        replaceable = {state.request.key for state in serving if self._is_replaceable(state)}
         for state in self._states:
             if state.request.plan_only:
                 self._plan_without_allocating(state)
         grants = {
-            s.request.key: Grant({i: s.placed[i].plan for i in sorted(s.placed)}, s.waiting, s.preempted_by, s.stranded)
+            s.request.key: Grant(
+                {i: s.placed[i].plan for i in sorted(s.placed)},
+                s.waiting,
+                s.preempted_by,
+                s.stranded,
+                replaceable=s.request.key in replaceable,
+            )
             for s in self._states
         }
         return Allocation(grants, self._free)
@@ -257,6 +271,8 @@ class _Allocator:
         request = state.request
         if not request.surge or index in request.starting or kept.running == held.running:
             return None
+        if 0 < request.max_surge < request.replicas:  # `_surge` keeps within the limit
+            return None
         try:
             placed = place_replica(restrict_to_gpus(request, index), self._free, state.siblings, {}, self._solve)
         except EnsembleError:
@@ -353,6 +369,57 @@ class _Allocator:
                 self._free.take(self._free.pick(node, usable, request.constraints))
                 missing -= usable
             return
+
+    def _surge(self, state: _EnsembleState) -> None:
+        """Move replicas to free devices, within `max_surge`, if their node drains or an update would stop their pods.
+
+        An update with one spare device thus proceeds replica by replica: each takes the devices of the previous one.
+        """
+        request, in_place, surging = state.request, set[int](), set[int]()
+        for index, digest, devices in request.ready_pods:
+            if (placed := state.placed.get(index)) is not None and digest != placed.plan.digest:
+                overlaps = {(d.node, d.name) for d in devices} & {(d.node, d.name) for d in placed.devices}
+                (in_place if overlaps else surging).add(index)
+        draining = {i for i, placed in state.placed.items() if self._draining and placed.nodes & self._draining}
+        surging -= in_place | draining
+        for index in (*sorted(draining), *sorted(in_place - draining if request.surge else ())):
+            if len(surging) >= request.max_surge:
+                return
+            before = state.placed[index]
+            elsewhere = dataclasses.replace(restrict_to_gpus(request, index), avoid=request.avoid | self._draining)
+            solve = warm_started(Replica(before.devices, before.running), self._solve)
+            siblings = state.siblings - Counter(before.nodes)
+            try:
+                placed = place_replica(elsewhere, self._free, siblings, {}, solve)
+            except EnsembleError:
+                return
+            if index in draining or placed.score >= before.score / _MIN_GAIN:
+                self._take(request, placed.devices)
+                self._free.add_pods(placed.nodes, request.overhead)
+                state.placed[index] = placed
+                state.kept.discard(index)
+                surging.add(index)
+
+    def _is_replaceable(self, state: _EnsembleState) -> bool:
+        """Estimate whether a single replica could be replaced elsewhere. `_surge` decides it when the node drains.
+
+        The result is false on Karpenter's nodes, because Karpenter never disrupts a node that a budget protects.
+        """
+        if state.request.replicas != 1 or not state.placed or not state.request.max_surge:
+            return False
+        ((index, placed),) = state.placed.items()
+        if any(_KARPENTER_LABEL in self._free.nodes[node].labels for node in placed.nodes):
+            return False
+        request, gpu_only = state.request, state.request.accelerated.get(index, ())
+        offers = self._free.offers(request.constraints, request.pod_millis, request.pod_bytes, request.gpu_millis)
+        if id(offers) not in self._offer_counts:  # the ledger shares one mapping between equal requests
+            self._offer_counts[id(offers)] = Counter(offers.values())
+        others = self._offer_counts[id(offers)] - Counter(offers[node] for node in placed.nodes if node in offers)
+        kinds = {kind for offer in others for kind, _ in offer}
+        return all(
+            any(k.type in m.profiles and (k.kind is DeviceKind.GPU or m.name not in gpu_only) for k in kinds)
+            for m in request.members
+        )
 
     def _improve(self, state: _EnsembleState) -> None:
         """Replan one replica on free devices if it gains enough. It keeps its old devices until the new pods serve."""

@@ -57,7 +57,7 @@ from ensemble_operator.controller.scheduler.profiles import (
 )
 from ensemble_operator.controller.scheduler.rejections import NO_SURGE
 from ensemble_operator.inventory.builder import LINUX
-from ensemble_operator.inventory.constraints import NodeConstraints, restrict_to_nodes
+from ensemble_operator.inventory.constraints import NodeConstraints, is_draining, restrict_to_nodes
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.pools import make_pool_wildcard
@@ -107,6 +107,11 @@ class _SchedulingCycle:
             for namespace in {namespace for namespace, _ in cluster.state.ensembles}
         }
         self._held_devices = [device for _, pod in sorted(self._pods.items()) for device in pod.devices]
+        self._draining = frozenset(node.name for node in self._inventory.nodes if is_draining(node))
+        stuck = cluster.state.stuck_pods
+        self._stuck_slots = {
+            (d.node, d.name) for key, pod in self._pods.items() if pods[key].uid in stuck for d in pod.devices
+        }
         self._rows = RowSizes(cluster, cache.parse_spec)
         self._offers = DeviceCatalog(self._inventory, self._capacity, self._held_devices)
         cache.retain({r.uid for r in cluster.state.ensembles.values()}, {pod.uid for pod in pods.values()})
@@ -168,6 +173,7 @@ class _SchedulingCycle:
             supply=offer.supply,
             effective_spec=before.document if before else None,
             unavailable_nodes=self._find_unavailable_nodes(pods),
+            draining_nodes=self._draining.intersection(d.node for pod in pods for d in pod.devices),
             rollback=rollback,
         )
         if own is not None and not spec.devices.simulated:
@@ -284,7 +290,11 @@ class _SchedulingCycle:
             prefer_existing=no_surge,
             replicas=lost,
         )
-        held = holding.replicas
+        held = {  # a pod that stays Terminating keeps its name and its devices, so the replica needs others
+            index: replica
+            for index, replica in holding.replicas.items()
+            if self._stuck_slots.isdisjoint((d.node, d.name) for d in replica.devices)
+        }
         recovered = held if last is None else {}  # the cache already covers granted replicas
         left = self._cluster.quota_left.get(key[0], {})
         latest = sorted(pods, key=lambda pod: (pod.created, pod.reached))
@@ -312,6 +322,11 @@ class _SchedulingCycle:
             ratios_drifted=bool(seen)
             and any(have_ratios_drifted(planned_by.get(replica, ()), seen) for replica in held),
             no_surge=no_surge,
+            ready_pods=tuple(
+                (pod.replica, pod.plan if pod.revision == revision else "", pod.devices)
+                for pod in pods
+                if pod.serving and pod.ready
+            ),
         )
 
     def _find_rollback_target(
@@ -402,6 +417,7 @@ class _SchedulingCycle:
             preempted_by=self._cache.get_preemptor(demand.record, grant, self._names),
             stranded=stranded,
             taken=taken,
+            replaceable=grant.replaceable,
         )
 
     def _assign_profiling_devices(self, left: Ledger) -> None:

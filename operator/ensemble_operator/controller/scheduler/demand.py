@@ -126,6 +126,13 @@ class Demand:
     """Whether the observed stage ratios have drifted from the planned ones."""
     no_surge: bool = False
     """Whether surging is disabled because it recently failed."""
+    ready_pods: tuple[tuple[int, str, tuple[Device, ...]], ...] = ()
+    """See `DeviceRequest.ready_pods`."""
+
+    @property
+    def max_surge(self) -> int:
+        """The number of replicas that may have a replacement starting beside them."""
+        return 0 if self.no_surge else self.spec.rollout.surge_limit(self.spec.replicas)
 
 
 def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()) -> NodeConstraints:
@@ -165,8 +172,10 @@ def build_request(demand: Demand, problem: Problem) -> DeviceRequest:
         held={} if spec.mode is Mode.PLAN_ONLY else demand.held,
         starting=frozenset(demand.held) - demand.scheduled,
         up_to_date=demand.up_to_date,
-        surge=spec.rollout.strategy is Strategy.ROLLING_UPDATE and not demand.no_surge,
-        replans=spec.rollout.replan is Replan.WHEN_FREE and not demand.no_surge,
+        surge=spec.rollout.strategy is Strategy.ROLLING_UPDATE and demand.max_surge > 0,
+        max_surge=demand.max_surge,
+        ready_pods=demand.ready_pods,
+        replans=spec.rollout.replan is Replan.WHEN_FREE and demand.max_surge > 0,
         accelerated=_gpu_only_members(demand) if spec.devices.kinds is None else {},
         avoid=demand.avoid,
         stuck=demand.stuck,
@@ -351,7 +360,7 @@ def allocate_rolling(
     surge = {
         key
         for key, (demand, _) in requests.items()
-        if demand.outdated and demand.spec.rollout.strategy is not Strategy.RECREATE and not demand.no_surge
+        if 0 < len(demand.outdated) <= demand.max_surge and demand.spec.rollout.strategy is not Strategy.RECREATE
     }
     frozen: set[ObjectKey] = set()
     for _ in range(_MAX_ATTEMPTS):

@@ -88,6 +88,10 @@ class DeviceRequest:
     """Held replicas that were planned for the current spec revision. They change only if they lose devices."""
     surge: bool = False
     """Whether a running replica that must change moves to free devices, if there are any."""
+    max_surge: int = 0
+    """Maximum number of replicas that may have a replacement starting beside them."""
+    ready_pods: tuple[tuple[int, str, tuple[Device, ...]], ...] = ()
+    """Replica index, plan digest (empty for an older revision) and devices of each ready pod."""
     replans: bool = False
     """Whether replicas move to free devices for a better plan."""
     accelerated: Mapping[int, frozenset[str]] = field(default_factory=dict)

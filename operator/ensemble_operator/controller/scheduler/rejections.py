@@ -73,6 +73,10 @@ class NodeRejections:
         if not self._backoff.is_waiting((uid, NO_SURGE), now):
             self._backoff.record_failure((uid, NO_SURGE), reason, now)
 
+    def avoid_node(self, uid: str, node: str, reason: str, now: float) -> None:
+        """Make an ensemble try a node last for a while, because its pod stayed unready there."""
+        self._backoff.record_failure((uid, node), reason, now)
+
     def next_due(self) -> float:
         """Return when the rejections next change if no pod does, or infinity."""
         waits = (due for uid, due in self._due_at.items() if uid not in self._recorded)

@@ -239,9 +239,10 @@ def planned_nodes(decision):
     return {d.node for d, _, _ in decision.plans[0].cells}
 
 
-def test_running_replica_stays_on_a_cordoned_node(scheduler, cordoned):
+def test_running_replica_stays_on_a_cordoned_node_until_another_is_free(scheduler, cordoned):
     rest, pods, nodes = cordoned
-    assert planned_nodes(decide_on(scheduler, ensemble(**rest), profile(), *nodes, *pods)) == {"shut"}
+    assert planned_nodes(decide_on(scheduler, ensemble(**rest), profile(), nodes[0], *pods)) == {"shut"}
+    assert planned_nodes(decide_on(scheduler, ensemble(**rest), profile(), *nodes, *pods)) == {"open"}
 
 
 def test_new_revision_avoids_a_cordoned_node(scheduler, cordoned):
