@@ -69,7 +69,11 @@ def outputs(*shapes: list[int]) -> list[dict[str, Any]]:
 CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
     ({"members": members(shadow=True)}, "spec.members", "every member is a shadow"),
     ({"members": members(weight=0), "combination": {"rule": "SoftVote"}}, "spec.members", "all weights are 0"),
-    ({"serving": {"quorum": {"minMembers": 3, "deadlineMs": 5}}}, "spec.serving.quorum.minMembers", "at most as many"),
+    (
+        {"serving": {"quorum": {"minMembers": 3, "deadlineMs": 5}}},
+        "spec.serving.quorum.minMembers",
+        "at most the number",
+    ),
     (
         {"serving": {"quorum": {"minMembers": 2, "deadlineMs": 30_000}}},
         "spec.serving.quorum.deadlineMs",
@@ -82,21 +86,21 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
     ),
     ({"members": members(deviceKinds=["Simulated"])}, "spec.members", "no kind in common"),
     ({"devices": {"kinds": ["CPU"]}, "members": members(deviceKinds=["GPU"])}, "spec.members", "no kind in common"),
-    ({"devices": {"kinds": ["Simulated"]}}, "spec.devices.kinds", "exactly when `simulated` lists"),
+    ({"devices": {"kinds": ["Simulated"]}}, "spec.devices.kinds", "only if `simulated` lists"),
     (
         {"devices": {"kinds": ["GPU"], "simulated": [{"type": "t", "memoryMib": 1}]}},
         "spec.devices.kinds",
-        "exactly when `simulated` lists",
+        "only if `simulated` lists",
     ),
     ({"combination": {"rule": "Stacking"}}, "spec.combination.model", "rule Stacking needs it"),
     ({"combination": {"model": TOP}}, "spec.combination.model", "only rule Stacking takes a model"),
     (
         {"combination": {"rule": "Stacking", "model": {**TOP, "secretName": "s"}}},
         "spec.combination.model.sha256",
-        "found again by its digest",
+        "fetched with a Secret",
     ),
     ({"combination": STACKING, "outputs": outputs([10], [2])}, "spec.combination.rule", "gives one output"),
-    ({"combination": STACKING, "outputs": outputs([10, -1])}, "spec.outputs", "one that is not variable"),
+    ({"combination": STACKING, "outputs": outputs([10, -1])}, "spec.outputs", "a fixed size"),
     ({"combination": {"rule": "Median"}, "outputs": outputs([10], [])}, "spec.outputs", "works along the classes"),
     ({"combination": {"rule": "HardVote"}, "outputs": outputs([3, 1])}, "spec.outputs", "works along the classes"),
     ({"combination": {"predictions": "Logits"}, "outputs": outputs([1])}, "spec.outputs", "works along the classes"),
@@ -129,7 +133,7 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
         "spec.members[0].partition",
         "cannot be split",
     ),
-    ({"members": prepared(secretName="t")}, "spec.members[0].prepare.secretName", "expected that of `model`"),
+    ({"members": prepared(secretName="t")}, "spec.members[0].prepare.secretName", "`model.secretName`"),
     ({"placement": {"tolerations": [{"value": "v"}]}}, "spec.placement.tolerations[0].key", "Equal needs it"),
     (
         {"placement": {"tolerations": [{"operator": "Exists", "value": "v"}]}},

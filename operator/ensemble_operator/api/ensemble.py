@@ -20,6 +20,7 @@ from ensemble_runtime.config import (
     DeviceKind,
     Member,
     Name,
+    OutputKind,
     Schema,
     Serving,
     TensorSpec,
@@ -27,6 +28,7 @@ from ensemble_runtime.config import (
 from ensemble_runtime.config.combination import check_cascade, check_classes, check_inputs
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.member import with_short_labels
+from ensemble_runtime.config.outputs import check_declarations
 from ensemble_runtime.config.rules import rule_traits
 
 API_VERSION = "ensembles.dev/v1alpha1"
@@ -81,7 +83,7 @@ class MemberSpec(Member):
     @model_validator(mode="after")
     def _check_model_predicts(self) -> Self:
         if format_info(self.model.format).is_tokenizer:
-            raise ValueError("`model.format`: a tokenizer predicts nothing; it belongs into `prepare`")
+            raise ValueError("`model.format`: a tokenizer is not a model; move it to `prepare`")
         return self
 
 
@@ -121,7 +123,7 @@ class DeviceChoice(Schema):
     @model_validator(mode="after")
     def _check_simulated(self) -> Self:
         if self.kinds is not None and (DeviceKind.SIMULATED in self.kinds) != bool(self.simulated):
-            message = "Simulated belongs here exactly when `simulated` lists devices"
+            message = "expected Simulated if and only if `simulated` lists devices"
             refuse([(("kinds",), message)])
         return self
 
@@ -145,13 +147,13 @@ class EnsembleSpec(Schema):
     inputs: Tensors = Field(
         min_length=1,
         max_length=MAX_TENSORS,
-        description="Input tensors of every member.",
+        description="Input tensors of the ensemble.",
         json_schema_extra=keyed_list("name"),
     )
     outputs: Annotated[Tensors, AfterValidator(with_short_labels)] = Field(
         min_length=1,
         max_length=MAX_TENSORS,
-        description="Output tensors of every member.",
+        description="Output tensors of the ensemble.",
         json_schema_extra=keyed_list("name"),
     )
     combination: Combination = Field(Combination(), description="How the members' predictions are combined.")
@@ -210,7 +212,8 @@ class EnsembleSpec(Schema):
         if rule_traits(rule).needs_positive_weight and not any(m.weight for m in combined):
             return [(("members",), f"all weights are 0; rule {rule} needs a positive one on a member that is combined")]
         faults = [*check_inputs(self.inputs), *self.combination.contradictions(self.outputs)]
-        faults += self.combination.of_others(self.members)
+        faults += self.combination.of_others(self.members, self.outputs)
+        faults += check_declarations(self)
         faults += check_classes(self.outputs, self.members, self.combination)
         staged = check_cascade(self.combination, self.outputs, self.members, evaluated=evaluated)
         return [*faults, *staged]
@@ -222,18 +225,20 @@ class EnsembleSpec(Schema):
         kinds = self.devices.effective_kinds
         names = ", ".join(kind.value for kind in kinds)
         return [
-            (("members", i, "deviceKinds"), f"none of these may serve; `spec.devices` offers {names}")
+            (("members", i, "deviceKinds"), f"none of these kinds is allowed; `spec.devices` allows {names}")
             for i, member in enumerate(self.members)
             if not set(kinds) & set(member.device_kinds)
         ]
 
     def _partition_faults(self) -> list[tuple[Path, str]]:
         if any(tensor.text for tensor in (*self.inputs, *self.outputs)):
-            message = "no member can be split that reads or writes text; remove it"
+            message = "a member with text inputs or outputs cannot be split; remove it"
+        elif any(tensor.kind is OutputKind.DETECTION for tensor in self.outputs):
+            message = "a detector cannot be split; remove it"
         elif all(tensor.fixed for tensor in self.inputs):
             return []
         else:
-            message = "no member can be split whose inputs have variable dimensions; remove it, or fix the shapes"
+            message = "a member whose inputs have variable dimensions cannot be split; remove it, or fix the shapes"
         return [(("members", i, "partition"), message) for i, m in enumerate(self.members) if m.partition is not None]
 
 

@@ -40,7 +40,7 @@ def _immutable(tensors: str) -> Validation:
     return Validation(
         f"self.{tensors}.map(t, t.name) == oldSelf.{tensors}.map(t, t.name) && self.{tensors}.all(t, "
         f"oldSelf.{tensors}.exists(o, o.name == t.name && o.datatype == t.datatype && o.shape == t.shape))",
-        "names, datatypes and shapes cannot change: clients of the endpoint would break; make another ensemble",
+        "names, datatypes and shapes cannot change: clients of the endpoint would break; create another ensemble",
         f".{tensors}",
     )
 
@@ -57,7 +57,7 @@ def _required_by_goal(goal: str, field: str) -> Validation:
 def _unused_by_goals(goals: str, field: str) -> Validation:
     return Validation(
         f"!has(self.{field}) || !(self.goal in [{goals}])",
-        "this goal makes no use of it; remove it, or choose another goal",
+        "this goal does not use it; remove it, or choose another goal",
         f".{field}",
     )
 
@@ -76,27 +76,27 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             ".members",
         ),
         Validation(
-            f"!(self.combination.rule in {_WITH_MODEL}) || self.outputs.size() == 1",
-            f"{_MODEL_RULE} gives one output, expected no more",
+            f"!(self.combination.rule in {_WITH_MODEL}) || self.outputs.filter(o, !has(o.of)).size() == 1",
+            f"{_MODEL_RULE} gives one output, apart from derived labels",
             ".combination.rule",
         ),
         Validation(
             f"!(self.combination.rule in {_WITH_MODEL}) || self.outputs.all(o, {_LAST_DIMENSION} != -1)",
-            f"rule {_MODEL_RULE} puts the members' values side by side along the last dimension; expected one that is "
-            "not variable",
+            f"rule {_MODEL_RULE} concatenates the members' values along the last dimension; expected a fixed size",
             ".outputs",
         ),
         Validation(
             "self.combination.predictions == 'Values' || (self.combination.predictions == 'Probabilities' && "
             f"!(self.combination.rule in {_ACROSS_CLASSES})) || "
-            f"self.outputs.all(o, has(o.rule) || !o.datatype.startsWith('FP') || {_LAST_DIMENSION} != 1)",
+            "self.outputs.all(o, has(o.rule) || has(o.kind) || "
+            f"!o.datatype.startsWith('FP') || {_LAST_DIMENSION} != 1)",
             "the rule works along the classes; expected a last dimension of 2 or more. "
             "For plain numbers set combination.predictions: Values",
             ".outputs",
         ),
         Validation(
             "!has(self.serving.quorum) || self.serving.quorum.minMembers <= self.members.filter(m, !m.shadow).size()",
-            "expected at most as many as there are members that are combined",
+            "expected at most the number of members that are not shadows",
             ".serving.quorum.minMembers",
         ),
         Validation(
@@ -112,7 +112,7 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
         ),
         Validation(
             "self.inputs.all(t, t.shape.all(d, d > 0)) || self.members.all(m, !has(m.partition))",
-            "`partition`: no member can be split whose inputs have variable dimensions; remove it, or fix the shapes",
+            "`partition`: a member with variable input dimensions cannot be split; remove it, or fix the shapes",
             ".members",
         ),
         _immutable("inputs"),
@@ -124,7 +124,7 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
         ),
         Validation(
             "self.model.format != 'Tokenizer'",
-            "a tokenizer predicts nothing; it belongs into `prepare`",
+            "a tokenizer is not a model; move it to `prepare`",
             ".model.format",
         ),
         Validation(
@@ -145,7 +145,7 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
         Validation(
             "!has(self.prepare) || !has(self.prepare.secretName) || !has(self.model.secretName) || "
             "self.prepare.secretName == self.model.secretName",
-            "expected that of `model`; one Secret can hold the keys of both",
+            "expected the same as `model.secretName`; one Secret can hold the keys of both",
             ".prepare.secretName",
         ),
     ),
@@ -179,7 +179,7 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
         ),
         Validation(
             "!has(self.model) || !has(self.model.secretName) || has(self.model.sha256)",
-            "missing; what is fetched with a Secret is found again by its digest",
+            "missing; it is required for a model that is fetched with a Secret",
             ".model.sha256",
             "FieldValueRequired",
         ),
@@ -195,7 +195,7 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
     Serving: (
         Validation(
             "!has(self.quorum) || self.quorum.deadlineMs < self.timeoutMs",
-            "a quorum's deadlineMs is expected to be less than timeoutMs",
+            "expected less than timeoutMs",
             ".quorum.deadlineMs",
         ),
     ),
@@ -210,14 +210,14 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
     TensorSpec: (
         Validation(
             "self.shape.all(d, d != 0)",
-            "a dimension of 0 holds nothing; expected a positive size, or -1 for variable",
+            "a dimension is 0; expected a positive size, or -1 for variable",
             ".shape",
         ),
     ),
     DeviceChoice: (
         Validation(
             "!has(self.kinds) || ('Simulated' in self.kinds) == (self.simulated.size() > 0)",
-            "Simulated belongs here exactly when `simulated` lists devices",
+            "expected Simulated if and only if `simulated` lists devices",
             ".kinds",
         ),
     ),
@@ -237,7 +237,7 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             "(!has(self.partition) || self.partition == oldSelf.partition) && "
             "has(self.rowBytes) == has(oldSelf.rowBytes) && "
             "(!has(self.rowBytes) || self.rowBytes == oldSelf.rowBytes)",
-            "what was measured, and on what, cannot change: it would be another measurement; make another ModelProfile",
+            "the model, device type and settings of a measurement cannot change; create another ModelProfile",
         ),
     ),
 }

@@ -137,10 +137,11 @@ def build_shard_config(
     present = {name for _, name, _ in part.cells}
     members = [to_runtime_member(member, digests[member.name]) for member in spec.members if member.name in present]
     folds = split_groups_by_stage(plan.problem.folded, _build_combination(ensemble, plan))
+    predictions, has_kinds = spec.combination.predictions, any(output.kind for output in spec.outputs)
     return RuntimeConfig(
         name=ensemble.metadata.name,
         members=tuple(
-            _to_shard_member(_resolve_member_in_pod(member), spec.combination.predictions) for member in members
+            _to_shard_member(_resolve_member_in_pod(member), None if has_kinds else predictions) for member in members
         ),
         inputs=spec.inputs,
         outputs=spec.outputs,
@@ -148,7 +149,7 @@ def build_shard_config(
         cells=tuple(_build_cell(*cell, plan) for cell in part.cells),
         shard=config.Shard(
             token_file=TOKEN_FILE,
-            predictions=spec.combination.predictions if any(member.classes for member in members) else None,
+            predictions=predictions if has_kinds or any(member.classes for member in members) else None,
         ),
         serving=configure_shard_serving(_extend_member_timeout(spec.serving, plan)).model_copy(
             update={"quorum": None, "gateways": None}
@@ -173,6 +174,9 @@ def to_runtime_member(member: MemberSpec, digest: str) -> Member:
         classes=member.classes,
         rows_interact=member.rows_interact,
         prepare=member.prepare,
+        columns=member.columns,
+        detection=member.detection,
+        dropout=member.dropout,
     )
 
 
@@ -215,7 +219,7 @@ def _resolve_member_in_pod(member: Member) -> Member:
     return member.model_copy(update={"model": resolve_source_in_pod(member.model), "prepare": prepare})
 
 
-def _to_shard_member(member: Member, combined: Predictions) -> Member:
+def _to_shard_member(member: Member, combined: Predictions | None) -> Member:
     """Convert a member for a shard. It keeps `predictions` only if its outputs need converting."""
     differing = None if member.predictions is combined else member.predictions
     return member.model_copy(update={"shadow": False, "predictions": differing})

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from enum import StrEnum
 from functools import lru_cache
-from typing import Annotated, Self
+from typing import Annotated, Any, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, StringConstraints
 from pydantic.alias_generators import to_camel
@@ -51,6 +51,11 @@ class Schema(BaseModel):
     """The base of all documents: immutable, camelCase when serialised, and rejecting unknown fields."""
 
     model_config = ConfigDict(alias_generator=to_camel, populate_by_name=True, extra="forbid", frozen=True)
+
+
+def optional(description: str, **constraints: Any) -> Any:
+    """Return a field that defaults to None and is then omitted from every dump, so that it changes no hash."""
+    return Field(None, description=description, exclude_if=lambda value: value is None, **constraints)
 
 
 class Choice(StrEnum):
@@ -147,7 +152,11 @@ class Rule(Choice):
     TRIMMED_MEAN = "TrimmedMean"
     GEOMETRIC_MEAN = "GeometricMean"
     MAXIMUM = "Maximum"
+    MINIMUM = "Minimum"
     STACKING = "Stacking"
+    CONCATENATE = "Concatenate"
+    WEIGHTED_BOXES_FUSION = "WeightedBoxesFusion"
+    NMS = "NMS"
 
 
 def _parse_rule(name: str) -> str:
@@ -178,11 +187,56 @@ class Certainty(Choice):
 
 
 class Predictions(Choice):
-    """The kind of the members' outputs: class probabilities, logits (softmax is applied per member), or values."""
+    """The form of the members' outputs: probabilities, logits (converted per member), or plain values."""
 
     PROBABILITIES = "Probabilities"
     LOGITS = "Logits"
     VALUES = "Values"
+
+
+class OutputKind(Choice):
+    """The meaning of an output, which determines how it is combined."""
+
+    MULTI_CLASS = "MultiClass"
+    BINARY = "Binary"
+    MULTI_LABEL = "MultiLabel"
+    REGRESSION = "Regression"
+    MEAN_VARIANCE = "MeanVariance"
+    VARIANCE = "Variance"
+    QUANTILES = "Quantiles"
+    SEGMENTATION = "Segmentation"
+    DETECTION = "Detection"
+    EMBEDDING = "Embedding"
+    LABEL = "Label"
+    UNCERTAINTY = "Uncertainty"
+
+
+class Spread(Choice):
+    """The encoding of a Gaussian's variance."""
+
+    VARIANCE = "Variance"
+    STD_DEV = "StdDev"
+    LOG_VARIANCE = "LogVariance"
+    LOG_STD_DEV = "LogStdDev"
+
+
+class DetectionLayout(Choice):
+    """The tensors that a detector returns."""
+
+    BOXES = "Boxes"
+    YOLO_V5 = "YOLOv5"
+    YOLO_V8 = "YOLOv8"
+    DETR = "DETR"
+    DEFORMABLE_DETR = "DeformableDETR"
+    TORCHVISION = "Torchvision"
+
+
+class BoxFormat(Choice):
+    """The four coordinates of a box, named as in torchvision's `box_convert`."""
+
+    XYXY = "XYXY"
+    XYWH = "XYWH"
+    CXCYWH = "CXCYWH"
 
 
 class Hosting(Choice):

@@ -8,7 +8,18 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from ensemble_runtime.config.base import MAX_MEMBERS, Certainty, Name, Predictions, RuleName, SameAnswer, Schema
+from ensemble_runtime.config.base import (
+    MAX_MEMBERS,
+    Certainty,
+    Name,
+    OutputKind,
+    Predictions,
+    Rule,
+    RuleName,
+    SameAnswer,
+    Schema,
+    optional,
+)
 from ensemble_runtime.config.member import Member, ModelSource, TensorSpec
 from ensemble_runtime.config.rules import DEFAULT_RULE, LABEL_RULE, builtin_rules, is_installed, rule_traits
 
@@ -94,9 +105,12 @@ class Combination(Schema):
         description=f"Combination rule: {', '.join(builtin_rules(lambda _: True))}, or the name of a plug-in.",
     )
     predictions: Predictions = Field(
-        Predictions.PROBABILITIES, description="Kind of the members' outputs. Logits get a softmax per member."
+        Predictions.PROBABILITIES, description="Default form of the members' outputs. Logits are converted per member."
     )
     trim: float = Field(0.2, ge=0, lt=0.5, description="For TrimmedMean: the share of members cut off at each end.")
+    iou_threshold: float | None = optional(
+        "For WeightedBoxesFusion and NMS: the IoU above which two boxes show one object. Default: 0.55.", gt=0, le=1
+    )
     model: ModelSource | None = Field(None, description="For Stacking: the model that combines the members' outputs.")
     cascade: Cascade | None = Field(
         None, description="Early exit: run only the members that a row needs. By default all run."
@@ -109,41 +123,43 @@ class Combination(Schema):
             rules = self.rule if needs_model else ", ".join(builtin_rules(lambda traits: traits.needs_model))
             raise ValueError(f"`model` is required by rule {rules} and by no other")
         if self.model is not None and self.model.secret_name is not None and self.model.sha256 is None:
-            raise ValueError("`model.sha256` is missing; what is fetched with a Secret is found again by its digest")
+            raise ValueError("`model.sha256` is missing; it is required for a model that is fetched with a Secret")
         return self
 
     def stacked_input(self, outputs: Sequence[TensorSpec], members: int) -> TensorSpec:
         """Return the input of the stacking model: the members' values concatenated along the last axis."""
-        (output,) = outputs
+        output = next(spec for spec in outputs if not spec.is_derived)
         shape = (*output.shape[:-1], members * output.shape[-1]) if output.shape else (members,)
         return TensorSpec(name="members", datatype=output.datatype, shape=shape, max_length=output.max_length)
 
     def contradictions(self, outputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
         """Yield the path and message of each error that prevents the rule from combining these outputs."""
         rule, traits = self.rule, rule_traits(self.rule)
-        if traits.needs_model and len(outputs) > 1:
-            yield ("combination", "rule"), f"rule {rule} gives one output, expected no more, got {len(outputs)}"
+        if traits.needs_model and (count := sum(not spec.is_derived for spec in outputs)) > 1:
+            yield ("combination", "rule"), f"rule {rule} gives one output, apart from derived labels; got {count}"
         for i, spec in enumerate(outputs):
             place, last, own = ("outputs", i, "shape"), spec.shape[-1:], self.of(spec, outputs)
-            if spec.text and (message := self._check_text(spec, outputs)):
+            if spec.text and spec.kind is None and (message := self._check_text(spec, outputs)):
                 yield (("outputs", i, "rule") if spec.rule else ("combination", "rule")), message
             if spec.rule is not None and (traits.per_row or rule_traits(spec.rule).per_row):
                 per_row = rule if traits.per_row else spec.rule
-                message = f"got {spec.rule}; rule {per_row} is for the whole answer; remove this one"
+                message = f"got {spec.rule}; rule {per_row} combines all outputs together; remove this field"
                 yield ("outputs", i, "rule"), message
-            if traits.output_shape is not None and not spec.fixed:
-                yield place, f"got {list(spec.shape)}, expected a fixed shape, which rule {rule} requires"
-            if own._works_across_classes and last in ((), (1,)):
+            if rule_traits(own.rule).output_shape is not None and not all(other.fixed for other in outputs):
+                shape = next(list(other.shape) for other in (spec, *outputs) if not other.fixed)
+                yield place, f"got {shape}, expected a fixed shape, which rule {own.rule} requires"
+            if spec.kind is None and own.works_across_classes and last in ((), (1,)):
                 yield (
                     place,
                     f"rule {own.rule} on {own.predictions} works along the classes; expected a last dimension of 2 or "
-                    f"more, got {list(spec.shape)}. For plain numbers set combination.predictions: Values",
+                    f"more, got {list(spec.shape)}. For plain numbers set combination.predictions: Values; for one "
+                    "probability or logit set the output's `kind: Binary`",
                 )
             if traits.needs_model and last == (-1,):
                 yield (
                     place,
-                    f"rule {rule} puts the members' values side by side along the last dimension; "
-                    f"expected one that is not variable, got {list(spec.shape)}",
+                    f"rule {rule} concatenates the members' values along the last dimension; "
+                    f"expected a fixed size, got {list(spec.shape)}",
                 )
 
     def _check_text(self, output: TensorSpec, outputs: Sequence[TensorSpec]) -> str:
@@ -158,30 +174,49 @@ class Combination(Schema):
         )
 
     def of(self, output: TensorSpec, outputs: Sequence[TensorSpec] = ()) -> Combination:
-        """Return the combination for one output. Labels have no mean, so they are voted on."""
+        """Return the rule of one output, and the form in which members hand its values to that rule.
+
+        Members convert their results for an output with a `kind`: a distribution over classes arrives as
+        Probabilities, and anything else as Values. Only multi-class logits on the last axis arrive unconverted.
+        Labels have no mean, so they are voted on.
+        """
+        if output.kind is not None:
+            return self._of_kind(output)
         if rule_traits(self.rule).per_row or (output.rule is None and not self._holds_labels(output, outputs)):
             return self
         predictions = Predictions.VALUES if output.labels else self.predictions
         return self.model_copy(update={"rule": output.rule or LABEL_RULE, "predictions": predictions})
+
+    def _of_kind(self, output: TensorSpec) -> Combination:
+        rule, predictions = output.rule or self.rule, Predictions.VALUES
+        if output.has_probabilities and not output.has_sigmoid:
+            predictions = output.handed_over(self.predictions)
+        if output.is_derived and output.rule is None:
+            rule = DEFAULT_RULE  # unused, because the output is computed from its source
+        elif output.labels and output.rule is None:
+            rule = LABEL_RULE
+        elif output.kind is OutputKind.DETECTION and rule_traits(rule).linear:
+            rule = Rule.WEIGHTED_BOXES_FUSION
+        return self.model_copy(update={"rule": rule, "predictions": predictions})
 
     def _holds_labels(self, output: TensorSpec, outputs: Sequence[TensorSpec]) -> bool:
         """Return whether an output holds labels. Among plain values, integers are counts unless there are scores."""
         among_scores = self.predictions is not Predictions.VALUES or any(spec.scores for spec in outputs)
         return output.text or (output.labels and among_scores)
 
-    def of_others(self, members: Sequence[Member]) -> Iterator[FieldError]:
+    def of_others(self, members: Sequence[Member], outputs: Sequence[TensorSpec] = ()) -> Iterator[FieldError]:
         """Yield the path and message of each member whose `predictions` cannot be combined with the others."""
-        plain = self.predictions is Predictions.VALUES
+        plain = self.predictions is Predictions.VALUES and not any(spec.has_probabilities for spec in outputs)
         for i, member in enumerate(members):
             if member.predictions is not None and plain is not (member.predictions is Predictions.VALUES):
                 yield (
                     ("members", i, "predictions"),
-                    f"got {member.predictions}, while combination.predictions is {self.predictions}; plain numbers and "
-                    "distributions have no common mean",
+                    f"got {member.predictions}, while the other members return "
+                    f"{'Values' if plain else 'class scores'}; plain values and distributions cannot be combined",
                 )
 
     @property
-    def _works_across_classes(self) -> bool:
+    def works_across_classes(self) -> bool:
         """Whether the rule works across the classes of a row, along the last axis."""
         return self.predictions is Predictions.LOGITS or (
             self.predictions is Predictions.PROBABILITIES and rule_traits(self.rule).needs_classes
@@ -200,19 +235,12 @@ def check_cascade(
     if cascade is None:
         return
     if is_installed(combination.rule) and not rule_traits(combination.rule).supports_cascade:
-        yield place, f"rule {combination.rule} has no bound for what members that were not asked can change; remove it"
-    if (
-        combination.predictions is Predictions.VALUES
-        or len(outputs) != 1
-        or not (outputs[0].scores and outputs[0].fixed)
-    ):
-        yield (
-            place,
-            (
-                "expected one output of scores of classes, of fixed shape: a row is decided when its class is"
-                + _removal_hint(combination, outputs)
-            ),
-        )
+        yield place, f"rule {combination.rule} has no bound on the effect of the remaining members; remove the cascade"
+    fitting = [output for output in outputs if _has_cascade_scores(combination, output)]
+    if len(outputs) != 1 or not fitting:
+        others = ", ".join(repr(spec.name) for spec in outputs if spec not in fitting)
+        hint = f"; remove {others} from `outputs`" if len(fitting) == 1 else ""
+        yield place, f"expected one output of fixed shape, with scores of two or more classes on its last axis{hint}"
     if shadow := next((member.name for member in members if member.shadow), None):
         yield place, f"'{shadow}' is a shadow, which predicts every row; remove one of them"
     staged = [name for stage in cascade.stages for name in stage]
@@ -226,12 +254,8 @@ def check_cascade(
     yield from (((*place, "reached"), message) for message in _check_reached(cascade, len(members)))
 
 
-def _removal_hint(combination: Combination, outputs: Sequence[TensorSpec]) -> str:
-    """Return a hint to remove the other outputs if exactly one of several supports a cascade."""
-    fitting = [output for output in outputs if output.scores and output.fixed]
-    if combination.predictions is Predictions.VALUES or len(fitting) != 1 or len(outputs) == 1:
-        return ""
-    return f"; remove {', '.join(repr(x.name) for x in outputs if x is not fitting[0])} from `outputs`"
+def _has_cascade_scores(combination: Combination, output: TensorSpec) -> bool:
+    return output.scores and output.fixed and combination.of(output).predictions is not Predictions.VALUES
 
 
 def stage_count(cascade: Cascade, members: int) -> int:
@@ -250,10 +274,10 @@ def _check_reached(cascade: Cascade, members: int) -> Iterator[str]:
     """Yield a message if `reached` does not match the stages."""
     shares, stages = cascade.reached, stage_count(cascade, members)
     if shares and len(shares) != stages:
-        written = f"one for each of the {stages} stages" if cascade.stages else "2, for `stages` is not written out"
+        written = f"one for each of the {stages} stages" if cascade.stages else "2, because `stages` is not set"
         yield f"got {len(shares)} shares, expected {written}"
     elif shares and (shares[0] != 1 or any(later > before for before, later in pairwise(shares))):
-        yield f"got {list(shares)}, expected shares that fall from 1: no stage has more rows than the one before it"
+        yield f"got {list(shares)}, expected shares that start at 1 and never increase"
 
 
 def _check_thresholds(cascade: Cascade, rest: bool) -> Iterator[FieldError]:
@@ -265,7 +289,7 @@ def _check_thresholds(cascade: Cascade, rest: bool) -> Iterator[FieldError]:
     if cascade.agreement is not None:
         limits.append((place, cascade.thresholds))
     if cascade.agreement is None and cascade.thresholds:
-        yield (*place, "thresholds"), "rows stop by them where `agreement` is asked for; remove them or `sameAnswer`"
+        yield (*place, "thresholds"), "thresholds require `agreement`; remove them or `sameAnswer`"
     if cascade.under_load is not None:
         limits.append(((*place, "underLoad"), cascade.under_load.thresholds))
         if cascade.agreement is not None and cascade.under_load.agreement >= cascade.agreement:
@@ -276,10 +300,10 @@ def _check_thresholds(cascade: Cascade, rest: bool) -> Iterator[FieldError]:
         if not thresholds:
             yield (
                 path,
-                "no `thresholds` by which rows stop; `ensemblectl evaluate MANIFEST --data ROWS --write` finds them",
+                "`thresholds` are missing; `ensemblectl evaluate MANIFEST --data ROWS --write` finds them",
             )
         elif not cascade.stages:
-            yield (*place, "stages"), "thresholds belong to stages; write down which members are asked in each"
+            yield (*place, "stages"), "missing; thresholds require the members of each stage"
         elif len(thresholds) != len(cascade.stages) + rest - 1:
             expected = len(cascade.stages) + rest - 1
             yield (*path, "thresholds"), f"got {len(thresholds)}, expected {expected}: one for each stage but the last"
@@ -288,9 +312,9 @@ def _check_thresholds(cascade: Cascade, rest: bool) -> Iterator[FieldError]:
 def _check_vote_thresholds(cascade: Cascade, thresholds: Sequence[float]) -> Iterator[str]:
     """Yield a message if the thresholds are not valid vote shares."""
     if thresholds and max(thresholds) > 1:
-        yield f"got {max(thresholds):g}, expected shares of the votes, of 1 at the most"
+        yield f"got {max(thresholds):g}, expected vote shares of at most 1"
     elif thresholds and thresholds[0] < 1 and cascade.stages and len(cascade.stages[0]) == 1:
-        yield "one member always agrees with itself; ask more in the first stage, or set its threshold to 1"
+        yield "one member always agrees with itself; add members to the first stage, or set its threshold to 1"
 
 
 def default_stages(rule: str, weights: Mapping[str, float], costs: Mapping[str, float]) -> tuple[tuple[str, ...], ...]:
@@ -317,12 +341,20 @@ def can_cascade(combination: Combination, output: TensorSpec) -> bool:
 
 
 def check_inputs(inputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
-    """Yield an error for each input that has a rule or classes."""
+    """Yield an error for each field of an input that is invalid, or valid only on outputs."""
     for i, spec in enumerate(inputs):
         if spec.classes:
             yield ("inputs", i, "classes"), "only outputs have classes; remove it"
         if spec.rule is not None:
             yield ("inputs", i, "rule"), "only outputs are combined; remove it"
+        for field in ("kind", "predictions", "axis", "of", "threshold", "spread", "quantiles", "detection"):
+            if getattr(spec, field) is not None:
+                yield ("inputs", i, field), "only outputs have this field; remove it"
+        if spec.columns is not None:
+            yield from _check_distinct(("inputs", i, "columns"), spec.columns)
+            if spec.shape[-1:] != (len(spec.columns),):
+                message = f"got {len(spec.columns)} names, expected one for each entry of the last dimension"
+                yield ("inputs", i, "columns"), f"{message} of `shape`, {list(spec.shape)}"
 
 
 def check_classes(
@@ -331,8 +363,8 @@ def check_classes(
     """Yield the errors in the class names of outputs and members."""
     for i, spec in enumerate(outputs):
         place = ("outputs", i, "classes")
-        if spec.classes and spec.shape[-1:] != (len(spec.classes),):
-            yield place, f"got {len(spec.classes)} names, expected one for each place of `shape`'s last dimension"
+        if spec.classes and (count := _class_count(spec)) not in (None, len(spec.classes)):
+            yield place, f"got {len(spec.classes)} names, expected {count}: one for each class of `shape`"
         yield from _check_distinct(place, spec.classes)
     for i, member in enumerate(members):
         if member.classes:
@@ -341,20 +373,30 @@ def check_classes(
             yield from ((place, message) for message in _check_member_classes(member, outputs, combination))
 
 
+def _class_count(spec: TensorSpec) -> int | None:
+    """Return the number of class names that an output needs, or None if its elements are class indices."""
+    if spec.kind is OutputKind.DETECTION or (spec.kind is not None and spec.labels):
+        return None
+    if spec.kind is OutputKind.BINARY:
+        return 2
+    return spec.shape[spec.axis_index] if spec.shape else 0
+
+
 def _check_member_classes(member: Member, outputs: Sequence[TensorSpec], combination: Combination) -> Iterator[str]:
     if member.partition is not None:
         yield "not mapped for a member with `partition`; remove one of them"
     named = [spec for spec in outputs if spec.classes]
     if not named:
-        yield "no output says which classes the ensemble has; name them in the output's `classes`"
+        yield "no output names its classes; list them in the output's `classes`"
     for spec in named:
         if unknown := [name for name in member.classes if name not in set(spec.classes)]:
             yield f"'{unknown[0]}' is not among the `classes` of output '{spec.name}'"
         missing = [name for name in spec.classes if name not in set(member.classes)]
-        if missing and combination.of(spec, outputs).predictions is Predictions.VALUES:
+        is_optional = _class_count(spec) is None or combination.of(spec, outputs).predictions is not Predictions.VALUES
+        if missing and (not is_optional or spec.kind is OutputKind.BINARY):
             yield (
-                f"'{missing[0]}' is missing, and output '{spec.name}' has plain numbers, none of which stands for it; "
-                "only Probabilities and Logits may lack a class"
+                f"'{missing[0]}' is missing, and output '{spec.name}' has no value that can replace it; "
+                "only multi-class Probabilities and Logits may lack a class"
             )
 
 
@@ -362,6 +404,6 @@ def _check_distinct(place: tuple[str | int, ...], names: Sequence[str]) -> Itera
     seen: set[str] = set()
     for name in names:
         if name in seen:
-            yield place, f"'{name}' is written twice; expected distinct names"
+            yield place, f"'{name}' appears twice; expected distinct names"
             return
         seen.add(name)

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ensemble_runtime.config.base import Datatype, DeviceKind, Predictions
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.base import Datatype, DeviceKind
+from ensemble_runtime.config.outputs import is_plain_mean
 from ensemble_runtime.config.runtime_config import RuntimeConfig
 
 _SMALL_SECONDS = {"CPU": 2e-3, "GPU": 1e-2}
@@ -60,8 +60,7 @@ def summed_groups(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
     """
     if not config.folds or config.combination.cascade is not None or config.remotes or config.shard:
         return ()
-    rules = [config.combination.of(spec, config.outputs) for spec in config.outputs]
-    plain = all(rule_traits(rule.rule).linear and rule.predictions is not Predictions.LOGITS for rule in rules)
+    plain = all(is_plain_mean(spec, config.combination.of(spec, config.outputs)) for spec in config.outputs)
     exact = all(spec.datatype in (Datatype.FP32, Datatype.FP64) for spec in config.outputs)
     fixed = all(spec.fixed for spec in (*config.inputs, *config.outputs))
     if not (plain and exact and fixed):

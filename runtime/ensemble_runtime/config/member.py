@@ -10,16 +10,21 @@ from pydantic import BeforeValidator, Field, StringConstraints, WithJsonSchema, 
 
 from ensemble_runtime.config.base import (
     MAX_DIMENSIONS,
+    BoxFormat,
     Datatype,
+    DetectionLayout,
     Name,
     ObjectName,
+    OutputKind,
     PartitionObjective,
     Precision,
     Predictions,
     RuleName,
     Schema,
     Sha256,
+    Spread,
     TensorName,
+    optional,
 )
 from ensemble_runtime.config.formats import FormatName, format_info
 
@@ -37,6 +42,8 @@ Classes = Annotated[
 
 TEXT_BYTES, LABEL_BYTES = 4096, 256
 """Default `maxBytes` of a text input and of a text output."""
+
+_CLASSIFYING_KINDS = (OutputKind.MULTI_CLASS, OutputKind.BINARY, OutputKind.MULTI_LABEL, OutputKind.SEGMENTATION)
 
 
 class ModelSource(Schema):
@@ -56,6 +63,30 @@ class ModelSource(Schema):
     secret_name: ObjectName | None = Field(
         None, description="In a cluster, a Secret whose keys become environment variables for the download."
     )
+
+
+class Detection(Schema):
+    """How a detector's outputs are decoded into boxes."""
+
+    layout: DetectionLayout | None = optional(
+        "Boxes (default): rows of box, score and class after NMS. YOLOv5, YOLOv8: the raw head. DETR, DeformableDETR: "
+        "`logits` and `pred_boxes`. Torchvision: `boxes`, `labels` and `scores`."
+    )
+    box_format: BoxFormat | None = optional("The model's box format. Default: CXCYWH for YOLO and DETR, else XYXY.")
+    score_threshold: float | None = optional(
+        "A member's boxes with a lower score are dropped. Default: 0.25 for YOLO, 0.5 for DETR, else 0.", ge=0, le=1
+    )
+    nms_threshold: float | None = optional(
+        "IoU threshold of the NMS that is applied to a raw YOLO head. Default: 0.7.", gt=0, le=1
+    )
+    image_size: tuple[Annotated[int, Field(ge=1, le=2**20)], ...] | None = optional(
+        "Height and width by which relative coordinates (0 to 1) are scaled to pixels.", min_length=2, max_length=2
+    )
+
+    @property
+    def is_relative(self) -> bool:
+        """Whether the decoded boxes are known to have coordinates from 0 to 1."""
+        return self.layout in (DetectionLayout.DETR, DetectionLayout.DEFORMABLE_DETR) and self.image_size is None
 
 
 class TensorSpec(Schema):
@@ -82,13 +113,40 @@ class TensorSpec(Schema):
         None, description="For an output, a rule that overrides `combination.rule`; labels are voted on."
     )
     classes: Classes = Field(
-        (), description="For an output, the class names along its last dimension, which clients can query."
+        (), description="For an output, the class names along its class axis, which clients can query."
     )
+    columns: Classes | None = optional("For an input, the column names along its last dimension.", min_length=1)
+    kind: OutputKind | None = optional(
+        "For an output, its meaning. Without it, `combination.predictions` applies, with classes on the last axis."
+    )
+    predictions: Predictions | None = optional(
+        "With `kind`: whether the models return Logits or Probabilities, or Values for label masks. "
+        "Default: `combination.predictions`."
+    )
+    axis: int | None = optional(
+        "The position in `shape` of the classes, the quantiles, or the mean and variance. "
+        "Default: 0 for Segmentation, otherwise the last.",
+        ge=-MAX_DIMENSIONS,
+        lt=MAX_DIMENSIONS,
+    )
+    of: TensorName | None = optional(
+        "For Label and Uncertainty, the output from which it is derived. For Variance, the output with the mean."
+    )
+    threshold: float | None = optional(
+        "For the Label of a binary or multi-label output, the probability above which it is positive. Default: 0.5.",
+        gt=0,
+        lt=1,
+    )
+    spread: Spread | None = optional("For Variance and MeanVariance, the encoding of the variance. Default: Variance.")
+    quantiles: tuple[Annotated[float, Field(gt=0, lt=1)], ...] | None = optional(
+        "For Quantiles, the level of each entry along `axis`.", min_length=1, max_length=1024
+    )
+    detection: Detection | None = optional("For Detection, how the members' outputs are decoded.")
 
     @model_validator(mode="after")
     def _check_fields(self) -> Self:
         if 0 in self.shape:
-            raise ValueError("a dimension of 0 holds nothing; expected a positive size, or -1 for variable")
+            raise ValueError("a dimension is 0; expected a positive size, or -1 for variable")
         if self.max_bytes is not None and not self.text:
             raise ValueError(f"`maxBytes` is for text, and `datatype` is {self.datatype}; remove one of them")
         if self.examples and not self.text:
@@ -100,6 +158,9 @@ class TensorSpec(Schema):
     @property
     def labels(self) -> bool:
         """Whether the tensor holds class labels, which cannot be averaged; 8- and 16-bit vectors may be scores."""
+        if self.kind is not None:
+            is_mask = not self.datatype.fractions or self.predictions is Predictions.VALUES
+            return self.kind is OutputKind.LABEL or (self.kind is OutputKind.SEGMENTATION and is_mask)
         if self.datatype.fractions:
             return False
         is_label_type = self.datatype.itemsize >= 4 or self.datatype is Datatype.BOOL or self.shape in ((), (1,))
@@ -112,8 +173,44 @@ class TensorSpec(Schema):
 
     @property
     def scores(self) -> bool:
-        """Whether the tensor may hold one score per class."""
+        """Whether the tensor may hold a distribution over classes along its last axis."""
+        if self.kind is not None:
+            return not self.has_sigmoid and self.class_axis == len(self.shape) - 1
         return self.datatype.fractions and self.shape[-1:] not in ((), (1,))
+
+    @property
+    def axis_index(self) -> int:
+        """The non-negative position of `axis` in `shape`, with its default applied."""
+        default = 0 if self.kind is OutputKind.SEGMENTATION else -1
+        return (default if self.axis is None else self.axis) % max(1, len(self.shape))
+
+    @property
+    def has_probabilities(self) -> bool:
+        """Whether `kind` declares class probabilities."""
+        return self.kind in _CLASSIFYING_KINDS and not self.labels
+
+    @property
+    def class_axis(self) -> int | None:
+        """The position of the classes in `shape`; None unless `kind` declares probabilities along an axis."""
+        return self.axis_index if self.has_probabilities and self.shape else None
+
+    @property
+    def has_sigmoid(self) -> bool:
+        """Whether each element is the probability of its own yes-or-no question."""
+        if not self.has_probabilities:
+            return False
+        return self.kind is OutputKind.MULTI_LABEL or not self.shape or self.shape[self.axis_index] == 1
+
+    def handed_over(self, default: Predictions) -> Predictions:
+        """Return the form in which members hand over declared probabilities; `default` is the ensemble's form."""
+        is_classifier = self.kind is OutputKind.MULTI_CLASS and self.scores
+        keeps_logits = is_classifier and (self.predictions or default) is Predictions.LOGITS
+        return Predictions.LOGITS if keeps_logits else Predictions.PROBABILITIES
+
+    @property
+    def is_derived(self) -> bool:
+        """Whether the output is computed from the output `of`, and not read from the models."""
+        return self.kind in (OutputKind.LABEL, OutputKind.UNCERTAINTY)
 
     def texts(self, count: int) -> list[str]:
         """Return `count` example texts."""
@@ -192,7 +289,7 @@ class Member(Schema):
         description="Maps ensemble output names to the model's output names or zero-based indices.",
     )
     predictions: Predictions | None = Field(
-        None, description="This member's kind of output, if it differs from `combination.predictions`."
+        None, description="Whether this member returns Logits or Probabilities, if it differs from the others."
     )
     classes: Classes = Field(
         (), description="The member's class order, if it differs; a missing class gets probability 0."
@@ -200,7 +297,13 @@ class Member(Schema):
     rows_interact: bool = Field(
         False, description="Allow batching even if a row's output depends on other rows in the batch."
     )
-
+    columns: Classes | None = optional(
+        "The columns that the model takes, in its order. An input without `columns` is listed by its name. "
+        "Default: all.",
+        min_length=1,
+    )
+    detection: Detection | None = optional("This member's detection settings, which replace the output's.")
+    dropout: bool | None = optional("Keep a torch model's dropout on (MC dropout). By default it is switched off.")
     prepare: ModelSource | None = Field(
         None,
         description=(
@@ -213,6 +316,11 @@ class Member(Schema):
     def sources(self) -> tuple[ModelSource, ...]:
         """The member's files, model first."""
         return (self.model,) if self.prepare is None else (self.model, self.prepare)
+
+    @property
+    def can_fuse(self) -> bool:
+        """Whether the member's settings allow it to run in a fused group."""
+        return self.columns is None and not self.dropout
 
     @property
     def digest(self) -> str | None:
@@ -238,7 +346,9 @@ class Member(Schema):
         if self.partition is not None:
             raise ValueError("`partition`: a member with `prepare` cannot be split; remove one of them")
         if len({source.secret_name for source in self.sources} - {None}) > 1:
-            raise ValueError("`prepare.secretName`: expected that of `model`; one Secret can hold the keys of both")
+            raise ValueError(
+                "`prepare.secretName`: expected the same as `model.secretName`; one Secret can hold the keys of both"
+            )
         return self
 
     @model_validator(mode="after")
@@ -247,4 +357,6 @@ class Member(Schema):
             raise ValueError("`partition`: only ONNX models can be split")
         if self.partition is not None and self.precision is Precision.FP32_STRICT:
             raise ValueError("`partition`: recurrent layers on a GPU may use TF32; expected precision FP32")
+        if self.partition is not None and self.columns is not None:
+            raise ValueError("`partition`: a member with `columns` cannot be split; remove one of them")
         return self

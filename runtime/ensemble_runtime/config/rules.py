@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from ensemble_runtime.config.base import Predictions, Rule
+from ensemble_runtime.config.base import OutputKind, Predictions, Rule
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.util.registry import Registry
 
@@ -39,12 +39,14 @@ class RuleTraits:
     """The result is NaN if a member returns a negative value."""
     needs_all_members: bool = False
     """The rule cannot combine a subset of the members, which rules out a quorum."""
+    kind: OutputKind | None = None
+    """The only kind of output that the rule combines, if it is specific to one."""
     per_row: bool = False
     """The rule is a `PerRowRule`: it combines all outputs together, and no output can have a rule of its own."""
     needs_model: bool = False
     """The rule feeds `combination.model` with the members' single output, concatenated along the last axis."""
     output_shape: Callable[[TensorSpec, int], tuple[int, ...]] | None = None
-    """For a per-row rule: (member output, number of members) -> fixed shape of a combined row. None keeps the shape."""
+    """Maps (member output, number of members) to the fixed shape of a combined row. None keeps the shape."""
 
     def can_stream(self, predictions: Predictions) -> bool:
         """Return whether the rule streams on this kind of prediction."""
@@ -62,7 +64,16 @@ BUILTIN_TRAITS: Mapping[str, RuleTraits] = {
     Rule.TRIMMED_MEAN: RuleTraits(needs_classes=True),
     Rule.GEOMETRIC_MEAN: replace(_SUM, needs_positive_weight=False, needs_classes=True, needs_non_negative=True),
     Rule.MAXIMUM: RuleTraits(streaming=True, needs_classes=True),
+    Rule.MINIMUM: RuleTraits(needs_classes=True),
     Rule.STACKING: RuleTraits(per_row=True, needs_all_members=True, needs_model=True),
+    Rule.CONCATENATE: RuleTraits(
+        weighted=True,
+        needs_all_members=True,
+        kind=OutputKind.EMBEDDING,
+        output_shape=lambda spec, members: (*spec.shape[:-1], members * spec.shape[-1]),
+    ),
+    Rule.WEIGHTED_BOXES_FUSION: RuleTraits(weighted=True, kind=OutputKind.DETECTION),
+    Rule.NMS: RuleTraits(weighted=True, kind=OutputKind.DETECTION),
 }
 
 DEFAULT_RULE = Rule.MEAN

@@ -19,7 +19,7 @@ from ensemble_runtime.config.base import (
 )
 from ensemble_runtime.config.combination import Combination, check_cascade, check_classes, check_inputs
 from ensemble_runtime.config.member import Member, TensorSpec, with_short_labels
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.outputs import check_declarations, combined_spec
 from ensemble_runtime.config.serving import Serving
 
 IN_FLIGHT = 3
@@ -111,7 +111,7 @@ class Shard(Schema):
 
     token_file: str = Field(min_length=1, description="File with the token that the ensemble's shards share.")
     predictions: Predictions | None = Field(
-        None, description="The kind of predictions that the head combines, for members with their own `classes`."
+        None, description="The head's `combination.predictions`, for outputs with a `kind` and members with `classes`."
     )
 
 
@@ -166,12 +166,13 @@ class RuntimeConfig(Schema):
             self._check_second_device(f"cells[{i}].secondDevice", cell)
         combined = sum(not member.shadow for member in self.members)
         if not combined:
-            raise ValueError("members: every one is a shadow; expected at least one that is combined")
+            raise ValueError("members: every member is a shadow; expected at least one that is combined")
         rule = self.combination.rule
         for path, message in (
             *check_inputs(self.inputs),
             *self.combination.contradictions(self.outputs),
-            *self.combination.of_others(self.members),
+            *self.combination.of_others(self.members, self.outputs),
+            *(() if self.shard else check_declarations(self)),
             *check_classes(self.outputs, self.members, self.combination),
             *check_cascade(self.combination, self.outputs, self.members),
             *self.serving.contradictions(rule, combined),
@@ -195,11 +196,10 @@ class RuntimeConfig(Schema):
     @property
     def combined_outputs(self) -> tuple[TensorSpec, ...]:
         """The outputs of the response. They equal the members' `outputs`, unless the rule declares other shapes."""
-        shape_of = rule_traits(self.combination.rule).output_shape
-        if shape_of is None or self.shard is not None:
+        if self.shard is not None:
             return self.outputs
         members = sum(not member.shadow for member in self.members)
-        return tuple(spec.model_copy(update={"shape": shape_of(spec, members)}) for spec in self.outputs)
+        return tuple(combined_spec(spec, self.combination, members) for spec in self.outputs)
 
     def second_device(self, cell: int) -> Device | None:
         """Return the second, CPU device of a partitioned cell."""
@@ -238,7 +238,7 @@ def check_fused_groups(config: RuntimeConfig) -> Iterator[str]:
             yield f"folds[{i}]: expected cells on the same devices, at the same batch sizes, each on one device"
         if len({_fusion_key(members[name]) for name in group}) > 1:
             yield f"folds[{i}]: expected members of one format, precision and `prepare`"
-        if any(members[name].shadow for name in group):
-            yield f"folds[{i}]: expected members that are no shadows"
+        if any(members[name].shadow or not members[name].can_fuse for name in group):
+            yield f"folds[{i}]: shadows, and members with `columns` or `dropout`, cannot be fused"
         if any(set(stage) & set(group) and not set(group) <= set(stage) for stage in stages):
-            yield f"folds[{i}]: a cascade asks some of its members before others"
+            yield f"folds[{i}]: its members are in different stages of the cascade"

@@ -6,8 +6,10 @@ cell, and journals, recovery and health checks need no special case for remotes.
 
 from __future__ import annotations
 
-from ensemble_runtime.config.base import Datatype, Predictions
+from ensemble_runtime.config.base import Datatype, OutputKind, Predictions
 from ensemble_runtime.config.combination import Combination
+from ensemble_runtime.config.member import TensorSpec
+from ensemble_runtime.config.outputs import is_plain_mean
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.runtime_config import Cell, RuntimeConfig
 
@@ -28,7 +30,7 @@ def shard_summed_members(config: RuntimeConfig) -> frozenset[int]:
     combination = config.combination
     streams = rule_traits(combination.rule).can_stream(combination.predictions)
     exact = all(spec.fixed and spec.datatype in (Datatype.FP32, Datatype.FP64) for spec in config.outputs)
-    own_rules = any(spec.rule for spec in config.outputs)
+    own_rules = any(spec.rule or (spec.kind and not _sums_like_default(spec, combination)) for spec in config.outputs)
     if not config.remotes or not streams or not exact or own_rules:
         return frozenset()
     found: set[int] = set()
@@ -41,6 +43,14 @@ def shard_summed_members(config: RuntimeConfig) -> frozenset[int]:
         if len(exclusive) > 1:
             found.update(exclusive)
     return frozenset(found)
+
+
+def _sums_like_default(spec: TensorSpec, combination: Combination) -> bool:
+    """Return whether the ensemble's rule, applied to the last axis, is correct for an output with a `kind`."""
+    own = combination.of(spec)
+    if spec.kind in (OutputKind.MULTI_CLASS, OutputKind.BINARY) and spec.scores:
+        return own == combination
+    return is_plain_mean(spec, own) and combination.predictions is not Predictions.LOGITS
 
 
 def _expand_head(config: RuntimeConfig) -> RuntimeConfig:

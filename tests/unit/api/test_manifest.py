@@ -195,11 +195,11 @@ BAD: dict[str, tuple[Callable[[Spec], object], str]] = {
     ),
     "device kind not offered": (
         edit("members.0.deviceKinds", ["Simulated"]),
-        "spec.members[0].deviceKinds: none of these may serve; `spec.devices` offers GPU, CPU",
+        "spec.members[0].deviceKinds: none of these kinds is allowed; `spec.devices` allows GPU, CPU",
     ),
     "shadow as text": (edit("members.0.shadow", "yes"), "spec.members[0].shadow: got 'yes', expected true or false"),
     "datatype": (edit("inputs.0.datatype", "float32"), "spec.inputs[0].datatype: got 'float32', expected one of BOOL"),
-    "dimension zero": (edit("inputs.0.shape", [0]), "spec.inputs[0]: a dimension of 0 holds nothing"),
+    "dimension zero": (edit("inputs.0.shape", [0]), "spec.inputs[0]: a dimension is 0"),
     "dimension as text": (edit("inputs.0.shape", ["n"]), "spec.inputs[0].shape[0]: got 'n', expected a whole number"),
     "too many dimensions": (
         edit("outputs.0.shape", [1] * 9),
@@ -220,11 +220,11 @@ BAD: dict[str, tuple[Callable[[Spec], object], str]] = {
             edit("combination", STACKING)(spec),
             spec["outputs"].append({"name": "y", "datatype": "FP32", "shape": [2]}),
         ),
-        "spec.combination.rule: rule Stacking gives one output, expected no more, got 2",
+        "spec.combination.rule: rule Stacking gives one output",
     ),
     "stacking along a variable dimension": (
         lambda spec: (edit("combination", STACKING)(spec), edit("outputs.0.shape", [-1])(spec)),
-        "spec.outputs[0].shape: rule Stacking puts the members' values side by side along the last dimension",
+        "spec.outputs[0].shape: rule Stacking concatenates",
     ),
     "trim": (edit("combination.trim", 0.5), "spec.combination.trim: got 0.5, expected less than 0.5"),
     "quorum too high": (
@@ -257,7 +257,7 @@ BAD: dict[str, tuple[Callable[[Spec], object], str]] = {
     "throughput with a rate": (edit("objective.rate", 5), "spec.objective.rate: goal Throughput makes no use of it"),
     "simulated kind without devices": (
         edit("devices.kinds", ["Simulated"]),
-        "spec.devices.kinds: Simulated belongs here exactly when",
+        "spec.devices.kinds: expected Simulated",
     ),
     "simulated memory": (
         edit("devices.simulated", [{"type": "A100", "memoryMib": 0}]),

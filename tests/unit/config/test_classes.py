@@ -28,13 +28,13 @@ def config(own, classes=("cat", "dog"), *, shape=(2,), **changes):
     ("own", "changes", "words"),
     [
         (["wolf"], {}, r"members\[0\].classes: 'wolf' is not among the `classes` of output 'p'"),
-        (["cat", "cat"], {}, r"members\[0\].classes: 'cat' is written twice"),
-        (["cat"], {"classes": ()}, r"members\[0\].classes: no output says which classes"),
+        (["cat", "cat"], {}, r"members\[0\].classes: 'cat' appears twice"),
+        (["cat"], {"classes": ()}, r"members\[0\].classes: no output names"),
         (["cat"], {"combination": {"predictions": "Values"}}, r"members\[0\].classes: 'dog' is missing"),
         (["dog", "cat"], {"member": {"partition": {"objective": "Latency"}}}, r"members\[0\].classes: not mapped"),
-        ([], {"shape": (3,)}, r"outputs\[0\].classes: got 2 names, expected one for each place"),
-        ([], {"shape": ()}, r"outputs\[0\].classes: got 2 names, expected one for each place"),
-        ([], {"classes": ("cat", "cat")}, r"outputs\[0\].classes: 'cat' is written twice"),
+        ([], {"shape": (3,)}, r"outputs\[0\].classes: got 2 names"),
+        ([], {"shape": ()}, r"outputs\[0\].classes: got 2 names"),
+        ([], {"classes": ("cat", "cat")}, r"outputs\[0\].classes: 'cat' appears twice"),
         ([], {"of_input": ["cat"]}, r"inputs\[0\].classes: only outputs have classes"),
     ],
 )

@@ -32,7 +32,7 @@ def test_valid_config_round_trips_through_json() -> None:
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        (lambda d: [m.update(shadow=True) for m in d["members"]], "every one is a shadow"),
+        (lambda d: [m.update(shadow=True) for m in d["members"]], "every member is a shadow"),
         (
             lambda d: d.update(serving={"quorum": {"minMembers": 3, "deadlineMs": 1}}),
             "serving.quorum.minMembers: got 3",
@@ -52,13 +52,13 @@ def test_valid_config_round_trips_through_json() -> None:
         (lambda d: d.update(combination={"rule": "Stacking"}), "required by rule Stacking"),
         (
             lambda d: d.update(combination=STACKING, outputs=d["outputs"] + d["inputs"]),
-            "combination.rule: rule Stacking gives one output, expected no more, got 2",
+            "combination.rule: rule Stacking gives one output.* got 2",
         ),
         (
             lambda d: d.update(combination=STACKING) or d["outputs"][0].update(shape=[3, -1]),
-            r"outputs\[0\].shape: rule Stacking .* not variable, got \[3, -1\]",
+            r"outputs\[0\].shape: rule Stacking .* fixed size, got \[3, -1\]",
         ),
-        (lambda d: d["inputs"][0].update(shape=[0]), "a dimension of 0 holds nothing"),
+        (lambda d: d["inputs"][0].update(shape=[0]), "a dimension is 0"),
         (lambda d: d.update(sevring={}), "Extra inputs are not permitted"),
     ],
 )

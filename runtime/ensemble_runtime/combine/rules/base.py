@@ -3,11 +3,11 @@
 A rule subclasses `ElementwiseRule` or `PerRowRule`, and is registered under its name in the entry-point group
 ``ensembles.rules``::
 
-    class Minimum(ElementwiseRule):
+    class Midrange(ElementwiseRule):
         traits = RuleTraits(needs_classes=True)
 
         def accumulator(self, shares):
-            return self.reduce_with(lambda values: values.min(axis=0))
+            return self.reduce_with(lambda values: (values.min(axis=0) + values.max(axis=0)) / 2)
 
 Streaming accumulators add each batch to the output area as it arrives. Buffered ones leave the values in the members'
 own areas and reduce them when a row is complete.
@@ -50,7 +50,7 @@ class CombinationRule:
 
 
 class ElementwiseRule(CombinationRule, ABC):
-    """A rule that combines each output separately, into a result of the members' shape."""
+    """A rule that combines each output separately, into the members' shape unless its traits set `output_shape`."""
 
     def __init__(self, combination: Combination) -> None:
         self.combination = combination
@@ -202,9 +202,9 @@ class BufferedAccumulator:
         if members is None:
             raise ValueError("a rule that does not stream needs the values of all members")
         present = np.ones(len(members), dtype=np.bool_) if arrived is None else arrived
-        result = np.empty(members.shape[1:], dtype=acc.dtype)
+        result = np.empty((members.shape[1], *acc.shape[1:]), dtype=acc.dtype)
         for positions, part in _group_by_arrival(present):
-            values = members[positions][:, part]
+            values = (members if len(positions) == len(members) else members[positions])[:, part]
             if acc.dtype.kind != "S" and acc.dtype not in (np.float32, np.float64):
                 values = values.astype(np.float64)
             combined = self.reduce(values, positions)

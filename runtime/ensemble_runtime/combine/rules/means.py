@@ -1,4 +1,4 @@
-"""Arithmetic and geometric means."""
+"""Arithmetic and geometric means, and the concatenation of embeddings."""
 
 from __future__ import annotations
 
@@ -6,7 +6,15 @@ import math
 
 import numpy as np
 
-from ensemble_runtime.combine.rules.base import Array, ElementwiseRule, Shares, WeightedSum, normalise_shares
+from ensemble_runtime.combine.rules.base import (
+    Accumulator,
+    Array,
+    BufferedAccumulator,
+    ElementwiseRule,
+    Shares,
+    WeightedSum,
+    normalise_shares,
+)
 from ensemble_runtime.config import Rule
 from ensemble_runtime.config.rules import BUILTIN_TRAITS
 from ensemble_runtime.members.postprocess import softmax
@@ -59,6 +67,19 @@ class GeometricMean(ElementwiseRule):
         probabilities = values if self.to_probabilities is None else self.to_probabilities(values)
         logarithms: Array = np.log(np.maximum(probabilities, EPSILON))
         return logarithms
+
+
+class Concatenate(ElementwiseRule):
+    """Joins unit vectors into one unit vector. Its cosine similarities are the weighted mean of the members' own."""
+
+    traits = BUILTIN_TRAITS[Rule.CONCATENATE]
+
+    def accumulator(self, shares: Shares) -> Accumulator:
+        """See `ElementwiseRule.accumulator`."""
+        scales = np.sqrt(normalise_shares(shares)).tolist()
+        return BufferedAccumulator(
+            lambda values, _: np.concatenate([x * scale for x, scale in zip(values, scales, strict=True)], axis=-1)
+        )
 
 
 def _log_values(values: Array) -> Array:

@@ -50,3 +50,13 @@ class Maximum(ElementwiseRule):
     def accumulator(self, shares: Shares) -> Accumulator:
         """See `ElementwiseRule.accumulator`."""
         return ElementwiseMaximum(self.to_probabilities, None if self.on_values else renormalise)
+
+
+class Minimum(ElementwiseRule):
+    """The smallest of the members' values."""
+
+    traits = BUILTIN_TRAITS[Rule.MINIMUM]
+
+    def accumulator(self, shares: Shares) -> Accumulator:
+        """See `ElementwiseRule.accumulator`."""
+        return self.reduce_with(lambda values: values.min(axis=0))

@@ -1,0 +1,101 @@
+"""Geometry of detections, which are rows of x1, y1, x2, y2, score and class."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+Array = NDArray[Any]
+Indices = NDArray[np.intp]
+
+SCORE, CLASS = 4, 5
+_MIN_SCORE = 1e-7
+"""Lower scores mark padding, or the boxes of a member of weight 0."""
+_MAX_CELLS_PER_BOX = 16
+
+
+def sort_boxes(boxes: Array) -> Array:
+    """Return the boxes that have a score and an area, by descending score."""
+    x1, y1, x2, y2, scores, _ = boxes.T
+    valid = ((scores > _MIN_SCORE) & (x2 > x1) & (y2 > y1)).nonzero()[0]
+    return boxes.take(valid[np.argsort(-scores[valid], kind="stable")], axis=0)
+
+
+def suppress_overlaps(boxes: Array, threshold: float) -> Array:
+    """Apply greedy NMS per class to the result of `sort_boxes`."""
+    if not len(boxes):
+        return boxes
+    index = BoxIndex(boxes)
+    better, worse, _ = index.find_overlaps(np.arange(len(boxes)), index.corners, threshold)
+    kept = np.ones(len(boxes), np.bool_)
+    while True:  # each round settles at least one more box, in score order
+        found = np.ones(len(boxes), np.bool_)
+        found[worse[kept[better]]] = False
+        if np.array_equal(found, kept):
+            return boxes[kept]
+        kept = found
+
+
+class BoxIndex:
+    """A grid of box centres for each class, which finds overlapping boxes without comparing all pairs."""
+
+    def __init__(self, boxes: Array) -> None:
+        """Index a non-empty result of `sort_boxes`."""
+        self.corners: Array = np.ascontiguousarray(boxes[:, :SCORE].T, np.float64)
+        """The coordinates, (4, n)."""
+        classes, self._classes = np.unique(boxes[:, CLASS], return_inverse=True)
+        centres = (self.corners[:2] + self.corners[2:]) / 2
+        cells_per_class = min(4 * np.bincount(self._classes).max(), _MAX_CELLS_PER_BOX * len(boxes) // len(classes))
+        self._side = side = math.isqrt(cells_per_class)
+        self._origin = centres.min(axis=1, keepdims=True)
+        self._scale = side / np.maximum(centres.max(axis=1, keepdims=True) - self._origin, 1e-9)
+        x, y = self._to_cells(centres)
+        cells = (self._classes * side + y) * side + x
+        self._order = np.argsort(cells)
+        self._starts = np.bincount(cells + 1, minlength=len(classes) * side * side + 1).cumsum()
+
+    def find_overlaps(
+        self, owners: Indices, corners: Array, threshold: float, until: Indices | None = None
+    ) -> tuple[Indices, Indices, Array]:
+        """Find the indexed boxes whose IoU with some query boxes is above a threshold.
+
+        Args:
+            owners: For each query, an indexed box. Only later boxes of the same class are compared.
+            corners: The queries' coordinates, (4, k).
+            threshold: The IoU threshold, above 0.
+            until: For each query, the last box to compare.
+
+        Returns:
+            The owner, the overlapping box and the IoU of each pair.
+        """
+        # An IoU above t implies that the centres are less than (1/t - 1) / 2 times the query's size apart.
+        centres, sizes = (corners[:2] + corners[2:]) / 2, corners[2:] - corners[:2]
+        reach = sizes * ((1 / threshold - 1) / 2)
+        (left, top), (right, bottom) = self._to_cells(centres - reach), self._to_cells(centres + reach)
+        queries, lines = _expand_ranges(self._classes[owners] * self._side + top, bottom - top + 1)
+        lines *= self._side
+        begin = self._starts[lines + left[queries]]
+        ranges, places = _expand_ranges(begin, self._starts[lines + right[queries] + 1] - begin)
+        queries, others = queries[ranges], self._order[places]
+        is_later = others > owners[queries]
+        visible = (is_later if until is None else is_later & (others <= until[queries])).nonzero()[0]
+        queries, others = queries[visible], others[visible]
+        a, b = corners.take(queries, axis=1), self.corners.take(others, axis=1)
+        width, height = np.maximum(np.minimum(a[2:], b[2:]) - np.maximum(a[:2], b[:2]), 0)
+        shared = width * height
+        overlaps = shared / ((sizes[0] * sizes[1])[queries] + (b[2] - b[0]) * (b[3] - b[1]) - shared)
+        above = (overlaps > threshold).nonzero()[0]
+        return owners[queries[above]], others[above], overlaps[above]
+
+    def _to_cells(self, points: Array) -> Indices:
+        cells: Indices = ((points - self._origin) * self._scale).clip(0, self._side - 1).astype(np.intp)
+        return cells
+
+
+def _expand_ranges(starts: Indices, lengths: Indices) -> tuple[Indices, Indices]:
+    """Return, for each integer of several ranges, the index of its range and the integer."""
+    ranges = np.arange(len(starts)).repeat(lengths)
+    return ranges, np.arange(len(ranges)) + (starts + lengths - lengths.cumsum())[ranges]
