@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelSource, TensorSpec
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.model_description import Signature, TensorSignature
+from ensemble_runtime.config.model_description import ModelEvidence, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 
 logger = logging.getLogger(__name__)
@@ -125,6 +125,10 @@ class ModelBackend(ABC):
         model = self.load(member, path, inputs, outputs, default_cpu_device())
         names = [tensor.name for tensor in signature.outputs or ()]
         return lambda batch: [(name, array.copy()) for name, array in zip(names, model.predict(batch), strict=True)]
+
+    def read_evidence(self, path: Path) -> ModelEvidence:
+        """Return the last operators and the metadata, from which `ensemblectl init` infers the kind of each output."""
+        return ModelEvidence()
 
     def architecture_parts(self, path: Path) -> Iterable[bytes] | None:
         """Return bytes that are equal for models that differ only in their weights, or None if that is unknown."""

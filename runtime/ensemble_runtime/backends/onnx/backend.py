@@ -7,9 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.backends.base import NOT_A_MODEL, Array, Model, ModelBackend, UncheckedModel
+from ensemble_runtime.backends.evidence import read_onnx_evidence
 from ensemble_runtime.backends.onnx.batch_axis import BatchLayout, batch_first_shape, find_batch_axes
 from ensemble_runtime.config import Datatype, Device, Member, TensorSpec
-from ensemble_runtime.config.model_description import Signature, TensorSignature
+from ensemble_runtime.config.model_description import ModelEvidence, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 
 _FLOAT = 1  # onnx.TensorProto.DataType
@@ -108,6 +109,12 @@ class OnnxBackend(ModelBackend):
             return list(zip(names, layout.run(compute, batch), strict=True))
 
         return run
+
+    def read_evidence(self, path: Path) -> ModelEvidence:
+        """See `ModelBackend.read_evidence`."""
+        from ensemble_runtime.backends.onnx.graph import read_graph
+
+        return read_onnx_evidence(read_graph(path))
 
     def architecture_parts(self, path: Path) -> Iterable[bytes]:
         """See `ModelBackend.architecture_parts`."""

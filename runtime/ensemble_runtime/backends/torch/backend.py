@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.backends.base import Array, Model, ModelBackend, UncheckedModel
+from ensemble_runtime.backends.evidence import read_export_evidence, read_script_evidence
 from ensemble_runtime.backends.torch.architecture import export_parts, script_parts
 from ensemble_runtime.backends.torch.archive import list_archive, retry_with_torchvision
 from ensemble_runtime.config import Datatype, Device, Member, TensorSpec
-from ensemble_runtime.config.model_description import Signature, TensorSignature
+from ensemble_runtime.config.model_description import ModelEvidence, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 
 MAX_GRAPH_BYTES = 2**30
@@ -86,6 +87,10 @@ class TorchExportBackend(_TorchBackend):
         program = retry_with_torchvision(path, lambda: load_export(path, cpu, torch.float32, allow_pickle=False))
         return partial(_run_module, program.module, [output.name for output in signature.outputs or ()])
 
+    def read_evidence(self, path: Path) -> ModelEvidence:
+        """See `ModelBackend.read_evidence`."""
+        return read_export_evidence(_read_program(path))
+
     def architecture_parts(self, path: Path) -> Iterable[bytes]:
         """See `ModelBackend.architecture_parts`."""
         return export_parts(path)
@@ -125,6 +130,15 @@ class TorchScriptBackend(_TorchBackend):
         with suppress_warnings():
             module = torch.jit.load(path, map_location="cpu").eval().float()  # as it is served
         return partial(_run_module, module, ())
+
+    def read_evidence(self, path: Path) -> ModelEvidence:
+        """See `ModelBackend.read_evidence`."""
+        import torch
+
+        from ensemble_runtime.backends.torch.graph import suppress_warnings
+
+        with suppress_warnings():
+            return read_script_evidence(torch.jit.load(path, map_location="cpu"))
 
     def architecture_parts(self, path: Path) -> Iterable[bytes]:
         """See `ModelBackend.architecture_parts`."""
