@@ -10,7 +10,7 @@ from ensemble_operator.api.contradiction import Path, distinct, refuse
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.api.placement import Placement
 from ensemble_operator.api.plugins import check_plugin_names
-from ensemble_operator.api.rollout import Mode, Preemption, Rollout
+from ensemble_operator.api.rollout import Mode, Preemption, Rollout, ServiceSettings
 from ensemble_operator.api.schema import SET, keyed_list
 from ensemble_operator.api.status import EnsembleStatus
 from ensemble_runtime.config import (
@@ -182,6 +182,9 @@ class EnsembleSpec(Schema):
         description="Changing this value rolls out new pods. `ensemblectl restart` sets it to the current time.",
     )
     rollout: Rollout = Field(Rollout(), description="How changes are rolled out.")
+    service: ServiceSettings | None = Field(
+        None, description="Type and annotations of the Service in a cluster. Changing them restarts no pod."
+    )
     placement: Placement = Field(Placement(), description="Node constraints and pod settings.")
 
     @property

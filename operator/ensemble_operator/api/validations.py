@@ -15,6 +15,7 @@ from ensemble_operator.api.ensemble import DeviceChoice, EnsembleSpec, MemberSpe
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.api.placement import Toleration
 from ensemble_operator.api.profile import ModelProfileSpec
+from ensemble_operator.api.rollout import Rollout
 from ensemble_operator.api.schema import Validation
 from ensemble_runtime.config import Combination, ModelSource, Partition, Serving, TensorSpec
 from ensemble_runtime.config.rules import builtin_rules
@@ -219,6 +220,14 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             "!has(self.kinds) || ('Simulated' in self.kinds) == (self.simulated.size() > 0)",
             "expected Simulated if and only if `simulated` lists devices",
             ".kinds",
+        ),
+    ),
+    Rollout: (
+        Validation(
+            "!has(self.maxSurge) || !has(self.maxUnavailable) || "
+            "!(string(self.maxSurge) in ['0', '0%'] && string(self.maxUnavailable) in ['0', '0%'])",
+            "got 0, expected more than 0 because maxSurge is 0",
+            ".maxUnavailable",
         ),
     ),
     Toleration: (
