@@ -37,6 +37,7 @@ INSTALLABLE = {
     "ctr": ("github.com/containerd/containerd/v2/cmd/ctr", "v2.2.9"),
     "coredns": ("github.com/coredns/coredns", "v1.15.0"),
     "kubeconform": ("github.com/yannh/kubeconform/cmd/kubeconform", "v0.8.0"),
+    "actionlint": ("github.com/rhysd/actionlint/cmd/actionlint", "v1.7.12"),
     "promtool": ("github.com/prometheus/prometheus/cmd/promtool", "v0.316.0"),
 }
 # The cloud clients for service discovery take longer to build than everything else.
