@@ -1,6 +1,6 @@
 """Runs the documented kubectl and helm commands against a real API server.
 
-kubectl makes changes only as a server-side dry run, except for Argo CD's ConfigMap. The quick start runs on real
+kubectl makes changes only as a server-side dry run, except for Argo CD's ConfigMap. The tutorial runs on real
 nodes, in machines/test_quick_start.py.
 """
 
@@ -14,17 +14,15 @@ from pathlib import Path
 import pytest
 import yaml
 
-from support.doc_examples import ROOT, Command, mentioned, typed
+from support.doc_examples import KIND_TUTORIAL, ROOT, Command, mentioned, typed
 from support.testbed.binaries import cached, find
 from support.testbed.controlplane import ControlPlane
 from support.testbed.helm import Helm
-from support.testbed.quick_start import commands as quick_start
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 NOT_RUN = {
     "helm test ensembles --namespace ensembles": "needs nodes: machines/test_helm_test.py",
-    "helm install ... --take-ownership --force-conflicts": "what is added to each install here, for the CRDs are there",
-    "kubectl port-forward service/digits 8000": "needs nodes",
+    "helm install ... --take-ownership --force-conflicts": "every install here adds these flags",
 }
 """Complete commands that are not run here, and why."""
 CHANGES = {"apply", "delete", "patch"}
@@ -36,11 +34,10 @@ def of(program: str) -> list[Command]:
     found = {
         " ".join(command.words): command
         for command in (*typed(), *(one for one in mentioned() if len(one.words) > 2))
-        if command.program == program and command.words[1] != "ensemble"
+        if command.program == program and command.words[1] != "ensemble" and command.page != KIND_TUTORIAL
     }
-    followed = {" ".join(Command("", line).words) for line in quick_start()}
     parts = {"kubectl wait --for=condition=Ready", "kubectl rollout restart"}
-    return [command for text, command in found.items() if text not in NOT_RUN.keys() | followed | parts]
+    return [command for text, command in found.items() if text not in NOT_RUN.keys() | parts]
 
 
 class Shell:

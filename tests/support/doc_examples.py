@@ -1,7 +1,7 @@
 """Extracts code blocks and commands from the documentation.
 
 In a `console` block every line is a command, unless some lines begin with `$ `; the others are then output. A command
-may continue over several lines, as in a shell.
+may continue over several lines, as in a shell. Commands in `sh` blocks are only parsed, not run.
 """
 
 from __future__ import annotations
@@ -24,6 +24,12 @@ CHECKED_IN = {
     "make": "tests/unit/docs/test_commands.py",
 }
 """The test file that runs or parses the console commands of each program."""
+
+FIRST_TUTORIAL, KIND_TUTORIAL, HUB_TUTORIAL = TUTORIALS = tuple(
+    f"docs/tutorials/{name}.md" for name in ("first-ensemble", "kubernetes", "hugging-face")
+)
+INSTALLATION = ("python3 -m venv ", "source .venv/", "pip install ")
+"""Prefixes of the tutorial commands that install the project, which the tests' environment replaces."""
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 _SPAN = re.compile(r"(?<!`)`([^`]+)`(?!`)")
@@ -56,6 +62,10 @@ class Command:
         return f"{self.place}: {self.text}"
 
     @property
+    def page(self) -> str:
+        return self.place.partition(":")[0]
+
+    @property
     def words(self) -> list[str]:
         """The arguments, without comments, up to the first pipe or redirection."""
         lexer = shlex.shlex(self.text.replace("\\\n", " "), posix=True, punctuation_chars="|><&;")
@@ -67,7 +77,7 @@ class Command:
     @property
     def program(self) -> str:
         """The program's name, after any variable assignments."""
-        return next(word for word in self.words if not re.match(r"\w+=", word))
+        return next((word for word in self.words if not re.match(r"\w+=", word)), "")
 
 
 def blocks(*languages: str) -> list[Block]:
@@ -82,9 +92,15 @@ def _blocks(page: Path) -> Iterator[Block]:
         yield Block(str(page.relative_to(ROOT)), line, found[1], found[2])
 
 
-def typed() -> list[Command]:
-    """The commands of all console blocks."""
-    return [Command(str(block), text) for block in blocks("console") for text in _commands(block.text)]
+def typed(language: str = "console") -> list[Command]:
+    """Return the commands of all blocks in a language."""
+    found = [Command(str(block), text) for block in blocks(language) for text in _commands(block.text)]
+    return [command for command in found if command.program]
+
+
+def tutorial_commands(page: str) -> list[Command]:
+    """Return a tutorial's commands in order, without those that install the project."""
+    return [command for command in typed() if command.page == page and not command.text.startswith(INSTALLATION)]
 
 
 def _commands(text: str) -> Iterator[str]:
@@ -95,15 +111,15 @@ def _commands(text: str) -> Iterator[str]:
         if prompted and not command and not line.startswith("$ "):
             continue
         command += line.removeprefix("$ ") if prompted and not command else line
-        if _goes_on(command):
+        if _is_incomplete(command):
             command += "\n"
         elif command.strip():
             yield command
             command = ""
-    assert not command, f"never ends: {command}"
+    assert not command, f"unterminated command: {command}"
 
 
-def _goes_on(command: str) -> bool:
+def _is_incomplete(command: str) -> bool:
     try:
         shlex.split(command, comments=True)
     except ValueError:  # a quotation, or a backslash, is open

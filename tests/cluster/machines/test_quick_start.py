@@ -1,4 +1,4 @@
-"""Runs the documented quick start on real nodes with kubectl."""
+"""Follows the Kubernetes tutorial on real nodes, which stand in for kind."""
 
 from __future__ import annotations
 
@@ -27,15 +27,17 @@ def quick_start(machines: Machines, cluster: Cluster, room: str, tmp_path: Path)
     quick_start.clear()
 
 
-def test_the_quick_start_serves_the_digits_example(quick_start: QuickStart) -> None:
-    said = {}
-    quick_start.follow(said.__setitem__)
-    assert "wide-mlp" in said["kubectl ensemble explain digits"]
+def test_tutorial_serves_digits_and_rolls_out_a_change(quick_start: QuickStart) -> None:
+    printed = {}
+    quick_start.follow(printed.__setitem__)
+    assert "wide-mlp" in printed["kubectl ensemble explain digits"]
     held_out = quick_start.held_out()
     answers = quick_start.ask(held_out)
     expected = quick_start.compute(held_out)
     assert answers.keys() == expected.keys() == {ENSEMBLE, "cnn", "wide-mlp", "gru"}
     for name, probabilities in expected.items():
         np.testing.assert_allclose(answers[name], probabilities, atol=1e-5)
-    right = {name: held_out.accuracy(each) for name, each in answers.items()}
-    assert right.pop(ENSEMBLE) > max(right.values())
+    soft_vote = np.load(quick_start.folder / "examples/digits/build/predictions.npz")["probabilities"]
+    members = [each for name, each in expected.items() if name != ENSEMBLE]
+    np.testing.assert_allclose(soft_vote, np.mean(members, axis=0), atol=1e-5)
+    assert held_out.accuracy(soft_vote) > max(map(held_out.accuracy, members))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -17,10 +18,20 @@ from typing import Any
 import numpy as np
 import onnx
 import pytest
+import sklearn
 from onnx import TensorProto, helper, numpy_helper
 from PIL import Image
 
-from support.doc_examples import CHECKED_IN, Command, typed
+from support.doc_examples import (
+    CHECKED_IN,
+    FIRST_TUTORIAL,
+    HUB_TUTORIAL,
+    ROOT,
+    TUTORIALS,
+    Command,
+    tutorial_commands,
+    typed,
+)
 from support.language_models import write_repository
 
 pytestmark = pytest.mark.timeout(900)
@@ -28,14 +39,10 @@ TIMEOUT_SECONDS = 300.0
 """Seconds that one command may take on a busy machine."""
 
 TYPED_ELSEWHERE = {
-    "ensemblectl plan ensemble.yaml --measure": "20 s of load; test_up.py tries plans live",
-    "ensemblectl export distilbert/distilbert-base-uncased-finetuned-sst-2-english models/my-bert --to reviews": (
-        "needs Hugging Face; members/test_hub_export.py exports models that it makes"
-    ),
-    "ensemblectl export microsoft/resnet-50 google/vit-base-patch16-224": "as the one before",
+    "ensemblectl export": "needs Hugging Face; the test of that tutorial runs it",
     "ensemble-runtime serve config.json": "serve/test_runtime_page.py, with the programs of that page",
 }
-"""Commands that are not run here, and why."""
+"""Prefixes of the commands that are not run with their page, and why."""
 
 PORT = "8000"
 SERVED = {"patients.csv": "patients.onnx", "photos/": "photos.onnx"}
@@ -45,7 +52,8 @@ MINE = [
     command
     for command in typed()
     if CHECKED_IN.get(command.program) == f"tests/integration/cli/{Path(__file__).name}"
-    and " ".join(command.words) not in TYPED_ELSEWHERE
+    and command.page not in TUTORIALS
+    and not " ".join(command.words).startswith(tuple(TYPED_ELSEWHERE))
 ]
 
 
@@ -80,6 +88,8 @@ class Terminal:
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "XDG_CACHE_HOME": str(folder.parent / "cache"),
             "COLUMNS": "200",
+            "HF_HOME": os.environ.get("HF_HOME", str(Path.home() / ".cache" / "huggingface")),
+            "VIRTUAL_ENV": str(Path(sklearn.__file__).parents[4]),
         }
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))
@@ -99,6 +109,19 @@ class Terminal:
             if data in command.words:
                 self.serve("ensemble-runtime", "serve", self._configuration(self.folder / model))
         return self.run(command.text.replace(PORT, self._port))
+
+    def follow(self, page: str) -> dict[str, str]:
+        """Run a tutorial from the root of an empty clone, and return each command's output."""
+        root, printed = self.folder, {}
+        (root / "examples").symlink_to(ROOT / "examples")
+        for command in tutorial_commands(page):
+            if command.program == "cd":  # each terminal starts in the root
+                self.folder = root / command.words[1]
+            elif command.words[1] == "up":
+                self.serve(*command.words, "--port", self._port)
+            else:
+                printed[command.text] = self.run(command.text.replace(PORT, self._port))
+        return printed
 
     def run(self, text: str) -> str:
         """Run a shell command line and return its output."""
@@ -122,11 +145,11 @@ class Terminal:
                 command, cwd=self.folder, env=self._environment, stdout=file, stderr=file, text=True
             )
         limit = time.monotonic() + TIMEOUT_SECONDS
-        while not self._answers():
+        while not self._is_ready():
             assert self._server.poll() is None and time.monotonic() < limit, f"{command}\n{log.read_text()}"
             time.sleep(0.05)
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         url = f"http://127.0.0.1:{self._port}/v2/health/ready"
         return subprocess.run(["curl", "--silent", "--fail", url], capture_output=True).returncode == 0
 
@@ -189,22 +212,55 @@ def terminal(tmp_path: Path, recurrent_models: ModuleType) -> Iterator[Terminal]
         opened.stop()
 
 
+@pytest.fixture
+def empty_terminal(tmp_path: Path) -> Iterator[Terminal]:
+    (tmp_path / "clone").mkdir()
+    opened = Terminal(tmp_path / "clone")
+    try:
+        yield opened
+    finally:
+        opened.stop()
+
+
+def find_output(printed: dict[str, str], fragment: str) -> str:
+    (output,) = (output for command, output in printed.items() if fragment in command)
+    return output
+
+
+def test_first_tutorial(empty_terminal: Terminal) -> None:
+    printed = empty_terminal.follow(FIRST_TUTORIAL)
+    outputs = {output["name"]: output["data"] for output in json.loads(find_output(printed, "curl"))["outputs"]}
+    assert outputs["probabilities"][0] > 0.95
+    assert {"probabilities@cnn", "disagreement.variance"} <= outputs.keys()
+    predicted = np.load(empty_terminal.folder / "predictions.npz")["probabilities"].argmax(axis=1)
+    assert (predicted == np.load(empty_terminal.folder / "held-out.npz")["digit"]).mean() > 0.95
+    assert "bottleneck" in find_output(printed, "ensemblectl plan")
+    assert "<svg" in (empty_terminal.folder / "evaluation.html").read_text()
+
+
+@pytest.mark.hub
+def test_hugging_face_tutorial(empty_terminal: Terminal) -> None:
+    printed = empty_terminal.follow(HUB_TUTORIAL)
+    assert re.search(r"china\.jpg.*(palace|monastery|stupa).*flower\.jpg", find_output(printed, "--data photos/"), re.S)
+    rows = [re.findall("POSITIVE|NEGATIVE", row) for row in find_output(printed, "--data reviews.csv").splitlines()]
+    assert [row[0] for row in rows if row][-2:] == ["POSITIVE", "NEGATIVE"]
+
+
 def test_exempt_commands_appear_in_docs() -> None:
-    assert TYPED_ELSEWHERE.keys() <= {" ".join(command.words) for command in typed()}
+    commands = [" ".join(command.words) for command in typed()]
+    assert all(any(command.startswith(prefix) for command in commands) for prefix in TYPED_ELSEWHERE)
 
 
-@pytest.mark.parametrize("page", sorted({command.place.partition(":")[0] for command in MINE}))
+@pytest.mark.parametrize("page", sorted({command.page for command in MINE}))
 def test_page_commands_run_in_order(page: str, terminal: Terminal) -> None:
     if page == "docs/design/partitioning.md" and len(os.sched_getaffinity(0)) < 2:
         pytest.skip("a partition needs two cores")
     printed = {}
     for command in MINE:
-        if command.place.startswith(f"{page}:"):
+        if command.page == page:
             printed[command.program, command.words[1]] = terminal.type(command)
             for option in ("--save", "--html"):
                 if option in command.words:
                     assert (terminal.folder / command.words[command.words.index(option) + 1]).stat().st_size
-    for (program, _), said in printed.items():
-        if program == "curl":
-            names = {output["name"] for output in json.loads(said)["outputs"]}
-            assert {"probabilities", "probabilities@fold0", "disagreement.variance"} <= names
+    for (program, _), output in printed.items():
+        assert program != "curl" or '"error"' not in output

@@ -33,13 +33,13 @@ DRAWN = 4
 
 
 def main(mode: str) -> int:
-    """Bring it up, install, apply, show; in `shell` mode hand it over then."""
+    """Start the cluster, follow the tutorial and print the results; in `shell` mode, then open a shell."""
     console = Console(highlight=False)
-    programs = binaries.provide(enclosure.PROGRAMS, _say)
+    programs = binaries.provide(enclosure.PROGRAMS, _log_step)
     with tempfile.TemporaryDirectory() as place:
-        _say("two nodes, Services, DNS", 1)
+        _log_step("start two nodes with Services and DNS", 1)
         with Machines(programs, enclosure.archives(), Path(place) / "bed") as machines:
-            _say("helm install ensembles charts/ensembles", 2)
+            _log_step("helm install ensembles charts/ensembles", 2)
             cluster = Cluster.installed(machines, programs["helm"])
             try:
                 _serve(QuickStart(machines, "default"), console)
@@ -52,17 +52,17 @@ def main(mode: str) -> int:
 
 
 def _serve(quick_start: QuickStart, console: Console) -> None:
-    _say("train the members of the digits example, unless that has been done", 3)
+    _log_step("train the members of the digits example, unless they exist", 3)
     quick_start.train()
     quick_start.provide()
-    _say("the quick start of docs/how-to/install.md", 4)
+    _log_step("follow docs/tutorials/kubernetes.md", 4)
     quick_start.follow(lambda line, said: print(f"\n$ {line}\n{said}", end="", flush=True))
     held_out = quick_start.held_out()
     answers, expected = quick_start.ask(held_out), quick_start.compute(held_out)
     console.print("", accuracy(_accuracies(held_out, answers)), "", _disagreements(held_out, answers), sep="\n")
     difference = max(float(np.abs(answers[name] - expected[name]).max()) for name in expected)
-    console.print("\nAll of this was asked through the Service. With the same files, ONNX Runtime and numpy", end=" ")
-    console.print(f"differ by {difference:.0e} at most." if difference else "say the same, to the last bit.")
+    console.print("\nThese predictions came through the Service. Local results from ONNX Runtime and numpy", end=" ")
+    console.print(f"differ by at most {difference:.0e}." if difference else "are identical.")
 
 
 def _accuracies(held_out: HeldOut, answers: Answers) -> Accuracies:
@@ -75,7 +75,7 @@ def _disagreements(held_out: HeldOut, answers: Answers) -> Group:
     """Return the first images on which the members disagree, with each member's prediction."""
     guesses = np.stack([each.argmax(axis=1) for each in answers.values()])
     (split,) = np.nonzero((guesses != guesses[0]).any(axis=0))
-    title = Text(f"About {len(split)} of them the members disagree, e.g.\n", style="bold italic")
+    title = Text(f"The members disagree on {len(split)} images, for example:\n", style="bold italic")
     return Group(title, Columns([_drawing(held_out, answers, i) for i in split[:DRAWN]], padding=(0, 3)))
 
 
@@ -86,15 +86,15 @@ def _drawing(held_out: HeldOut, answers: Answers, i: int) -> Text:
     digit = held_out.digits[i]
     said = [(name, each[i].argmax(), each[i].max()) for name, each in answers.items()]
     marks = [f"{name:<9}{guess} {share:4.0%}{' ✓' if guess == digit else ''}" for name, guess, share in said]
-    return Text("\n".join([*lines, f"shows    {digit}", *marks]))
+    return Text("\n".join([*lines, f"label    {digit}", *marks]))
 
 
 def _shell(machines: Machines) -> None:
-    print("\nkubectl and helm speak to the cluster; Ctrl-D ends it.", flush=True)
+    print("\nkubectl and helm are configured for the cluster. Ctrl-D shuts it down.", flush=True)
     subprocess.run(["bash", "--norc"], env=machines.environment() | {"PS1": "cluster$ "})
 
 
-def _say(line: str, step: int | None = None) -> None:
+def _log_step(line: str, step: int | None = None) -> None:
     print(f"▶ {line}" if step is None else f"▶ {step}/{len(STEPS)} {line} ({_left(step)} left)", flush=True)
 
 

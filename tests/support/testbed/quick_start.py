@@ -1,12 +1,12 @@
-"""Runs the quick start of docs/how-to/install.md verbatim: it copies models to a volume and applies the example."""
+"""Runs the kubectl and ensemblectl commands of docs/tutorials/kubernetes.md verbatim, on real nodes."""
 
 from __future__ import annotations
 
-import re
 import shlex
 import subprocess
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,6 +16,7 @@ import tritonclient.http
 import yaml
 from numpy.typing import NDArray
 
+from support.doc_examples import KIND_TUTORIAL, tutorial_commands
 from support.testbed import images
 from support.testbed.images import REPOSITORY
 from support.testbed.machines import Machines
@@ -78,22 +79,23 @@ class QuickStart:
         self._volume = self.machines.provision(claim, self.namespace)
 
     def follow(self, show: Callable[[str, str], None]) -> None:
-        """Type what the page says, and show each line with what comes of it.
+        """Run the tutorial's commands, and pass each one to `show` with its output.
 
         Raises:
-            subprocess.CalledProcessError: A command fails; `stderr` says why.
+            subprocess.CalledProcessError: A command failed; `stderr` has the cause.
         """
-        for line in commands():
-            done = subprocess.run(
-                shlex.split(line, comments=True),
-                cwd=self.folder,
-                env=self._environment,
-                capture_output=True,
-                text=True,
-                check=True,
-                timeout=SECONDS,
-            )
-            show(line, done.stdout)
+        options = {"cwd": self.folder, "env": self._environment, "text": True}
+        with ExitStack() as background:
+            for line in commands():
+                words = shlex.split(line, comments=True)
+                if words[1] == "port-forward":
+                    process = background.enter_context(subprocess.Popen(words, stdout=subprocess.PIPE, **options))
+                    background.callback(process.terminate)
+                    show(line, process.stdout.readline())  # it prints a line once it listens
+                else:
+                    show(
+                        line, subprocess.run(words, capture_output=True, check=True, timeout=SECONDS, **options).stdout
+                    )
 
     def clear(self) -> None:
         """Delete everything that the quick start created."""
@@ -115,14 +117,14 @@ class QuickStart:
         return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
 
     def compute(self, held_out: HeldOut) -> Answers:
-        """The same by ONNX Runtime and numpy alone, from the files that were trained."""
+        """Compute the outputs after the tutorial's last step, with only ONNX Runtime and numpy."""
         spec = yaml.safe_load((KUBERNETES / "digits-cpu.yaml").read_text())["spec"]
-        assert spec["combination"] == {"rule": "SoftVote"}
         answers = {}
         for member in spec["members"]:
             session = onnxruntime.InferenceSession(self._models / Path(member["model"]["uri"]).name)
             (answers[member["name"]],) = session.run(None, {session.get_inputs()[0].name: held_out.pixels})
-        return {ENSEMBLE: np.mean(list(answers.values()), axis=0), **answers}
+        median = np.median(list(answers.values()), axis=0)
+        return {ENSEMBLE: median / median.sum(axis=1, keepdims=True), **answers}
 
 
 def _ask(client: tritonclient.http.InferenceServerClient, pixels: NDArray[np.float32]) -> Answers:
@@ -134,7 +136,5 @@ def _ask(client: tritonclient.http.InferenceServerClient, pixels: NDArray[np.flo
 
 
 def commands() -> list[str]:
-    """Return the documented commands from after training until the ensemble is ready and inspected."""
-    page = (REPOSITORY / "docs" / "how-to/install.md").read_text()
-    (block,) = (b for b in re.findall(r"```console\n(.*?)```", page, re.DOTALL) if "digits-cpu.yaml" in b)
-    return [line for line in block.splitlines() if line.startswith("kubectl ")]
+    """Return the tutorial's commands that follow the installation of the chart."""
+    return [one.text for one in tutorial_commands(KIND_TUTORIAL) if one.program in ("kubectl", "ensemblectl")]

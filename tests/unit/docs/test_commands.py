@@ -11,17 +11,16 @@ import typer
 
 from ensemble_operator.cli import kubectl, main
 from ensemble_runtime.__main__ import _build_parser
-from support.doc_examples import CHECKED_IN, PAGES, ROOT, Command, mentioned, typed
+from support.doc_examples import CHECKED_IN, PAGES, ROOT, TUTORIALS, Command, mentioned, typed
 
 NOT_RUN = {
     "docker": "needs a Docker daemon; tests/cluster/machines builds and runs the images of the same files",
     "export": "a variable for the lines below it",
-    "kind": "needs a Docker daemon; tests/cluster/machines follows the page on nodes of its own",
     "pip": "needs the network; the names of the extras are checked below",
 }
 """Programs whose lines no test runs, and why."""
 
-COMMANDS = [*typed(), *mentioned()]
+COMMANDS = [*typed(), *typed("sh"), *mentioned()]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
@@ -30,7 +29,8 @@ def of(*programs: str) -> list[Any]:
 
 
 def test_every_program_is_checked_or_exempt() -> None:
-    assert {command.program for command in typed()} == NOT_RUN.keys() | CHECKED_IN.keys()
+    """The tutorials have tests of their own, which run every command."""
+    assert {command.program for command in typed() if command.page not in TUTORIALS} <= {*NOT_RUN, *CHECKED_IN}
     assert not [file for file in CHECKED_IN.values() if not (ROOT / file).exists()]
 
 
@@ -62,6 +62,8 @@ def test_python_script_exists(command: Command) -> None:
     if words[:2] == ["-m", "ensemble_runtime"]:
         words = words[2:]
     elif command.program == "python":
+        if not words or words[0] in ("-c", "-m") or "/" not in words[0]:
+            return  # not a script of this repository
         source = (ROOT / words[0]).read_text()
         assert all(word in source for word in words if word.startswith("--"))
         return

@@ -1,0 +1,66 @@
+site_name: Ensembles
+site_description: An inference server and Kubernetes operator for model ensembles.
+site_dir: build/site
+strict: true
+
+theme:
+  name: material
+  font: false # the site loads nothing from other hosts
+  features: [content.code.copy, navigation.sections, navigation.footer, search.highlight, search.suggest]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate}
+
+plugins: [search]
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true}
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+nav:
+  - Home: index.md
+  - Tutorials:
+      - tutorials/first-ensemble.md
+      - tutorials/kubernetes.md
+      - tutorials/hugging-face.md
+  - How-to guides:
+      - how-to/write-a-manifest.md
+      - how-to/load-models.md
+      - how-to/text.md
+      - how-to/evaluate.md
+      - how-to/cascades.md
+      - how-to/shadow.md
+      - how-to/tune-performance.md
+      - how-to/install.md
+      - how-to/operations.md
+      - how-to/write-a-plugin.md
+      - how-to/troubleshooting.md
+  - Reference:
+      - reference/manifest.md
+      - reference/cli.md
+      - reference/helm-values.md
+      - reference/inference-api.md
+      - reference/formats.md
+      - reference/data-files.md
+      - reference/metrics.md
+      - reference/pods.md
+      - runtime.md
+      - reference/glossary.md
+  - Design:
+      - design/architecture.md
+      - design/life-of-a-request.md
+      - design/planner.md
+      - design/operator.md
+      - design/inventory.md
+      - design/model-fusion.md
+      - design/partitioning.md
+      - design/failure-modes.md
+      - design/security.md
+      - design/performance.md
