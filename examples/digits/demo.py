@@ -31,12 +31,12 @@ def main() -> int:
     arguments = _arguments()
     manifest, held_out = arguments.models / "ensemble.yaml", arguments.models / "held-out.npz"
     if not held_out.exists():
-        _say("training the members")
+        _log_step("training the members")
         subprocess.run([sys.executable, HERE / "train.py", "--out", arguments.models], check=True)
     if not manifest.exists():
         write_manifest(arguments.models, manifest)
-    findings = find(manifest, held_out)
-    Console().print(report(findings), cascade(evaluated(manifest, held_out)))
+    findings = measure(manifest, held_out)
+    Console().print(report(findings), cascade(evaluate(manifest, held_out)))
     if arguments.svg:
         drawing = Console(record=True, width=DRAWING_WIDTH, file=io.StringIO())
         drawing.print(accuracy(findings.accuracies))  # the other results depend on the machine
@@ -47,7 +47,7 @@ def main() -> int:
 def write_manifest(models: Path, manifest: Path) -> None:
     """Generate the manifest from the model files."""
     command = ["ensemblectl", "init", str(models), "--name", "digits", "--rule", "SoftVote"]
-    _say(f"{' '.join(command)} > {manifest}")
+    _log_step(f"{' '.join(command)} > {manifest}")
     try:
         with manifest.open("w") as file:
             subprocess.run([ENSEMBLECTL, *command[1:]], stdout=file, check=True)
@@ -56,16 +56,16 @@ def write_manifest(models: Path, manifest: Path) -> None:
         raise
 
 
-def find(manifest: Path, held_out: Path) -> Findings:
+def measure(manifest: Path, held_out: Path) -> Findings:
     """Serve a manifest, score it on the held-out images, run a load test, and stop it."""
     members = yaml.safe_load(manifest.read_text())["spec"]["members"]
     images = np.load(held_out)
-    _say(f"ensemblectl up {manifest}")
+    _log_step(f"ensemblectl up {manifest}")
     with serving(manifest) as served:
-        _say(f"asking about {len(images['digit'])} held-out images, then ensemblectl bench {served.url}")
+        _log_step(f"predicting {len(images['digit'])} held-out images, then ensemblectl bench {served.url}")
         right = {name: hits / len(images["digit"]) for name, hits in _hits(served.address, images).items()}
         rows_per_second = _throughput(served.url)
-    _say("stopped; no process, socket or shared memory is left")
+    _log_step("stopped; no process, socket or shared memory is left")
     accuracies = Accuracies(
         images=len(images["digit"]),
         ensemble=right[OUTPUT],
@@ -75,10 +75,10 @@ def find(manifest: Path, held_out: Path) -> Findings:
     return Findings(accuracies, served.plan, rows_per_second)
 
 
-def evaluated(manifest: Path, held_out: Path) -> dict[str, Any]:
+def evaluate(manifest: Path, held_out: Path) -> dict[str, Any]:
     """Return the report of `ensemblectl evaluate` on the held-out images."""
     command = ["ensemblectl", "evaluate", str(manifest), "--data", str(held_out), "--labels", "digit"]
-    _say(" ".join(command))
+    _log_step(" ".join(command))
     run = subprocess.run([ENSEMBLECTL, *command[1:], "-o", "json"], stdout=subprocess.PIPE, check=True)
     found: dict[str, Any] = json.loads(run.stdout)
     return found
@@ -102,16 +102,16 @@ def _throughput(url: str) -> float:
     return float(json.loads(run.stdout)["rowsPerSecond"])
 
 
-def _say(what: str) -> None:
-    Console(stderr=True, highlight=False).print(f"[bold blue]▶[/] {what}", soft_wrap=True)
+def _log_step(message: str) -> None:
+    Console(stderr=True, highlight=False).print(f"[bold blue]▶[/] {message}", soft_wrap=True)
 
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
-        "--models", type=Path, default=HERE / "build", help="what train.py wrote (default: build/, here)"
+        "--models", type=Path, default=HERE / "build", help="output folder of train.py (default: examples/digits/build)"
     )
-    parser.add_argument("--svg", type=Path, help="also draw the accuracies into this file")
+    parser.add_argument("--svg", type=Path, help="also save the accuracy table as an SVG file")
     return parser.parse_args()
 
 

@@ -1,6 +1,6 @@
-# Five members of different kind and format that read the same handwritten digit.
+# Five classifiers of handwritten digits, with different architectures and formats.
 #
-# The models are made by train.py. `ensemblectl init` writes the same from their files, with their digests.
+# train.py writes the models. `ensemblectl init` generates this manifest from them, and adds their digests.
 apiVersion: ensembles.dev/v1alpha1
 kind: InferenceEnsemble
 metadata:

@@ -62,11 +62,11 @@ def accuracy(found: Accuracies) -> Table:
 def cascade(evaluation: Mapping[str, Any]) -> str:
     """Summarize the device time that a cascade would save."""
     whole = evaluation["ensemble"]["secondsPerRow"]
-    said = f"the same digits for {evaluation['cascade']['secondsPerRow'] / whole:.0%} of the device time"
+    summary = f"the same digits for {evaluation['cascade']['secondsPerRow'] / whole:.0%} of the device time"
     if evaluation["cascades"]:  # there are enough images to guarantee an agreement
         best = evaluation["cascades"][0]
-        said += f", or {best['agreement']:.1%} of them for {best['secondsPerRow'] / whole:.0%}"
-    return f"[bold]Cascade[/]: {said}."
+        summary += f", or {best['agreement']:.1%} of them for {best['secondsPerRow'] / whole:.0%}"
+    return f"[bold]Cascade[/]: {summary}."
 
 
 def _bar(right: float) -> Text:
@@ -81,7 +81,7 @@ def _matrix(plan: Mapping[str, Any]) -> Table:
     table.add_column("device")
     for member in plan["members"]:
         table.add_column(member, justify="right")
-    table.add_column("in all", justify="right")
+    table.add_column("total", justify="right")
     for device in plan["devices"]:
         cells = [
             f"{batch} [dim]{share:.0%}[/]" if batch else "[dim]·[/]"
@@ -95,9 +95,9 @@ def _matrix(plan: Mapping[str, Any]) -> Table:
 def _throughput(findings: Findings) -> str:
     measured, plan = findings.rows_per_second, findings.plan
     return (
-        f"[bold]Throughput[/]: {measured:,.0f} images/s, HTTP and the client on this machine included.\n"
-        f"The plan reckons with {plan['rate']:,.0f} for the members alone, "
-        f"{plan['gain']:.2f} times what one worker a member gives."
+        f"[bold]Throughput[/]: {measured:,.0f} images/s over HTTP, with the client on this machine.\n"
+        f"The plan predicts {plan['rate']:,.0f} images/s for the members alone, "
+        f"{plan['gain']:.2f} times the rate with one worker per member."
     )
 
 

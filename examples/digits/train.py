@@ -127,7 +127,7 @@ def make(recipes: Sequence[Recipe], folder: Path, seed: int, console: Console) -
             path = folder / f"{recipe.member}{recipe.suffix}"
             recipe.write(net, path)
             console.print(
-                f"{path.name:<14} {hits(net, validation) / VALIDATION:6.1%} of the validation images"
+                f"{path.name:<14} {hits(net, validation) / VALIDATION:6.1%} validation accuracy"
                 f"  {time.perf_counter() - start:4.1f} s",
                 highlight=False,
             )
@@ -137,8 +137,10 @@ def make(recipes: Sequence[Recipe], folder: Path, seed: int, console: Console) -
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--out", type=Path, default=HERE / "build", help="where all of it goes (default: build/, here)")
-    parser.add_argument("--seed", type=int, default=0, help="of the split, the samples and the nets (default 0)")
+    parser.add_argument(
+        "--out", type=Path, default=HERE / "build", help="output folder (default: examples/digits/build)"
+    )
+    parser.add_argument("--seed", type=int, default=0, help="seed of the split, samples and weights (default 0)")
     arguments = parser.parse_args()
     torch.set_num_threads(1)  # models this small are slower on two threads
     arguments.out.mkdir(parents=True, exist_ok=True)

@@ -153,7 +153,7 @@ def test_failure_prints_one_line_and_exit_code(space: Space, look: Run, tmp_path
     nobody = space.plane.service_account(space.namespace, "nobody")
     cases = [
         (look("status", "absent"), 76, "absent"),
-        (look("explain", "absent", module="kubectl"), 76, "kubectl ensemble: the cluster says 404"),
+        (look("explain", "absent", module="kubectl"), 76, "kubectl ensemble: the Kubernetes API returned 404"),
         (look("status", "--context", "absent"), 78, "absent"),
         (looking(space.plane.kubeconfig(nobody))("inventory"), 76, "403"),
         (looking(space.plane.kubeconfig(url="https://127.0.0.1:1"))("status"), 74, "127.0.0.1:1"),

@@ -11,7 +11,7 @@ class ServerUnreachableError(EnsembleError):
 
 
 class ServerRefusedError(EnsembleError):
-    """The server returned an error, or a response that violates the Open Inference Protocol."""
+    """The inference server or the Kubernetes API returned an error, or the response violates the protocol."""
 
     exit_code = 76
 
@@ -20,7 +20,7 @@ class RuntimeEndedError(EnsembleError):
     """The runtime process exited unexpectedly. Carries its exit code; its message is already on stderr."""
 
     def __init__(self, code: int) -> None:
-        super().__init__(f"the runtime ended with exit code {code}; its message is above")
+        super().__init__(f"the runtime exited with code {code}; see its error above")
         self.exit_code = code if code > 0 else 1
 
 

@@ -12,7 +12,7 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     rich_markup_mode="rich",
     context_settings={"help_option_names": ["-h", "--help"]},
-    help="Look at the ensembles of a cluster.",
+    help="Inspect and restart the ensembles in a Kubernetes cluster.",
 )
 add_cluster_commands(app)
 

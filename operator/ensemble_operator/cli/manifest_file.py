@@ -48,7 +48,7 @@ def read_text(file: Path) -> tuple[str, str]:
     except OSError as error:
         raise ManifestError(f"{file}: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise ManifestError(f"{file}: not a text file in UTF-8 (byte {error.start})") from error
+        raise ManifestError(f"{file}: invalid UTF-8 at byte {error.start}; save the file as UTF-8") from error
 
 
 def replace_content(file: Path, content: bytes) -> None:

@@ -222,9 +222,9 @@ def check_html_path(file: Path | None) -> Path | None:
     """
     if file is not None:
         if not file.parent.is_dir():
-            raise DataError(f"--html: there is no folder {file.parent}")
+            raise DataError(f"--html: there is no folder {file.parent}; create it first")
         if file.is_dir() or not os.access(file if file.exists() else file.parent, os.W_OK):
-            raise DataError(f"--html: {file} cannot be written")
+            raise DataError(f"--html: cannot write {file}; choose a writable file")
     return file
 
 

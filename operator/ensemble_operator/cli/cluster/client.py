@@ -102,12 +102,12 @@ class Cluster:
             response = self.client.call_api(*request, _request_timeout=_TIMEOUT_SECONDS)
             content = response.read()
         except (HTTPError, ApiException, OSError) as error:
-            host = self.client.configuration.host
-            raise ServerUnreachableError(f"{host}: {getattr(error, 'reason', None) or error}") from error
+            host, cause = self.client.configuration.host, getattr(error, "reason", None) or error
+            raise ServerUnreachableError(f"cannot reach the Kubernetes API at {host}: {cause}") from error
         if response.status == 404 and optional:
             return {}
         if response.status != 200:
-            raise ServerRefusedError(f"the cluster says {response.status}: {_error_message(content)}")
+            raise ServerRefusedError(f"the Kubernetes API returned {response.status}: {_error_message(content)}")
         return json.loads(content)
 
 
@@ -138,7 +138,7 @@ def _in_cluster_client(configuration: Configuration, reason: Exception) -> ApiCl
     try:
         config.load_incluster_config(client_configuration=configuration)
     except config.ConfigException:
-        raise ClusterConfigError(f"no cluster to ask: {reason}; set KUBECONFIG, or give --context") from reason
+        raise ClusterConfigError(f"no usable kubeconfig: {reason}; set KUBECONFIG or pass --context") from reason
     return ApiClient(configuration)
 
 

@@ -57,11 +57,11 @@ def show_explanation(cluster: Cluster, name: str, output: OutputFormat) -> None:
         try:
             plans[replica] = reconstruct_plan(_build_problem(cluster, body, devices, reached), cells)
         except EnsembleError as error:
-            reasons.append(f"copy {replica} cannot be explained: {error}")
+            reasons.append(f"cannot reconstruct the plan of replica {replica}: {error}")
     if not pods and (body.get("status") or {}).get("matrix"):
         plans[0] = reconstruct_plan(*_read_status_matrix(cluster, body))
     if not plans and not reasons:
-        reasons.append("it has no pods")
+        reasons.append("the ensemble has no pods")
     remedies = [*dict.fromkeys(REMEDIES[c["reason"]] for c in _unhealthy_conditions(body) if c["reason"] in REMEDIES)]
     replicas = [{"copy": c, **explanation_document(p)} for c, p in plans.items()]
     document = {"name": name, "reasons": reasons, "copies": replicas, "toDo": remedies}
@@ -70,7 +70,7 @@ def show_explanation(cluster: Cluster, name: str, output: OutputFormat) -> None:
 
 def _describe_problems(body: KubeObject) -> Iterator[str]:
     if is_stale(body):
-        yield "the operator has not seen this spec yet"
+        yield "the operator has not observed the current spec yet"
     for condition in _unhealthy_conditions(body):
         message = unadvised(condition["reason"], condition.get("message", ""))
         yield f"{condition['type']} is {condition['status']}, {condition['reason']}: {message}"
@@ -124,7 +124,7 @@ def _read_status_matrix(cluster: Cluster, body: KubeObject) -> tuple[Problem, Ce
     for row in body["status"]["matrix"]:
         node, cores = nodes.get(row["node"]), re.fullmatch(r"cpu-(\d+)", row["type"])
         if node is None:
-            raise ManifestError(f"node {row['node']}, on which it is planned, is gone")
+            raise ManifestError(f"the plan uses node {row['node']}, which does not exist; wait for a new plan")
         known = {device.name: device for device in node.devices}
         if cores is not None:
             memory = compute_memory_per_core(node) * int(cores[1])
@@ -143,7 +143,7 @@ def _build_problem(
     by_uri = {uri: profile.spec.model.sha256 for profile, uri in profiles if uri}
     digests = {m.name: d for m in spec.members if (d := m.digest or by_uri.get(m.model.uri)) is not None}
     if missing := [m.name for m in spec.members if m.name not in digests]:
-        raise ManifestError(f"no profile tells the digest of {', '.join(missing)}")
+        raise ManifestError(f"no ModelProfile records the digest of {', '.join(missing)}")
     known = parse_model_profiles(select_profiles((profile for profile, _ in profiles), RowSize(spec.row_bytes)))
     return build_problem(spec, digests, devices, known, pairs=True, folds=True)
 
@@ -154,7 +154,8 @@ def _parse_spec(body: KubeObject) -> EnsembleSpec:
     try:
         return InferenceEnsemble.model_validate_json(json.dumps(document), by_alias=True, by_name=False).spec
     except ValidationError as error:
-        raise ManifestError(f"this version does not understand the manifest: {error.errors()[0]['msg']}") from error
+        cause = error.errors()[0]["msg"]
+        raise ManifestError(f"cannot parse the spec: {cause}; upgrade ensemblectl to the operator's version") from error
 
 
 def _list_profiles(cluster: Cluster) -> Iterator[tuple[ModelProfile, str | None]]:
@@ -173,13 +174,13 @@ def _render(body: KubeObject, reasons: list[str], plans: Mapping[int, Plan], rem
     name = body["metadata"]["name"]
     parts: list[RenderableType] = [Text(reason) for reason in reasons]
     for replica, plan in plans.items():
-        title = f"Copy {replica} of {name}, plan {plan.digest}" if len(plans) > 1 else f"Plan {plan.digest} of {name}"
+        title = f"Plan {plan.digest} of {name}" + (f", replica {replica}" if len(plans) > 1 else "")
         parts += [
             "",
             Text(title, style="bold"),
             "",
             render_explanation(plan, gateway_limit=describe_gateway_bottleneck(_parse_spec(body), plan.rate)),
         ]
-    to_do = [Text(f"- {remedy}") for remedy in remedies] or [Text("Nothing: it is as asked for, or on its way there.")]
-    parts += ["", Text("What to do", style="bold"), *to_do]
+    actions = [Text(f"- {remedy}") for remedy in remedies] or [Text("No action is needed.")]
+    parts += ["", Text("What to do", style="bold"), *actions]
     return Group(*parts)

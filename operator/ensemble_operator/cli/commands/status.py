@@ -50,9 +50,9 @@ def _document(body: KubeObject) -> dict[str, Any]:
 
 
 def _render_list(ensembles: list[KubeObject], namespace: str) -> RenderableType:
-    columns = ["name", "ready", "reason", "members", "copies", "devices", "nodes", "rows/s", "observed"]
+    columns = ["name", "ready", "reason", "members", "replicas", "devices", "nodes", "planned rows/s", "observed"]
     rows = [_summary_row(body, body.get("status") or {}) for body in ensembles]
-    return titled_table(f"Ensembles of namespace {namespace}", columns, rows, left=3)
+    return titled_table(f"Ensembles in namespace {namespace}", columns, rows, left=3)
 
 
 def _summary_row(body: KubeObject, status: Mapping[str, Any]) -> list[str]:
@@ -76,7 +76,9 @@ def _render_details(body: KubeObject) -> RenderableType:
     parts.append(titled_table("Conditions", ["type", "status", "reason", "message"], conditions, left=4))
     if status.get("matrix"):
         parts.append(
-            titled_table("Devices", ["node", "device", "type", "uuid", "from", "members"], _matrix_rows(status), left=6)
+            titled_table(
+                "Devices", ["node", "device", "type", "UUID", "source", "members"], _matrix_rows(status), left=6
+            )
         )
     if failure := status.get("lastFailure"):
         where = f"pod {failure['pod']}, container {failure['container']}"
@@ -87,10 +89,10 @@ def _render_details(body: KubeObject) -> RenderableType:
 def _header_lines(body: KubeObject, status: Mapping[str, Any]) -> Iterator[str]:
     name, predicted = body["metadata"]["name"], _format_rates(status)
     yield f"{name}: {status.get('members', '0')} members, " + (
-        f"{status.get('readyReplicas', 0)} of {body['spec'].get('replicas', 1)} copies ready"
+        f"{status.get('readyReplicas', 0)} of {body['spec'].get('replicas', 1)} replicas ready"
     )
     if is_stale(body):
-        yield "the operator has not seen this spec yet; what follows is of an older one"
+        yield "the operator has not observed the current spec yet; this status describes an earlier one"
     yield f"plan {status.get('plan') or _NONE}: {predicted[0]} rows/s predicted, {predicted[1]} observed"
     if status.get("bottleneck"):
         yield f"bottleneck: {status['bottleneck']}"
@@ -99,7 +101,7 @@ def _header_lines(body: KubeObject, status: Mapping[str, Any]) -> Iterator[str]:
     if inventory := status.get("inventory"):
         sources = ", ".join(inventory.get("sources") or ()) or "no source"
         devices, free = inventory.get("devices", 0), inventory.get("free", 0)
-        yield f"could choose from {devices} devices, {free} of them free ({sources})"
+        yield f"inventory: {devices} eligible devices, {free} free ({sources})"
 
 
 def _matrix_rows(status: Mapping[str, Any]) -> list[list[str]]:
@@ -110,4 +112,4 @@ def _matrix_rows(status: Mapping[str, Any]) -> list[list[str]]:
 
 
 def _format_cells(row: Mapping[str, Any]) -> str:
-    return ", ".join(f"{cell['member']} x{cell['batchSize']}" for cell in row.get("cells") or ())
+    return ", ".join(f"{cell['member']} (batch {cell['batchSize']})" for cell in row.get("cells") or ())
