@@ -1,0 +1,34 @@
+name: Test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    name: Lint, types, unit, integration and cluster tests
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache: false
+      - name: Free disk space for torch and the test cluster
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - name: Install the keys that debootstrap needs for the test images
+        run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
+      # The test cluster's nodes need root. The tests also run actionlint on these workflows.
+      - name: Run the tests
+        run: sudo env "PATH=$PATH" .ci/run
