@@ -167,7 +167,7 @@ def test_cascade_is_written_to_flow_mapping_and_json() -> None:
     ("changes", "cause"),
     [
         ({"outputs": [*OUTPUTS, {"name": "label", "datatype": "BYTES", "shape": []}]}, "remove 'label' from `outputs`"),
-        ({"combination": {"predictions": "Values"}}, "expected one output of scores of classes"),
+        ({"combination": {"predictions": "Values"}}, "expected one output"),
         ({"combination": {"cascade": UNDER_LOAD}}, r"got 0.9, expected more than underLoad.agreement, 0.95"),
     ],
 )
