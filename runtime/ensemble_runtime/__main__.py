@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from pydantic import ValidationError
 
-from ensemble_runtime.config import RuntimeConfig, Schema
+from ensemble_runtime.config import Member, RuntimeConfig, Schema
 from ensemble_runtime.config.base import format_path
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelEvictedError, ModelNotCachedError
 from ensemble_runtime.util import termination_message as report
@@ -104,6 +104,13 @@ def _build_parser() -> argparse.ArgumentParser:
 
     for command in (serve, fetch, describe, profile, check, lengths, interference, partition):
         command.add_argument("--cache", type=Path, default=default_cache(), help="folder for fetched models")
+    for command in (fetch, profile, partition):
+        command.add_argument(
+            "--pins",
+            type=Path,
+            metavar="PATH",
+            help="JSON file of digests by URI: fetch adds its downloads, and the others then use the cached files",
+        )
     for command in (serve, profile, partition):
         command.add_argument(
             "--termination-message",
@@ -158,10 +165,24 @@ def _fetch(options: argparse.Namespace) -> int:
             continue
         model, *others = [fetch(source, options.cache, _progress_reporter(member.name)) for source in member.sources]
         fetched += [model, *others]
+        if options.pins is not None:
+            found = {source.uri: file.sha256 for source, file in zip(member.sources, (model, *others), strict=True)}
+            options.pins.write_text(json.dumps(_read_pins(options.pins) | found))
         _emit({"member": member.name, "path": str(model.path), "sha256": model.sha256, "size": model.size})
     if options.cache_mib is not None:
         trim_cache(options.cache, options.cache_mib * 2**20)
     return 0
+
+
+def _read_pins(path: Path | None) -> dict[str, str]:
+    """Return the digests by URI that `fetch --pins` recorded."""
+    return dict(json.loads(path.read_text())) if path is not None and path.exists() else {}
+
+
+def _pin_member(member: Member, path: Path | None) -> Member:
+    """Pin a member's model to the file that was fetched for it, so that loading it needs no credentials."""
+    digest = member.model.sha256 or _read_pins(path).get(member.model.uri)
+    return member.model_copy(update={"model": member.model.model_copy(update={"sha256": digest})})
 
 
 def _describe(options: argparse.Namespace) -> int:
@@ -202,10 +223,16 @@ def _profile(options: argparse.Namespace) -> int:
     from ensemble_runtime.profiling.profiler import ProfileRequest, profile
 
     request = _read_document(options.document, ProfileRequest)
+    members = tuple(_pin_member(member, options.pins) for member in request.members)
+    # The profiles of a member that the manifest does not pin are keyed by its file's digest alone.
+    keys = {new.digest: new.model.sha256 for old, new in zip(request.members, members, strict=True) if not old.digest}
+    request = request.model_copy(update={"members": members})
     no_memory = {device.name: 0 for device in request.devices}  # memory needs are unknown until profiled
     request = request.model_copy(update={"devices": discovery.resolve_slots(request.devices, no_memory)})
     measured: dict[tuple[object, ...], dict[str, Any]] = {}
     for record in profile(request, options.cache):
+        if key := keys.get(record.get("digest")):
+            record["digest"] = key
         _emit(record)
         if "seconds" in record:
             # Written after every record, so that partial results survive an OOM kill of the container.
@@ -253,6 +280,7 @@ def _partition(options: argparse.Namespace) -> int:
     from ensemble_runtime.partition.report import PROFILE_KEYS, PartitionRequest, report_partitions
 
     request = _read_document(options.document, PartitionRequest)
+    request = request.model_copy(update={"member": _pin_member(request.member, options.pins)})
     if request.simulated is None:
         first, second = discovery.resolve_slots(request.devices, {device.name: 0 for device in request.devices})
         request = request.model_copy(update={"devices": (first, second)})
