@@ -72,7 +72,7 @@ def test_plan_reports_gateway_bottleneck(ensemblectl: Run, manifest: Path, setti
     assert (
         "1 gateway can read about 30,000 rows/s; 6 would do" in json.loads(done.stdout).get("wayIn", "")
     ) is is_limited
-    assert ("way in: " in ensemblectl("plan", manifest).stdout) is is_limited
+    assert ("gateway: " in ensemblectl("plan", manifest).stdout) is is_limited
 
 
 def test_what_if_plans_for_hypothetical_devices(ensemblectl: Run, manifest: Path) -> None:

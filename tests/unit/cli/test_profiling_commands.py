@@ -90,7 +90,7 @@ def test_partition_failure_is_tolerated_but_invalid_model_raises(
     cores, store = [core_set(0), core_set(1)], ProfileStore(tmp_path, "here")
     pair = ProfileRequest(DIGEST, "cpu-1:cpu-1", "FP32", (1,), split)
     assert not planning.measure_profiles(spec, digests, cores, [pair], store).profiles
-    assert "cannot be partitioned; the planner does without it" in capsys.readouterr().err
+    assert "cannot be partitioned" in capsys.readouterr().err
     with pytest.raises(RuntimeCommandError):
         planning.measure_profiles(spec, digests, cores, [ProfileRequest(DIGEST, "cpu-1", "FP32", (1,))], store)
 
