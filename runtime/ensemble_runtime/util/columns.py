@@ -115,6 +115,17 @@ def map_columns(
     Raises:
         DataError: The mapping is ambiguous or impossible, or a column has invalid values.
     """
+    parts = select_columns(inputs, arrays, chosen, warn)
+    used = {name for part in parts.values() for name in part}
+    if unused := [name for name in chosen or arrays if name not in used]:
+        warn(f"ignored columns: {_format_names(unused)}")
+    return {x.name: _assemble_input(x, parts[x.name], arrays) for x in inputs}
+
+
+def select_columns(
+    inputs: Sequence[TableInput], arrays: Arrays, chosen: Sequence[str] = (), warn: Warn = ignore_warning
+) -> dict[str, list[str]]:
+    """Return the names of the arrays that each input reads; see `map_columns`. Ignored columns cause no warning."""
     if unknown := [name for name in chosen if name not in arrays]:
         raise DataError(f"--columns: there is no '{unknown[0]}'; the data has {_format_names(arrays)}")
     columns = {name: arrays[name] for name in chosen or arrays}
@@ -131,15 +142,12 @@ def map_columns(
             wanted = [name for tensor in lacking for name in tensor.columns or [tensor.name]]
             matches = find_columns(wanted, columns)
             raise _missing_columns_error([name for name in wanted if name not in matches], columns)
-    used = {name for part in parts.values() for name in part}
-    if unused := [name for name in columns if name not in used]:
-        warn(f"ignored columns: {_format_names(unused)}")
     for x in inputs:
         if len(x.columns or ()) > 1 and not chosen and not find_columns(x.columns or (), parts[x.name]):
             warn(
                 f"the data does not name the columns of '{x.name}'; taken by position: {_format_names(x.columns or ())}"
             )
-    return {x.name: _assemble_input(x, parts[x.name], columns) for x in inputs}
+    return parts
 
 
 def _find_input(tensor: TableInput, columns: Arrays, own: str | None) -> list[str]:
