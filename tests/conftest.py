@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib.util
 import os
 import sys
@@ -36,6 +37,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.path.is_relative_to(CLUSTER_TESTS):
             item.add_marker(pytest.mark.cluster)
+
+
+def pytest_configure() -> None:
+    """Collect garbage less often: collection imports millions of objects with torch and transformers."""
+    gc.set_threshold(50_000)
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the imported modules from later collections."""
+    gc.freeze()
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeScheduling:

@@ -20,7 +20,7 @@ from ensemble_runtime.config.base import format_path
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelEvictedError, ModelNotCachedError
 from ensemble_runtime.util import termination_message as report
 from ensemble_runtime.util.logs import log_to_stderr
-from ensemble_runtime.util.optional_dependencies import install_hint
+from ensemble_runtime.util.optional_dependencies import install_hint, reduce_garbage_collection
 
 PROGRESS_SECONDS = 1.0
 """Interval between the progress records of `fetch`."""
@@ -32,6 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one subcommand and return its exit code (see `ensemble_runtime.errors`)."""
     options = _build_parser().parse_args(arguments)
     log_to_stderr(options.log_level)
+    reduce_garbage_collection()
     try:
         return int(options.command(options))
     except EnsembleError as error:

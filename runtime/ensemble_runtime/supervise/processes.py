@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import signal
@@ -16,6 +17,7 @@ from ensemble_runtime.shm.codes import FAILED, LOADING, READY, WARMING
 from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_parent
 
 logger = logging.getLogger(__name__)
+_GATEWAY_GC_THRESHOLD = 700
 
 COMBINER, FORK_SERVER = "combiner", "forge"  # released as metric labels
 """Roles other than the gateways'. A prediction process's role is its number."""
@@ -36,6 +38,8 @@ def run_child(parent: int, main: Callable[[], int], *, is_gateway: bool = False)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGTERM, signal.SIG_DFL if is_gateway else signal.SIG_IGN)
         die_with_parent(parent)
+        if is_gateway:  # request bodies in reference cycles must be freed soon
+            gc.set_threshold(_GATEWAY_GC_THRESHOLD)
         code = main()
     except EnsembleError as error:
         logger.error("process failed", extra={"error": str(error)})

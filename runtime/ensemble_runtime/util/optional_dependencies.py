@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 import sys
 from collections.abc import Callable
@@ -28,6 +30,8 @@ EXTRAS = {
     "torch": ("torch",),
 }
 """Top-level modules, by the extra that installs them."""
+_GC_THRESHOLD = 20_000
+"""Net allocations of containers between young collections. Python's default is 700 or 2,000."""
 
 
 def install_hint(error: ImportError) -> str | None:
@@ -37,12 +41,19 @@ def install_hint(error: ImportError) -> str | None:
     return f"{module} is not installed; pip install 'ensemblectl[{extra}]'" if extra else None
 
 
+def reduce_garbage_collection() -> None:
+    """Collect garbage less often, and not at exit. By default, that takes a third of the time of importing torch."""
+    gc.set_threshold(_GC_THRESHOLD)
+    atexit.register(gc.freeze)
+
+
 def run_main(module: str, name: str) -> None:
     """Run a module's `main`, and exit with an install hint if an optional dependency is missing.
 
     OpenBLAS is limited to one thread: the problems solved here are too small to gain from more.
     """
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # before numpy is imported
+    reduce_garbage_collection()
     try:
         main: Callable[[], None] = import_module(module).main
         main()
