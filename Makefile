@@ -35,11 +35,11 @@ demo: $(DEMO_READY) ## Train five members, serve them as one ensemble, show what
 	$(BIN)/python examples/digits/demo.py
 
 test: lint typecheck ## Check style, types and layers, then run the unit and integration tests
-	$(BIN)/pytest tests/integration tests/unit --numprocesses 3 --durations 10 -m "not (slow or hub or browser or proxy)"
+	$(BIN)/pytest tests/integration tests/unit --numprocesses 3 --durations 10 -m "not (slow or hub or browser or proxy or extended)"
 
-test-system: announce $(DEV_READY) ## Run the cluster, browser and proxy tests (needs root, Go, Chromium and nginx)
+test-system: announce $(DEV_READY) ## Run the cluster, browser, proxy and extended tests (needs root, Go, Chromium and nginx)
 	$(ENCLOSED) $(BIN)/pytest tests/cluster tests/integration tests/unit --numprocesses 3 --durations 10 \
-		-m "(cluster or browser or proxy) and not slow"
+		-m "(cluster or browser or proxy or extended) and not (slow or hub)"
 
 test-all: test test-system ## Run both of the above
 

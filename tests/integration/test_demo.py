@@ -14,7 +14,7 @@ import yaml
 
 DIGITS = Path(__file__).parents[2] / "examples" / "digits"
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
@@ -81,6 +81,7 @@ def test_ensemble_beats_every_member(models: Path, folder: Path) -> None:
     assert re.search(r"Cascade: the same digits for \d+% of the device time", run.stdout.splitlines()[-1])
 
 
+@pytest.mark.slow
 def test_demo_fails_if_ensemble_is_no_better(models: Path) -> None:
     manifest = read(models / "ensemble.yaml")
     for member in manifest["spec"]["members"]:

@@ -75,6 +75,7 @@ def points(prepared: PlanningInput) -> list[Point]:
     return [point for profile in prepared.profiles.profiles.values() for point in profile.points]
 
 
+@pytest.mark.extended
 def test_only_missing_fusion_costs_are_measured_once(manifest: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = prepare_planning(manifest, [])
     assert make_plan(first.problem).problem.folded == (("0", "1", "2"),)
@@ -99,6 +100,7 @@ def check_reports_show_fusion(manifest: Path, known: PlanningInput) -> None:
     assert "ms a further fold" in shown.getvalue()
 
 
+@pytest.mark.extended
 def test_added_batch_size_gets_a_fusion_cost(manifest: Path) -> None:
     """The size may come from another ensemble's profile, or from an interrupted measurement."""
     prepare_planning(manifest, [])

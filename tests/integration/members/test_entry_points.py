@@ -119,6 +119,7 @@ def test_profile_writes_records_to_termination_message(request_for, onnx_mlp, tm
     assert unpack(message.read_text()) == [record for record in records if "digest" in record][2:]
 
 
+@pytest.mark.extended
 def test_partition_writes_profile_to_termination_message(onnx_mlp, tmp_path):
     """Under a CPU quota the slots get no exclusive cores, and profiling still works."""
     slots = [Device(name=f"cpu{i}", kind="CPU", type="cpu-1", memory_bytes=1) for i in (0, 1)]
@@ -145,6 +146,7 @@ def test_failure_is_written_to_termination_message(request_for, tmp_path):
     assert finished.stderr.splitlines()[-1] == f"ensemble-runtime: {message.read_text()}"
 
 
+@pytest.mark.extended
 def test_profiled_bytes_cover_weights_and_working_memory(request_for, wide):
     request = request_for((1, 8), classes=WIDE, features=WIDE, m=wide)
     _, _, one, many = [record for record in lines(run("profile", "/dev/stdin", document=request)) if "digest" in record]

@@ -33,6 +33,7 @@ def stubs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
         pytest.param("test_fusion.py", "rows-pt and not pt2", id="traced folds", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.extended
 def test_gpu_tests_pass_on_stubs(stubs: dict[str, str], file: str, which: str) -> None:
     """Tests that measure time are excluded."""
     own = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}

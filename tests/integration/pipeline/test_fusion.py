@@ -79,7 +79,13 @@ async def one_spoils_a_row(client: Any) -> None:
     await client.settled()
 
 
-@pytest.mark.parametrize("fold", [["moody", "steady", "other"], ["steady", "moody"], ["moody", "other"]])
+@pytest.mark.parametrize(
+    "fold",
+    [
+        ["steady", "moody"],
+        *(pytest.param(x, marks=pytest.mark.slow) for x in (["moody", "steady", "other"], ["moody", "other"])),
+    ],
+)
 def test_nan_from_one_fused_member_does_not_fail_the_others(
     run: Callable[..., Any], on_cores: Callable[..., Any], fold: list[str]
 ) -> None:

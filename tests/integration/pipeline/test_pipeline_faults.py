@@ -179,6 +179,7 @@ async def killed_behind_a_slow_batch(client: Any) -> tuple[bool, int, int]:
     return same_batch, held, client.cells("slow")[0].restarts
 
 
+@pytest.mark.extended
 def test_restarted_gateway_does_not_wait_for_running_batch(
     run: Callable[..., Any], simulated: Callable[..., Any]
 ) -> None:

@@ -100,6 +100,7 @@ async def faulty_stack(client: Any) -> None:
     assert not await send_with_faults(client, [none] * 6, stacked)
 
 
+@pytest.mark.extended
 def test_faulty_stacking_model_fails_only_triggering_requests(
     run: Callable[..., Any], on_cores: Callable[..., Any]
 ) -> None:
@@ -131,6 +132,7 @@ async def overwritten(client: Any, role: str, file: Path, right: bytes, other: b
 @pytest.mark.parametrize(
     ("role", "name", "other"), [("steady", "steady", "spoiler"), ("combiner", "stacked", "steady")], ids=str
 )
+@pytest.mark.extended
 def test_model_overwritten_while_serving_is_not_loaded(
     run: Callable[..., Any],
     on_cores: Callable[..., Any],
@@ -159,6 +161,7 @@ async def scheduling(client: Any) -> None:
         await client.ask(row)
 
 
+@pytest.mark.extended
 def test_workers_use_sched_batch_under_load(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
     run(on_cores({"moody": {"file": "moody"}}), "scheduling")
 

@@ -114,6 +114,7 @@ def test_cascade_gives_full_ensemble_class_with_less_work(
         ("PerCell", "combiner", FOLDS),
     ],
 )
+@pytest.mark.extended
 def test_process_death_changes_no_output(
     serve: Callable[..., Any], cascade: dict[str, Any], hosting: str, role: str, folds: list[list[str]]
 ) -> None:

@@ -165,6 +165,7 @@ def test_hosting_sets_the_number_of_processes(
     assert len(processes(server)) == count
 
 
+@pytest.mark.extended
 def test_ensemble_spans_gpu_and_cpu(serve: Serve, ensemble: Any, check: Any) -> None:
     core = {"name": "cpu0", "kind": "CPU", "type": "cpu-1", "memoryBytes": 2**30, "cores": [0]}
     places = [("gpu0", "m0"), ("cpu0", "m1"), ("cpu0", "m0")]

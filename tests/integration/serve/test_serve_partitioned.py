@@ -109,6 +109,7 @@ def test_partitioned_member_serves_and_restarts(serve: Serve, stack: Path, parti
     server.assert_gone()
 
 
+@pytest.mark.extended
 def test_partitioned_member_outputs_are_converted_for_combination(serve: Serve, stack: Path) -> None:
     config = on_two_cores(stack, SECOND_ONLY)
     config["members"][0]["predictions"] = "Logits"
@@ -119,6 +120,7 @@ def test_partitioned_member_outputs_are_converted_for_combination(serve: Serve, 
     np.testing.assert_allclose(serve(config).infer(x), expected, rtol=1e-5)
 
 
+@pytest.mark.extended
 def test_hung_second_process_restarts_cell_with_same_file(serve: Serve, stack: Path) -> None:
     server = serve(on_two_cores(stack, SECOND_ONLY) | {"serving": {"memberTimeoutMs": 1000}})
     original = stack.read_bytes()

@@ -171,6 +171,7 @@ def test_quorum_is_not_ready_while_member_can_still_fail_startup(start: Any, con
     assert runtime.process.wait(60) == 73
 
 
+@pytest.mark.extended
 def test_quorum_head_waits_for_starting_shard_but_not_absent_one(start: Any, configs: Any) -> None:
     shard = still_loading(start, configs.shard({"m3": "endless"}, serving={"hosting": "PerCell"}))
     os.kill(shard.pid("m3@cpu"), signal.SIGSTOP)  # spares a core

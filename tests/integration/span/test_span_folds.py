@@ -42,6 +42,7 @@ def laid_out(configs: Any, layout: str) -> tuple[dict[str, Any], dict[str, Any]]
         pytest.param("a head that knows of none", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.extended
 def test_fused_outputs_match_members_while_processes_die(layout: str, start: Any, configs: Any, models: Any) -> None:
     shard, head = (start(config).ready() for config in laid_out(configs, layout))
 

@@ -100,6 +100,7 @@ def test_slow_minimum_memory_schedule_is_retried_with_tighter_target(
     assert len(predictions) <= 1 + planning.MAX_REPLANS
 
 
+@pytest.mark.extended
 def test_replan_succeeds_when_latency_limit_is_missed(
     small_stack: Graph, two_cores: Devices, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -223,6 +224,7 @@ def failing(error: EnsembleError, times: int) -> Callable[..., float]:
 
 @pytest.mark.usefixtures("nothing_held")
 @pytest.mark.parametrize("times", [1, 1 + planning.MAX_REPLANS])
+@pytest.mark.extended
 def test_out_of_memory_during_execution_replans_with_smaller_budget(
     small_stack: Graph, tmp_path: Path, two_cores: Devices, monkeypatch: pytest.MonkeyPatch, times: int
 ) -> None:
@@ -272,6 +274,7 @@ def test_placement_on_second_device_includes_process_overhead(
     assert record["seconds"] == record["measuredMs"] / 1000, "includes the signaling between devices"
 
 
+@pytest.mark.extended
 def test_member_over_latency_limit_serves_with_warning(
     small_stack: Graph, tmp_path: Path, two_cores: Devices, caplog: pytest.LogCaptureFixture
 ) -> None:
