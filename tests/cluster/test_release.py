@@ -82,7 +82,7 @@ def test_chart_and_install_yaml_name_the_released_images(dist: Path) -> None:
 def test_install_yaml_installs_into_an_empty_cluster(dist: Path, tmp_path: Path) -> None:
     programs = require(*CONTROL_PLANE)
     with ControlPlane(programs, tmp_path) as plane:
-        plane.kubectl("apply", "--server-side", "-f", str(dist / "install.yaml"))
+        plane.kubectl("apply", "--server-side", "-f", str(dist / "install.yaml"), namespace="ensembles")
         plane.kubectl("wait", "crd/inferenceensembles.ensembles.dev", "--for=condition=Established")
         plane.kubectl("apply", "-f", str(ROOT / "examples/kubernetes/digits-cpu.yaml"), namespace="default")
         (deployment,) = json.loads(plane.kubectl("get", "deployments", "-o", "json", namespace="ensembles"))["items"]

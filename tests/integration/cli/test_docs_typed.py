@@ -227,6 +227,7 @@ def find_output(printed: dict[str, str], fragment: str) -> str:
     return output
 
 
+@pytest.mark.extended
 def test_first_tutorial(empty_terminal: Terminal) -> None:
     printed = empty_terminal.follow(FIRST_TUTORIAL)
     outputs = {output["name"]: output["data"] for output in json.loads(find_output(printed, "curl"))["outputs"]}
@@ -251,6 +252,7 @@ def test_exempt_commands_appear_in_docs() -> None:
     assert all(any(command.startswith(prefix) for command in commands) for prefix in TYPED_ELSEWHERE)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("page", sorted({command.page for command in MINE}))
 def test_page_commands_run_in_order(page: str, terminal: Terminal) -> None:
     if page == "docs/design/partitioning.md" and len(os.sched_getaffinity(0)) < 2:
