@@ -1,6 +1,6 @@
 apiVersion: v2
 name: ensembles
-description: Serves ensembles of deep networks. The operator plans which device runs which member, and keeps it so.
+description: A Kubernetes operator that profiles model ensembles, places them on GPUs and CPUs, and serves them.
 type: application
 version: 0.1.0
 appVersion: 0.1.0

@@ -1,148 +1,183 @@
-# Every value, with its default. values.schema.json refuses whatever is not here.
+# Default values. values.schema.json rejects unknown keys.
 
-# Whether this chart is installed as a part of another one, for that one's `condition`; nothing here reads it.
+# For the `condition` of a parent chart. This chart does not read it.
 enabled: true
 
-# What charts above this one state besides is left alone.
+# Values shared with a parent chart. Other keys under `global` are ignored.
 global:
-  # Registry of all images that name none of their own. The images are built from operator/Dockerfile and
-  # runtime/Dockerfile; see docs/how-to/install.md.
+  # Registry of all images that do not set their own.
   imageRegistry: localhost
-  # Secrets that all pods of this chart are pulled with: [name], or [{name: name}]. Those of an ensemble are in its spec.placement.
+  # Pull Secrets of the chart's own pods, as [name] or [{name: name}]. Ensembles use spec.placement.imagePullSecrets.
   imagePullSecrets: []
 
-# The operator's image. A digest (sha256:...) wins over the tag; the tag is by default the chart's appVersion.
+# The operator's image.
 image:
+  # Registry. Default: global.imageRegistry.
   registry: ""
+  # Repository.
   repository: ensemble-operator
+  # Tag. Default: the chart's appVersion.
   tag: ""
+  # Digest (sha256:...). It takes precedence over the tag.
   digest: ""
+  # Image pull policy.
   pullPolicy: IfNotPresent
 
-# The images that the pods of ensembles run.
+# The images of the ensembles' pods.
 runtime:
-  # ONNX members on CPUs: ONNX Runtime alone.
+  # The small image, for ONNX members on CPUs.
   onnx:
+    # Registry. Default: global.imageRegistry.
     registry: ""
+    # Repository.
     repository: ensemble-runtime
+    # Tag. Default: the chart's appVersion, followed by -onnx.
     tag: ""
+    # Digest. It takes precedence over the tag.
     digest: ""
-  # All formats, CPUs and GPUs: torch and CUDA besides.
+  # The image with PyTorch and CUDA, for all other members and for GPUs.
   full:
+    # Registry. Default: global.imageRegistry.
     registry: ""
+    # Repository.
     repository: ensemble-runtime
+    # Tag. Default: the chart's appVersion, followed by -full.
     tag: ""
+    # Digest. It takes precedence over the tag.
     digest: ""
+  # Pull policy of both images.
   pullPolicy: IfNotPresent
-  # Platforms that both are built for, e.g. [linux/amd64, linux/arm64]: no pod goes to other nodes. Empty: the one that
-  # the operator runs on.
+  # Platforms of both images, e.g. [linux/amd64, linux/arm64]. Other nodes are not used. Default: the operator's platform.
   platforms: []
 
-# User and group of all pods. Fixed: 65532. Assigned: none is named, the namespace gives them. Auto: Assigned on OpenShift.
+# Number of operator pods. One is elected leader, and the others are standbys for high availability.
+replicaCount: 1
+
+# User and group of all pods. Fixed: 65532. Assigned: the namespace assigns them. Auto: Assigned on OpenShift, else Fixed.
 userIds: Auto
 
-# Cluster: ensembles in all namespaces. Namespace: those of the release's namespace alone, with a Role and no ClusterRole;
-# nodes cannot be read then, and `inventory` has to state them.
+# Cluster: read nodes and pods cluster-wide. Namespace: manage only the release's namespace, without a ClusterRole; this
+# requires a static inventory.
 scope: Cluster
 
+# With scope Cluster, manage ensembles in these namespaces only, and grant write access nowhere else. Default: all namespaces.
+watchNamespaces: []
+
+# How ensembles in different namespaces are ranked. PriorityClass: by the PriorityClass of their pods, and victims are evicted
+# within their disruption budgets. SpecPriority: by spec.priority, and victims are deleted; only for tenants who trust each other.
+crossNamespacePreemption: PriorityClass
+
 inventory:
-  # Nodes and GPUs as stated here instead of as read from nodes and ResourceSlices: for installs that may not read those,
-  # and for nodes without labels. [{name, gpus: {type, count, memoryMib}, cores, memoryMib}]
+  # A static list of nodes and GPUs, which overrides node labels and ResourceSlices.
+  # [{name, gpus: {type, count, memoryMib}, cores, memoryMib}]
   static: []
-  # Pools that an autoscaler adds nodes to, also from zero: what a node of each would have; see docs/design/inventory.md.
+  # Node pools that an autoscaler can scale up, also from zero.
   # [{name, labels, taints, gpus: {type, count, memoryMib}, cores, memoryMib, price, spot, maxNodes}]
   pools: []
-  # Both in a ConfigMap that somebody else writes: its name, in the release's namespace. It has the keys nodes.yaml and
-  # pools.yaml, or one of them, and the label app.kubernetes.io/part-of=ensembles.
+  # An existing ConfigMap in the release's namespace that replaces `static` and `pools`. It needs the key nodes.yaml or
+  # pools.yaml, and the label app.kubernetes.io/part-of=ensembles.
   existingConfigMap: ""
 
 modelCache:
-  # A PersistentVolumeClaim of this name, in the namespace of each ensemble, keeps fetched models for all its pods; see
-  # docs/how-to/install.md for one that is a folder on each node. Empty: each pod fetches for itself.
+  # PersistentVolumeClaim that caches downloaded models. It must exist in each ensemble's namespace. Default: a cache per pod.
   claimName: ""
-  # Most MiB that fetched models take; those that were used longest ago go, never one in use. 0: no limit.
+  # Size limit of the cache in MiB, or 0 for none. The least recently used models are evicted, unless they are in use.
   maxMib: 0
 
-# The operator's settings: each is one environment variable, ENSEMBLES_DEBOUNCE_SECONDS and so on.
+# Operator settings. Each becomes an environment variable, e.g. ENSEMBLES_DEBOUNCE_SECONDS.
 settings:
-  # How long to gather changes before a cycle looks at them.
+  # Seconds to collect changes before a reconcile cycle starts.
   debounceSeconds: 0.1
-  # Namespace of the Lease by which one operator looks after a whole cluster: the same for all releases; by default kube-system.
+  # Namespace of the cluster-wide leader election Lease. It must be the same for all releases. Default: kube-system.
   leaseNamespace: ""
-  # How often everything is listed again, in case a watch went deaf.
+  # Seconds between full relists, in case a watch missed events.
   resyncSeconds: 600
-  # Most time to plan in one cycle; then the best plans so far count.
+  # Planning time limit per cycle in seconds. The best plans so far are then used.
   planSeconds: 20
-  # Most pods that one cycle may delete; the rest waits for the next.
+  # Maximum number of pods that one cycle deletes.
   maxPodChanges: 100
-  # How long pods wait for a node of a pool before others are tried.
+  # Seconds to wait for a node pool to scale up before trying others.
   nodePatienceSeconds: 600
-  # Memory of each GPU that no member gets: driver and CUDA context.
+  # Memory of each GPU that is reserved for the driver and the CUDA context, in MiB.
   gpuReserveMib: 600
   # DRA drivers that publish GPUs besides gpu.nvidia.com, in JSON, e.g. '{"gpu.example.com": {"product": "model"}}'.
   draDrivers: "{}"
-  # DEBUG, INFO, WARNING or ERROR.
+  # Log level: DEBUG, INFO, WARNING or ERROR.
   logLevel: INFO
-  # json (one object a line) or text.
+  # Log format: json (one object per line) or text.
   logFormat: json
 
 ports:
-  # /healthz
+  # Port of the operator's /healthz endpoint.
   liveness: 8080
-  # /metrics
+  # Port of the operator's /metrics endpoint.
   metrics: 8081
 
 crds:
   # Install and upgrade the CustomResourceDefinitions with the chart.
   install: true
-  # Leave them, and with them every ensemble, when the chart is uninstalled.
+  # Keep the CRDs, and with them all ensembles, when Helm uninstalls the chart or Argo CD prunes or deletes it.
   keep: true
 
 rbac:
+  # Create the operator's RBAC roles and bindings.
   create: true
-  # Let the cluster's own roles view, edit and admin see, and write, ensembles.
+  # Aggregate permissions for ensembles into the built-in roles view, edit and admin.
   aggregate: true
 
 serviceAccount:
+  # Create the operator's ServiceAccount.
   create: true
-  # By default the release's full name.
+  # Name of the ServiceAccount. Default: the release's full name.
   name: ""
+  # Annotations of the ServiceAccount.
   annotations: {}
 
+# Monitoring. The monitors and the rule require the Prometheus operator.
 metrics:
-  # What the Prometheus operator reads; it has to be there before these are turned on.
   serviceMonitor:
+    # Create a ServiceMonitor for the operator.
     enabled: false
+    # Scrape interval.
     interval: 30s
+    # Additional labels, by which Prometheus selects the monitor.
     labels: {}
-  # For the pods of the ensembles.
   podMonitor:
+    # Create a PodMonitor for the ensembles' pods.
     enabled: false
+    # Scrape interval.
     interval: 15s
+    # Additional labels, by which Prometheus selects the monitor.
     labels: {}
   prometheusRule:
+    # Create a PrometheusRule with the alerts.
     enabled: false
+    # Additional labels, by which Prometheus selects the rule.
     labels: {}
-  # ConfigMaps that Grafana's sidecar finds by this label.
   dashboards:
+    # Create ConfigMaps with the Grafana dashboards.
     enabled: false
+    # Labels by which Grafana's sidecar finds the ConfigMaps.
     labels:
       grafana_dashboard: "1"
+    # Annotations of the ConfigMaps, e.g. for the dashboard folder.
     annotations: {}
 
 networkPolicy:
+  # Create a NetworkPolicy for the operator's pods.
   enabled: false
-  # Who may read /metrics; empty: all pods. A list of NetworkPolicyPeers.
+  # NetworkPolicyPeers that may read /metrics. Default: all pods.
   metricsFrom: []
-  # Where pods ask for names; OpenShift's answers on 5353.
+  # DNS ports. OpenShift uses 5353.
   dnsPorts: [53, 5353]
-  # Where API servers listen behind their Service.
+  # Target ports of the API server's Service.
   apiServerPorts: [443, 6443, 8443]
 
 podDisruptionBudget:
-  # Allows no voluntary eviction of the operator; ensembles keep serving without it, so most clusters need none.
+  # Create a PodDisruptionBudget that keeps one operator pod running. With a single replica, it blocks node drains.
   enabled: false
 
+# Resources of the operator's container.
 resources:
   requests:
     cpu: 100m
@@ -150,8 +185,9 @@ resources:
   limits:
     memory: 1Gi
 
+# Node selector of the operator's pods.
 nodeSelector: {}
-# A node that is lost keeps the operator for half a minute instead of Kubernetes' five: nobody else moves ensembles.
+# Tolerations of the operator's pods. The default moves the operator off a lost node after 30 seconds instead of 5 minutes.
 tolerations:
   - key: node.kubernetes.io/unreachable
     operator: Exists
@@ -161,14 +197,20 @@ tolerations:
     operator: Exists
     effect: NoExecute
     tolerationSeconds: 30
+# Affinity of the operator's pods.
 affinity: {}
+# PriorityClass of the operator's pods.
 priorityClassName: ""
+# Additional labels of the operator's pods.
 podLabels: {}
+# Annotations of the operator's pods.
 podAnnotations: {}
-# More of the operator's container, in the words of Kubernetes.
+# Additional environment variables of the operator's container.
 extraEnv: []
+# Additional volumes of the operator's pods.
 extraVolumes: []
+# Additional volume mounts of the operator's container.
 extraVolumeMounts: []
 
-# Whole objects to install besides; strings are templates.
+# Additional objects to install. Strings in them are rendered as templates.
 extraObjects: []

@@ -1,4 +1,4 @@
-# What must alert, and what must not; run by promtool beside the rendered rules.
+# Unit tests of the alerts, which promtool runs on the rendered rules.
 rule_files: [rules.yaml]
 evaluation_interval: 1m
 tests:
@@ -18,15 +18,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, namespace: a, ensemble: dead}
             exp_annotations:
-              summary: Ensemble a/dead answers no request.
-              description: None of its copies has had a worker ready for every member for 5 minutes.
+              summary: Ensemble a/dead has no ready replica.
+              description: It cannot serve requests. Its conditions in `kubectl describe ie` give the reason.
       - eval_time: 15m
         alertname: EnsembleFailing
         exp_alerts:
           - exp_labels: {severity: critical, namespace: a, ensemble: dead}
             exp_annotations:
-              summary: More than 1 % of the requests to a/dead fail.
-              description: The label reason of ensemble_inference_request_failure_total tells members' failures from time-outs.
+              summary: More than 1% of the requests to a/dead fail.
+              description: The reason label of ensemble_inference_request_failure_total distinguishes member failures from timeouts.
       - {eval_time: 15m, alertname: EnsembleOperatorAbsent, exp_alerts: []}
       - {eval_time: 15m, alertname: EnsembleOperatorStuck, exp_alerts: []}
   - interval: 1m
@@ -38,12 +38,41 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, namespace: ops, verb: list, kind: Node}
             exp_annotations:
-              summary: The ensemble operator may not list Node.
-              description: Its role is not that of the chart's version; upgrade the chart, or restore its rbac.
+              summary: The ensemble operator is forbidden to list Node.
+              description: Check its RBAC permissions against the chart, and the namespace's quotas and admission policies.
       - eval_time: 15m
         alertname: EnsembleOperatorAbsent
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: There is no ensemble operator.
-              description: What serves goes on serving; changes, lost nodes and lost pods are not looked after.
+              summary: The ensemble operator is down.
+              description: Running pods keep serving, but changes are not applied, lost pods are not replaced, and drains may block.
+  # An ensemble without pods, a suspended one, a degraded one, and an operator with a standby.
+  - interval: 1m
+    input_series:
+      - {series: 'ensembles_operator_ensemble_ready{namespace="a", ensemble="podless"}', values: "0x60"}
+      - {series: 'ensembles_operator_ensemble_desired_replicas{namespace="a", ensemble="podless"}', values: "1x60"}
+      - {series: 'ensembles_operator_ensemble_ready_replicas{namespace="a", ensemble="podless"}', values: "0x60"}
+      - {series: 'ensembles_operator_ensemble_ready{namespace="a", ensemble="suspended"}', values: "0x60"}
+      - {series: 'ensembles_operator_ensemble_desired_replicas{namespace="a", ensemble="suspended"}', values: "0x60"}
+      - {series: 'ensembles_operator_ensemble_ready{namespace="a", ensemble="half"}', values: "1x60"}
+      - {series: 'ensembles_operator_ensemble_desired_replicas{namespace="a", ensemble="half"}', values: "2x60"}
+      - {series: 'ensembles_operator_ensemble_ready_replicas{namespace="a", ensemble="half"}', values: "1x60"}
+      - {series: 'ensembles_operator_last_cycle_timestamp_seconds{namespace="ops", pod="leader"}', values: "0+60x60"}
+      - {series: 'ensembles_operator_last_cycle_timestamp_seconds{namespace="ops", pod="standby"}', values: "0x60"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: EnsembleNotReady
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: a, ensemble: podless}
+            exp_annotations:
+              summary: Ensemble a/podless has no ready replica.
+              description: It cannot serve requests. Its conditions in `kubectl describe ie` give the reason.
+      - eval_time: 40m
+        alertname: EnsembleReplicasMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, ensemble: half}
+            exp_annotations:
+              summary: Ensemble a/half has fewer ready replicas than desired.
+              description: Its Degraded and Planned conditions give the reason.
+      - {eval_time: 55m, alertname: EnsembleOperatorStuck, exp_alerts: []}

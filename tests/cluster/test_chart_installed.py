@@ -82,7 +82,7 @@ def test_the_operators_pod_is_allowed_where_security_is_restricted(kwok: Kwok, h
 
 def single(space: Space) -> bool:
     made = space.made("digits")
-    return not made["poddisruptionbudgets"] and len(made["configmaps"]) == len(made["pods"]) == 1
+    return len(made["configmaps"]) == len(made["pods"]) == 1
 
 
 def granted(objects: list[Object]) -> set[tuple[str, str]]:
@@ -105,7 +105,7 @@ def test_role_grants_exactly_the_needed_permissions(
         space.apply("digits", replicas=2, devices={"kinds": ["GPU"], "max": 1})
         space.wait("digits")
         space.apply("digits", replicas=1, devices={"kinds": ["GPU"], "max": 1})
-        wait_for(lambda: single(space), "one copy, and no budget")
+        wait_for(lambda: single(space), "one replica")
         before = space.made("digits")
         space.apply("digits", {"a": 2.0, "b": 1.0}, replicas=1, devices={"kinds": ["GPU"], "max": 1})
         wait_for(
@@ -156,6 +156,46 @@ def test_namespaced_operator_stays_in_its_namespace(kwok: Kwok, installer: Helm,
     asked = plane.requests(user, since=mark)
     assert not [request for request in asked if request.code == 403]
     assert {request.namespace for request in asked if request.resource.startswith("pods")} == {release}
+    installer.uninstall("ens", release)
+
+
+@pytest.mark.slow
+def test_operator_with_listed_namespaces_writes_only_there(kwok: Kwok, installer: Helm, nodes: list[str]) -> None:
+    """It counts the GPUs of other namespaces' pods, and survives the loss of a listed namespace."""
+    plane = kwok.plane
+    release = plane.namespace()
+    first, second, other = (Space(plane, plane.namespace()) for _ in range(3))
+    values = {"watchNamespaces": [first.namespace, second.namespace], "settings": {"debounceSeconds": 0.05}}
+    installer.install("ens", release, values)
+    user, mark = f"system:serviceaccount:{release}:{ACCOUNT}", plane.mark()
+    container = {"name": "c", "image": "c", "resources": {"limits": {"nvidia.com/gpu": "2"}}}
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "batch", "namespace": other.namespace}}
+    one = {"devices": {"kinds": ["GPU"], "max": 1}}
+    with started(kwok, installer, release, values) as operator:
+        operator.idle()
+        plane.admin.create(pod | {"spec": {"containers": [container], "nodeName": nodes[0]}})
+        for space in (other, first, second):
+            space.profiles("a", "b")
+            space.apply("digits", **one)
+        for space in (first, second):
+            space.wait("digits", seconds=30)
+        second.apply("digits", **one, replicas=2)
+        wait_for(lambda: second.condition("digits", "Planned")[1] == "DoesNotFit", "no GPU is left", 30)
+        plane.admin.delete(plane.admin.path(pod))
+        second.wait("digits", "UpToDate", seconds=30)
+        assert not other.status("digits")
+        asked = plane.requests(user, since=mark)
+        assert not [request for request in asked if request.code == 403]
+        assert {r.namespace for r in asked if r.verb in ("patch", "create", "delete")} == {*values["watchNamespaces"]}
+
+        second.clear()
+        plane.admin.delete(f"/apis/rbac.authorization.k8s.io/v1/namespaces/{second.namespace}/rolebindings/{ACCOUNT}")
+        wait_for(lambda: not operator.program.running(), "an exit, after which the kubelet restarts it", 60)
+        operator.start()
+        first.apply("digits", **one, replicas=2)
+        first.wait("digits", "UpToDate", seconds=60)
+    for space in (first, second, other):
+        space.clear()
     installer.uninstall("ens", release)
 
 

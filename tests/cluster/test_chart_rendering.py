@@ -50,6 +50,8 @@ def test_the_docs_show_values() -> None:
         ({"inventory": {"pools": POOLS, "existingConfigMap": "mine"}}, "exclude each other"),
         ({"scope": "Namespace", "inventory": {"static": STATED, "pools": POOLS}}, "inventory.pools"),
         ({"inventory": {"pools": [{**POOLS[0], "labels": {}}]}}, "labels"),
+        ({"scope": "Namespace", "inventory": {"static": STATED}, "watchNamespaces": ["a"]}, "watchNamespaces"),
+        ({"watchNamespaces": ["a,b"]}, "watchNamespaces"),
         ({"serviceAccount": {"create": False}}, "serviceAccount.name"),
     ],
 )
@@ -83,7 +85,7 @@ def test_environment_matches_operator_settings(helm: Helm, values: dict[str, Any
     if not values:
         defaults = Settings(runtime_image_onnx="x", runtime_image_full="x").model_dump()
         differing = {name for name, value in settings.model_dump().items() if value != defaults[name]}
-        assert differing == {"runtime_image_onnx", "runtime_image_full", "static_namespace"}
+        assert differing == {"runtime_image_onnx", "runtime_image_full", "static_namespace", "installation"}
 
 
 def test_parent_chart_may_pass_unrelated_values(helm: Helm, tmp_path: Path) -> None:
@@ -157,7 +159,10 @@ def test_the_crds_are_those_of_the_models(helm: Helm) -> None:
         assert (CHART / "files" / "crds" / source.name).read_text() == source.read_text(), "run `make crds`"
     rendered = of_kind(helm.template(), "CustomResourceDefinition")
     for crd in rendered:
-        assert crd["metadata"].pop("annotations") == {"helm.sh/resource-policy": "keep"}
+        assert crd["metadata"].pop("annotations") == {
+            "helm.sh/resource-policy": "keep",
+            "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
+        }
         del crd["metadata"]["labels"]
     by_name = {crd["metadata"]["name"]: crd for crd in rendered}
     sources = [yaml.safe_load(path.read_text()) for path in (ROOT / "crds").glob("*.yaml")]
@@ -175,6 +180,26 @@ def test_namespaced_install_has_no_cluster_scoped_objects(helm: Helm) -> None:
     (stated,) = (o for o in of_kind(objects, "ConfigMap") if o["metadata"]["name"].endswith("-inventory"))
     assert stated["metadata"]["labels"]["app.kubernetes.io/part-of"] == "ensembles"  # the operator watches only those
     assert set(parse_static_inventory(stated["data"]).nodes) == {"node-1"}
+
+
+def test_watched_namespaces_are_the_only_writable_ones(helm: Helm) -> None:
+    objects = helm.template({"watchNamespaces": ["a", "123"], "inventory": {"pools": POOLS}})
+    roles = {(o["metadata"].get("namespace"), o["metadata"]["name"]): o["rules"] for o in objects if "rules" in o}
+    bindings = [o for o in objects if "subjects" in o and o["subjects"][0]["name"] == "ens-ensembles"]
+    writable = {
+        (binding["metadata"].get("namespace"), *rule.get("resourceNames", ()))
+        for binding in bindings
+        for rule in roles[binding["metadata"].get("namespace"), binding["roleRef"]["name"]]
+        if set(rule["verbs"]) - {"list", "watch"} and rule["resources"] != ["leases"]
+    }
+    assert writable == {("a",), ("123",), ("ensembles", "ens-ensembles-inventory-learnt")}
+
+
+def test_standby_replica_can_be_drained_and_updated_in_turn(helm: Helm) -> None:
+    objects = helm.template({"replicaCount": 2, "podDisruptionBudget": {"enabled": True}})
+    (deployment,), (budget,) = of_kind(objects, "Deployment"), of_kind(objects, "PodDisruptionBudget")
+    assert (deployment["spec"]["replicas"], deployment["spec"]["strategy"]["type"]) == (2, "RollingUpdate")
+    assert budget["spec"]["maxUnavailable"] == 1
 
 
 def test_pools_reach_the_operator_as_they_are_stated(helm: Helm) -> None:

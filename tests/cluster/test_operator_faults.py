@@ -50,7 +50,7 @@ def as_wanted(space: Space, wanted: dict[str, dict]) -> bool:
             return False
         if status.get("readyReplicas") != copies or len(made["pods"]) != copies:
             return False
-        if made["services"] != [name] or len(made["poddisruptionbudgets"]) != (copies > 1):
+        if made["services"] != [name] or (copies > 1 and not made["poddisruptionbudgets"]):
             return False
         configs = space.items("configmaps", name)
         if {c["metadata"]["name"] for c in configs} != {
@@ -166,7 +166,7 @@ def test_operator_waits_for_api_server_at_startup(space: Space, kwok: Kwok, cont
     try:
         with control_plane.without_apiserver():
             operator.start()
-            wait_for(lambda: any("waits for the API" in line["message"] for line in operator.log()), "it says so")
+            wait_for(lambda: any("waiting for the API" in line["message"] for line in operator.log()), "it says so")
         space.apply("digits")
         space.wait("digits")
         assert operator.program.running()
@@ -229,8 +229,8 @@ def test_a_lost_node_moves_only_what_was_on_it(space: Space, operator: Operator,
     space.clear()
 
 
-def test_cordon_keeps_pods_and_taint_evicts_them(space: Space, operator: Operator, kwok: Kwok) -> None:
-    space.apply("first", {"a": 1.0})
+def test_cordon_keeps_pods_without_surge_and_taint_evicts_them(space: Space, operator: Operator, kwok: Kwok) -> None:
+    space.apply("first", {"a": 1.0}, rollout={"maxSurge": 0})
     space.wait("first")
     (pod,) = space.pods("first")
     home = pod["spec"]["nodeName"]

@@ -30,7 +30,7 @@ def test_apply_makes_exactly_the_right_objects(space: Space) -> None:
 
     made = space.made("digits")
     assert len(made["pods"]) == 1 and len(made["configmaps"]) == 1
-    assert made["services"] == ["digits"] and made["poddisruptionbudgets"] == []
+    assert made["services"] == made["poddisruptionbudgets"] == ["digits"]
     (pod,) = space.pods("digits")
     owner = space.ensemble("digits")["metadata"]
     assert [o["uid"] for o in pod["metadata"]["ownerReferences"]] == [owner["uid"]]
@@ -48,7 +48,7 @@ def test_foreign_service_is_not_modified(space: Space) -> None:
     theirs = {"apiVersion": "v1", "kind": "Service", "metadata": meta, "spec": spec}
     space.plane.kubectl("apply", "-f", "-", manifests=[theirs], namespace=space.namespace)
     space.apply("taken")
-    wait_for(lambda: "not this ensemble's" in json.dumps(space.status("taken")), "the refusal in the status", 60)
+    wait_for(lambda: "not owned by this ensemble" in json.dumps(space.status("taken")), "the refusal in the status", 60)
     found = json.loads(space.plane.kubectl("get", "service", "taken", "-o", "json", namespace=space.namespace))
     assert found["spec"]["selector"] == {"app": "theirs"} and "ownerReferences" not in found["metadata"]
     assert not space.pods("taken")
@@ -190,7 +190,8 @@ def test_scaling_adds_replicas_and_keeps_existing_ones(space: Space, operator: O
     space.plane.kubectl("scale", "ie/digits", "--replicas=1", namespace=space.namespace)
     wait_for(lambda: names(space.items("pods", "digits")) == first, "the first copy alone")
     operator.idle()
-    assert space.made("digits")["poddisruptionbudgets"] == []
+    (budget,) = space.items("poddisruptionbudgets", "digits", "/apis/policy/v1")
+    assert "ensembles.dev/awaits-replacement" in budget["metadata"]["labels"]
 
 
 def test_invalid_spec_is_reported_and_pods_keep_serving(space: Space, operator: Operator) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -48,8 +49,8 @@ def test_a_second_operator_waits_and_takes_over_when_the_first_is_gone(
     with called("first", space, monkeypatch) as first, called("second", space, monkeypatch) as second:
         space.apply("digits")
         space.wait("digits", "UpToDate")
-        wait_for(lambda: says(first, "waits: ") or says(second, "waits: "), "one of them waits")
-        holder, other = (first, second) if says(second, "waits: ") else (second, first)
+        wait_for(lambda: says(first, "standing by") or says(second, "standing by"), "one of them waits")
+        holder, other = (first, second) if says(second, "standing by") else (second, first)
         before = uids(space)
         wait_for(lambda: space.condition("digits", "Contested")[0] == "True", "the ensemble tells of both")
         message = space.condition("digits", "Contested")[2]
@@ -64,6 +65,28 @@ def test_a_second_operator_waits_and_takes_over_when_the_first_is_gone(
         other.idle(2.0)
         assert uids(space) > before
         space.clear()
+
+
+def test_standby_of_the_same_installation_is_no_conflict_and_takes_over(
+    space: Space, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    space.profiles("a", "b")
+    with called("leader", space, monkeypatch, installation="ops/ens") as leader:
+        space.apply("digits", {"a": 1.0})
+        space.wait("digits", "UpToDate")
+        before = uids(space)
+        with called("standby", space, monkeypatch, installation="ops/ens") as standby:
+            wait_for(lambda: says(standby, "standing by"), "the second one waits")
+            time.sleep(36)  # another installation would be reported by now
+            assert not space.condition("digits", "Contested")[0]
+            assert standby.healthy() and [o.metrics()["ensembles_operator_leader"] for o in (leader, standby)] == [1, 0]
+
+            leader.program.kill(signal.SIGTERM)
+            space.apply("digits", {"a": 1.0}, replicas=2)
+            space.wait("digits", "UpToDate", seconds=14)  # less than the Lease's duration
+            assert uids(space) > before
+            space.clear()
+            standby.program.kill(signal.SIGTERM)
 
 
 def test_cluster_operator_yields_namespace_to_namespaced_one(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,7 +105,7 @@ def test_cluster_operator_yields_namespace_to_namespaced_one(space: Space, monke
     space.plane.admin.apply(inventory)
     own = called("own", space, monkeypatch, namespace=space.namespace, static_inventory="inventory")
     with called("whole", space, monkeypatch) as whole, own:
-        wait_for(lambda: says(whole, f"look after the namespaces: {space.namespace}"), "the whole one has noticed")
+        wait_for(lambda: says(whole, f"manage these namespaces: {space.namespace}"), "the whole one has noticed")
         space.apply("digits", {"a": 1.0})
         wait_for(lambda: space.pods(), "it is being measured")
         for operator in (whole, own):

@@ -8,7 +8,7 @@
 {{- if .Values.serviceAccount.create -}}
 {{- .Values.serviceAccount.name | default (include "ensembles.fullname" .) -}}
 {{- else -}}
-{{- .Values.serviceAccount.name | required "serviceAccount.name: needed where serviceAccount.create is false" -}}
+{{- .Values.serviceAccount.name | required "serviceAccount.name: required if serviceAccount.create is false" -}}
 {{- end -}}
 {{- end -}}
 
@@ -46,7 +46,7 @@ imagePullSecrets:
 {{- end }}
 {{- end -}}
 
-{{/* Name of the ConfigMap with the stated inventory; empty: the cluster is asked. */}}
+{{/* The name of the static inventory's ConfigMap, or an empty string. */}}
 {{- define "ensembles.staticInventory" -}}
 {{- $stated := or .Values.inventory.static .Values.inventory.pools -}}
 {{- if and $stated .Values.inventory.existingConfigMap -}}
@@ -59,13 +59,18 @@ imagePullSecrets:
 {{- end -}}
 {{- end -}}
 
-{{/* Fixed or Assigned. OpenShift refuses users and groups outside the range that it has given a namespace. */}}
+{{/* The number of operator pods. `helm upgrade --reuse-values` omits values that an older chart lacked. */}}
+{{- define "ensembles.replicas" -}}
+{{- hasKey .Values "replicaCount" | ternary .Values.replicaCount 1 -}}
+{{- end -}}
+
+{{/* Fixed or Assigned. OpenShift rejects users and groups outside the range that it has given a namespace. */}}
 {{- define "ensembles.userIds" -}}
 {{- $assigned := .Capabilities.APIVersions.Has "security.openshift.io/v1" | ternary "Assigned" "Fixed" -}}
 {{- eq .Values.userIds "Auto" | ternary $assigned .Values.userIds -}}
 {{- end -}}
 
-{{/* What pods of restricted namespaces must say. */}}
+{{/* The security context that the restricted Pod Security Standard requires. */}}
 {{- define "ensembles.podSecurityContext" -}}
 runAsNonRoot: true
 {{- if eq (include "ensembles.userIds" .) "Fixed" }}
@@ -84,7 +89,7 @@ capabilities:
   drop: [ALL]
 {{- end -}}
 
-{{/* What Prometheus says of a pod's metrics besides the pod. */}}
+{{/* Target labels for the metrics of an ensemble's pod. */}}
 {{- define "ensembles.podTargetLabels" -}}
 - sourceLabels: [__meta_kubernetes_pod_label_ensembles_dev_ensemble]
   targetLabel: ensemble

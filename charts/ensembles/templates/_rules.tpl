@@ -1,4 +1,4 @@
-{{/* What the operator does in namespaces: exactly what controller/ does, as a test checks. */}}
+{{/* The operator's permissions in each managed namespace. A test compares them with the audit log. */}}
 {{- define "ensembles.rules.objects" -}}
 - apiGroups: [ensembles.dev]
   resources: [inferenceensembles]
@@ -6,7 +6,7 @@
 - apiGroups: [ensembles.dev]
   resources: [inferenceensembles/status]
   verbs: [patch]
-# Server-side apply is patch, and create where there is nothing yet.
+# Server-side apply needs patch, and create for new objects.
 - apiGroups: [ensembles.dev]
   resources: [modelprofiles]
   verbs: [list, watch, create, patch]
@@ -17,7 +17,6 @@
 - apiGroups: [""]
   resources: [pods/eviction]
   verbs: [create]
-# What a namespace demands of its pods.
 - apiGroups: [""]
   resources: [limitranges, resourcequotas]
   verbs: [list, watch]
@@ -27,24 +26,27 @@
 - apiGroups: [networking.k8s.io]
   resources: [networkpolicies]
   verbs: [list, watch, create, patch, delete]
-# The token of shards on several nodes is made once, and never read.
+# The token of a multi-node replica is created once, and never read.
 - apiGroups: [""]
   resources: [secrets]
   verbs: [create]
+- apiGroups: [resource.k8s.io]
+  resources: [resourceclaimtemplates]
+  verbs: [list, watch, create, patch, delete]
 - apiGroups: [policy]
   resources: [poddisruptionbudgets]
   verbs: [list, watch, create, patch, delete]
 - apiGroups: [""]
   resources: [events]
   verbs: [create, patch]
-# One operator looks after a cluster, or a namespace.
+# Leader election.
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
   resourceNames: [ensemble-operator, ensemble-operator-cluster]
   verbs: [list, create, patch]
 {{- end -}}
 
-{{/* Besides, in a whole cluster: its nodes, where volumes can be used, and GPUs that are asked for one by one. */}}
+{{/* Read access to the cluster's inventory. */}}
 {{- define "ensembles.rules.cluster" -}}
 - apiGroups: [""]
   resources: [nodes, persistentvolumes]
@@ -55,7 +57,18 @@
 - apiGroups: [resource.k8s.io]
   resources: [resourceslices, resourceclaims, devicetaintrules]
   verbs: [list, watch]
-- apiGroups: [resource.k8s.io]
-  resources: [resourceclaimtemplates]
-  verbs: [list, watch, create, patch, delete]
+- apiGroups: [""]
+  resources: [pods]
+  verbs: [list, watch]
+{{- end -}}
+
+{{/* Access to the static inventory, and to the stored node shapes of its pools. Takes the inventory's name. */}}
+{{- define "ensembles.rules.inventory" -}}
+- apiGroups: [""]
+  resources: [configmaps]
+  verbs: [list, watch]
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: [{{ . }}-learnt]
+  verbs: [create, patch]
 {{- end -}}

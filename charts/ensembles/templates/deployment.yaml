@@ -5,10 +5,15 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- include "ensembles.labels" . | nindent 4 }}
 spec:
-  # Two operators would write over each other: the old one ends before the new one starts.
-  replicas: 1
+  {{- $replicas := include "ensembles.replicas" . | int }}
+  replicas: {{ $replicas }}
   strategy:
+    {{- if gt $replicas 1 }}
+    type: RollingUpdate
+    rollingUpdate: {maxSurge: 0, maxUnavailable: 1}
+    {{- else }}
     type: Recreate
+    {{- end }}
   selector:
     matchLabels: {{- include "ensembles.selectorLabels" . | nindent 6 }}
   template:
@@ -37,6 +42,14 @@ spec:
       {{- with .Values.affinity }}
       affinity: {{- toYaml . | nindent 8 }}
       {{- end }}
+      {{- if gt $replicas 1 }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- include "ensembles.selectorLabels" . | nindent 14 }}
+      {{- end }}
       containers:
         - name: operator
           image: {{ include "ensembles.image" (dict "root" . "image" .Values.image) }}
@@ -44,6 +57,12 @@ spec:
           env:
             - name: ENSEMBLES_NAMESPACE
               value: {{ ternary .Release.Namespace "" (eq .Values.scope "Namespace") | quote }}
+            - name: ENSEMBLES_WATCH_NAMESPACES
+              value: {{ join "," .Values.watchNamespaces | quote }}
+            - name: ENSEMBLES_INSTALLATION
+              value: {{ printf "%s/%s" .Release.Namespace .Release.Name | quote }}
+            - name: ENSEMBLES_CROSS_NAMESPACE_PREEMPTION
+              value: {{ .Values.crossNamespacePreemption | default "PriorityClass" }}
             - name: ENSEMBLES_RUNTIME_IMAGE_ONNX
               value: {{ include "ensembles.image" (dict "root" . "image" .Values.runtime.onnx "suffix" "-onnx") }}
             - name: ENSEMBLES_RUNTIME_IMAGE_FULL
@@ -78,7 +97,7 @@ spec:
               containerPort: {{ .Values.ports.liveness }}
             - name: metrics
               containerPort: {{ .Values.ports.metrics }}
-          # The doors open before the first cycle, and the loop has its own patience before it calls itself stuck.
+          # /healthz responds before leader election, and fails only if the reconcile loop stalls for three minutes.
           startupProbe:
             httpGet: {path: /healthz, port: health}
             periodSeconds: 1

@@ -14,6 +14,8 @@ spec:
   endpoints:
     - port: metrics
       interval: {{ .interval }}
+      # The series of an ensemble keep its namespace instead of the operator's.
+      honorLabels: true
 {{- end }}
 {{- end }}
 {{- with .Values.metrics.podMonitor }}
@@ -28,7 +30,10 @@ metadata:
     {{- include "ensembles.labels" $ | nindent 4 }}
     {{- with .labels }}{{ toYaml . | nindent 4 }}{{- end }}
 spec:
-  {{- if eq $.Values.scope "Cluster" }}
+  {{- if $.Values.watchNamespaces }}
+  namespaceSelector:
+    matchNames: {{ toJson $.Values.watchNamespaces }}
+  {{- else if eq $.Values.scope "Cluster" }}
   namespaceSelector:
     any: true
   {{- end }}
@@ -41,12 +46,12 @@ spec:
       path: /metrics
       interval: {{ .interval }}
       relabelings:
-        # Those of the next entry.
+        # The next endpoint scrapes these pods.
         - sourceLabels: [__meta_kubernetes_pod_label_ensembles_dev_metrics_port]
           regex: .+
           action: drop
         {{- include "ensembles.podTargetLabels" . | nindent 8 }}
-    # Where `serving.metricsPort` gives them a port of their own.
+    # For pods with a separate metrics port.
     - port: metrics
       path: /metrics
       interval: {{ .interval }}

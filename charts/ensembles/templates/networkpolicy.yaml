@@ -10,7 +10,7 @@ spec:
     matchLabels: {{- include "ensembles.selectorLabels" . | nindent 6 }}
   policyTypes: [Ingress, Egress]
   ingress:
-    # An ambient mesh brings everything to port 15008. The kubelet's probes come from the node, which no policy holds back.
+    # An ambient mesh delivers all traffic to port 15008. Policies do not apply to the kubelet's probes.
     - ports:
         - port: metrics
         - port: 15008
@@ -18,18 +18,18 @@ spec:
       from: {{- toYaml . | nindent 8 }}
       {{- end }}
   egress:
-    # Names.
+    # DNS.
     - ports:
         {{- range .Values.networkPolicy.dnsPorts }}
         - {port: {{ . }}, protocol: UDP}
         - {port: {{ . }}, protocol: TCP}
         {{- end }}
-    # The API server, which is no pod: its address differs from cluster to cluster, its ports do not.
+    # The API server, by port only, because its address differs between clusters.
     - ports:
         {{- range .Values.networkPolicy.apiServerPorts }}
         - {port: {{ . }}, protocol: TCP}
         {{- end }}
-    # The observed rates of the ensembles' pods.
+    # Statistics of the ensembles' pods.
     - to:
         - {{ if eq .Values.scope "Cluster" }}namespaceSelector: {}
           {{ end }}podSelector:

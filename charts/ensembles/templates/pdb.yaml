@@ -6,7 +6,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- include "ensembles.labels" . | nindent 4 }}
 spec:
-  maxUnavailable: 0
+  maxUnavailable: {{ max 0 (sub (include "ensembles.replicas" . | int) 1) }}
   selector:
     matchLabels: {{- include "ensembles.selectorLabels" . | nindent 6 }}
 {{- end }}

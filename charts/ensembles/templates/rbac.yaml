@@ -1,40 +1,55 @@
 {{- $name := include "ensembles.fullname" . }}
 {{- $scoped := eq .Values.scope "Namespace" }}
-{{- if and $scoped (not (include "ensembles.staticInventory" .)) }}
-{{- fail "scope Namespace: nodes belong to no namespace and are not read; state them in inventory.static, or name a ConfigMap in inventory.existingConfigMap" }}
+{{- $inventory := include "ensembles.staticInventory" . }}
+{{- if and $scoped (not $inventory) }}
+{{- fail "scope: Namespace cannot read nodes; list them in inventory.static, or name a ConfigMap in inventory.existingConfigMap" }}
 {{- end }}
 {{- if and $scoped .Values.inventory.pools }}
-{{- fail "inventory.pools: with scope Namespace no nodes are read, so that nobody would know when one has come; remove it, or set scope: Cluster" }}
+{{- fail "inventory.pools: scope Namespace cannot observe new nodes; remove the pools, or set scope: Cluster" }}
 {{- end }}
-{{- if .Values.rbac.create }}
-apiVersion: rbac.authorization.k8s.io/v1
-kind: {{ ternary "Role" "ClusterRole" $scoped }}
-metadata:
-  name: {{ $name }}
-  {{- if $scoped }}
-  namespace: {{ .Release.Namespace }}
-  {{- end }}
-  labels: {{- include "ensembles.labels" . | nindent 4 }}
-rules:
-  {{- include "ensembles.rules.objects" . | nindent 2 }}
-  {{- if not $scoped }}
-  {{- include "ensembles.rules.cluster" . | nindent 2 }}
-  {{- end }}
+{{- if and $scoped .Values.watchNamespaces }}
+{{- fail "watchNamespaces: scope Namespace manages only the release's namespace; remove the list, or set scope: Cluster" }}
+{{- end }}
+
+{{- /* A role and its binding to the operator. Takes {root, name, namespace, rules}; without a namespace it is cluster-wide. */}}
+{{- define "ensembles.role" }}
+{{- $kind := empty .namespace | ternary "ClusterRole" "Role" }}
+{{- $metadata := dict "name" .name "labels" (include "ensembles.labels" .root | fromYaml) }}
+{{- with .namespace }}{{ $_ := set $metadata "namespace" . }}{{ end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: {{ ternary "RoleBinding" "ClusterRoleBinding" $scoped }}
-metadata:
-  name: {{ $name }}
-  {{- if $scoped }}
-  namespace: {{ .Release.Namespace }}
-  {{- end }}
-  labels: {{- include "ensembles.labels" . | nindent 4 }}
+kind: {{ $kind }}
+metadata: {{- toYaml $metadata | nindent 2 }}
+rules: {{- .rules | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ $kind }}Binding
+metadata: {{- toYaml $metadata | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
-  kind: {{ ternary "Role" "ClusterRole" $scoped }}
-  name: {{ $name }}
+  kind: {{ $kind }}
+  name: {{ .name }}
 subjects:
   - kind: ServiceAccount
-    name: {{ include "ensembles.serviceAccountName" . }}
-    namespace: {{ .Release.Namespace }}
+    name: {{ include "ensembles.serviceAccountName" .root }}
+    namespace: {{ .root.Release.Namespace | quote }}
+{{- end }}
+
+{{- if .Values.rbac.create }}
+{{- $objects := include "ensembles.rules.objects" . }}
+{{- $cluster := include "ensembles.rules.cluster" . }}
+{{- if $scoped }}
+{{- include "ensembles.role" (dict "root" . "name" $name "namespace" .Release.Namespace "rules" $objects) }}
+{{- else if .Values.watchNamespaces }}
+{{- include "ensembles.role" (dict "root" . "name" $name "rules" $cluster) }}
+{{- range .Values.watchNamespaces }}
+{{- include "ensembles.role" (dict "root" $ "name" $name "namespace" . "rules" $objects) }}
+{{- end }}
+{{- if $inventory }}
+{{- $rules := include "ensembles.rules.inventory" $inventory }}
+{{- include "ensembles.role" (dict "root" . "name" (printf "%s-inventory" $name) "namespace" .Release.Namespace "rules" $rules) }}
+{{- end }}
+{{- else }}
+{{- include "ensembles.role" (dict "root" . "name" $name "rules" (printf "%s\n%s" $objects $cluster)) }}
+{{- end }}
 {{- end }}

@@ -4,36 +4,35 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-_PULL = "check the image's name and its registry, and name a pull Secret in spec.placement.imagePullSecrets"
-_EDIT = "correct what the message names: what was given up is tried again as soon as the spec changes"
-_LOG = "read what it said last: kubectl logs POD --previous"
+_PULL = "check the image name and the registry, and set a pull Secret in spec.placement.imagePullSecrets"
+_EDIT = "fix the cause; the rollout is retried when the spec changes"
+_LOG = "check the previous container's log: kubectl logs POD --previous"
 
 REMEDIES: Mapping[str, str] = {
-    "Invalid": "correct the field that the message names, and apply the manifest again",
-    "ProfilingFailed": (
-        "correct what the message names: it is measured again at once when the spec changes, else after a pause"
-    ),
-    "NoDeviceToMeasureOn": "free a device for some minutes, or write a ModelProfile",
-    "DoesNotFit": "free devices or add nodes, or permit more in spec.devices and spec.placement",
-    "Preempted": "add devices, or raise spec.priority",
+    "Invalid": "correct this field and apply the manifest again",
+    "ProfilingFailed": "fix the cause; profiling is retried with backoff, or immediately when the spec changes",
+    "NoDeviceToMeasureOn": "free a device for a few minutes, or create a ModelProfile",
+    "DoesNotFit": "free devices, add nodes, or relax spec.devices and spec.placement",
+    "Preempted": "add devices, or raise spec.priority or the PriorityClass in spec.placement",
     "NotServable": _EDIT,
-    "UpgradeBlocked": "free devices for what is new, or set spec.rollout.strategy: Recreate",
+    "UpgradeBlocked": "free devices for the new revision, or change spec.rollout",
     "ProgressDeadlineExceeded": _EDIT,
     "RolledBack": _EDIT,
-    "ApiError": "have it permitted (a quota, a policy, a right), or ask for less; it is tried again by itself",
-    "Unschedulable": "make room on a node, or permit others in spec.placement",
-    "SchedulingGated": "whatever set the gate has to let the pod in, e.g. a queue with a quota",
+    "ApiError": "check the namespace's quotas, admission policies and RBAC permissions; the request is retried",
+    "Unschedulable": "free capacity on a node, or allow more nodes in spec.placement",
+    "SchedulingGated": "the controller that set the gate, such as Kueue, must admit the pod",
     "ErrImagePull": _PULL,
     "ImagePullBackOff": _PULL,
     "InvalidImageName": _PULL,
-    "CreateContainerConfigError": "create what the message names, in the namespace of the ensemble",
+    "CreateContainerConfigError": "create the missing object in the ensemble's namespace",
     "CrashLoopBackOff": _LOG,
     "Error": _LOG,
-    "OOMKilled": "permit smaller batch sizes, or state more memory in spec.placement.resources",
-    "AnotherOperator": "uninstall one of the two releases, or let it look after another namespace",
-    "NoCopies": "raise spec.replicas",
-    "Suspended": "set spec.suspend: false to serve again",
-    "PlanOnly": "set spec.mode: Serve to carry the plan out",
+    "OOMKilled": "allow smaller batch sizes, or request more memory in spec.placement.resources",
+    "StuckTerminating": "check its finalizers and its node, or free another device for the replica",
+    "AnotherOperator": "uninstall one of the two releases, or let them watch different namespaces",
+    "NoCopies": "increase spec.replicas",
+    "Suspended": "set spec.suspend: false to resume serving",
+    "PlanOnly": "set spec.mode: Serve to apply the plan",
 }
 """Other reasons are transient, or their message includes a remedy."""
 

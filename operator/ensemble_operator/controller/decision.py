@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from pydantic import ValidationError
 
+from ensemble_operator.api.document import spell
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.faults import explain
 from ensemble_operator.controller.kube.records import (
@@ -262,15 +263,19 @@ class EnsembleParser:
 
     def __init__(self) -> None:
         """Start with an empty cache."""
-        self._known: dict[str, tuple[str, InferenceEnsemble | str]] = {}
+        self._known: dict[str, tuple[str, InferenceEnsemble | str, tuple[str, ...]]] = {}
 
     def parse(self, record: EnsembleRecord, document: str | None = None) -> InferenceEnsemble | str:
         """Return the ensemble or its validation error. `document` overrides the record's spec."""
         document = record.document if document is None else document
         known = self._known.get(record.uid)
         if known is None or known[0] != document:
-            known = self._known[record.uid] = (document, _parse_ensemble(replace(record, document=document)))
+            known = self._known[record.uid] = (document, *_parse_ensemble(replace(record, document=document)))
         return known[1]
+
+    def unknown_fields(self, uid: str) -> tuple[str, ...]:
+        """Return the paths of the fields that the last `parse` of an ensemble ignored."""
+        return self._known[uid][2] if uid in self._known else ()
 
     def retain(self, uids: Container[str]) -> None:
         """Drop the entries of all other ensembles."""
@@ -278,11 +283,19 @@ class EnsembleParser:
             del self._known[uid]
 
 
-def _parse_ensemble(record: EnsembleRecord) -> InferenceEnsemble | str:
+def _parse_ensemble(record: EnsembleRecord) -> tuple[InferenceEnsemble | str, tuple[str, ...]]:
+    """Return the ensemble or its validation error, and the paths of unknown fields.
+
+    The API server has pruned misspelled fields, so unknown ones come from the CRDs of a later release.
+    """
     try:
-        return InferenceEnsemble.model_validate(record.manifest())
+        return InferenceEnsemble.model_validate(record.manifest()), ()
     except ValidationError as error:
-        return "; ".join(str(fault) for fault in explain(error, InferenceEnsemble))
+        unknown = tuple(spell(one["loc"]) for one in error.errors() if one["type"] == "extra_forbidden")
+    try:
+        return InferenceEnsemble.model_validate(record.manifest(), extra="ignore"), unknown
+    except ValidationError as error:
+        return "; ".join(str(fault) for fault in explain(error, InferenceEnsemble)), unknown
 
 
 def have_ratios_drifted(known: Sequence[float], seen: Sequence[float], rows: float = math.inf) -> bool:

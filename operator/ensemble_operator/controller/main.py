@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import signal
 import socket
+import sys
 import time
-from collections.abc import Coroutine, Iterator, Mapping
+from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -61,6 +63,7 @@ _MIB = 2**20
 logger = logging.getLogger(__name__)
 
 _CRD_CHECK_SECONDS = 300.0
+_NAMESPACE_CHECK_SECONDS = 15.0
 _MAX_LOGGED_FIELDS = 5
 _SERVER_MANAGED_FIELDS = frozenset({"apiVersion", "kind", "metadata"})
 _Schema = Mapping[str, Any]
@@ -75,9 +78,11 @@ async def run(settings: Settings) -> None:
 
     Raises:
         KubeError: The API server rejected a required request.
-        OperatorError: The CRDs are not installed.
+        OperatorError: The CRDs are not installed, or no listed namespace is accessible.
     """
     _configure_logging(settings)
+    # Process 1 of a container ignores signals that it does not handle, and a standby never starts kopf's handlers.
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, sys.exit)
     metrics, cache, heartbeat = Metrics(), ObjectCache(), Heartbeat(_LIVENESS_SECONDS)
     reserve, claim = settings.gpu_reserve_mib * _MIB, settings.model_cache_claim
     trust = settings.cross_namespace_preemption == "SpecPriority"
@@ -94,48 +99,96 @@ async def run(settings: Settings) -> None:
         ) as ports,
     ):
         logger.info("starts", extra={"livenessPort": ports[0], "metricsPort": ports[1]})
-        lease_namespace, identity = (
-            settings.lease_namespace or DEFAULT_LEASE_NAMESPACE,
-            os.environ.get("HOSTNAME") or socket.gethostname(),
-        )
-        election = LeaderElection(kube, identity, settings.namespace, lease_namespace, heartbeat.beat)
-        await retry_until_available(election.acquire)
-        kube.may_write = election.is_leader
-        renewal = asyncio.create_task(election.renew())
-        sources = await retry_until_available(partial(discover_resources, kube, settings))
-        loop = Reconciler(settings, kube, cache, worker, metrics, sources, heartbeat.beat, election)
-        restart_watches_on_error(loop.relist)
+        namespaces = await retry_until_available(partial(_find_namespaces, kube, settings))
+        elections, renewals = await _become_leader(kube, settings, namespaces, heartbeat)
+        metrics.leader.set(1)
+        sources = await retry_until_available(partial(discover_resources, kube, settings, namespaces))
+        scopes = {resource: _find_scope(resource, settings, namespaces) for resource in sources}
+        loop = Reconciler(settings, kube, cache, worker, metrics, sources, heartbeat.beat, elections, scopes)
+        restart_watches_on_error(loop.relist, scopes)
         try:
             await _run_until_first_exit(
                 kopf.operator(
                     registry=build_registry(sources, partial(_handle_event, cache, loop, metrics)),
                     settings=kopf_settings(sources),
                     standalone=True,
-                    clusterwide=not settings.namespace,
-                    namespaces=[settings.namespace] if settings.namespace else [],
+                    clusterwide=True,  # `scopes` narrows each watch
                 ),
                 loop.run(),
-                PodObserver(cache, loop.update_stats).run(),
+                PodObserver(cache, loop.update_stats, is_managed=loop.is_managed).run(),
                 monitor_crds(kube, metrics),
-                _await_task(renewal),
+                _monitor_namespaces(kube, settings, namespaces),
+                *map(_await_task, renewals),
             )
         finally:
             worker.close()
-            await election.release()
+            await asyncio.gather(*(election.release() for election in elections))
 
 
-async def discover_resources(kube: KubeClient, settings: Settings) -> dict[Resource, str]:
-    """Return the resources to watch, each with its label selector.
+async def _find_namespaces(kube: KubeClient, settings: Settings) -> tuple[str, ...]:
+    """Return the namespaces to manage, or one empty string for all. A deleted namespace must not stop the others.
 
     Raises:
-        OperatorError: The CRDs are not installed.
+        OperatorError: The CRDs are not installed, or none of the listed namespaces is accessible.
     """
     if not await kube.is_served(ENSEMBLES):
         raise OperatorError("the API server does not serve inferenceensembles.ensembles.dev/v1alpha1: install the CRDs")
+    if settings.namespace or not settings.namespaces:
+        return (settings.namespace,)
+    found = tuple([namespace for namespace in settings.namespaces if await kube.can_list(ENSEMBLES, namespace)])
+    if not found:
+        raise OperatorError(
+            f"RBAC forbids listing ensembles in {', '.join(settings.namespaces)}; create the namespaces and upgrade "
+            "the Helm release, which creates a Role in each"
+        )
+    return found
+
+
+async def _monitor_namespaces(kube: KubeClient, settings: Settings, namespaces: Sequence[str]) -> None:
+    """Return, so that the operator restarts, when a listed namespace becomes accessible or inaccessible."""
+    while True:
+        await asyncio.sleep(_NAMESPACE_CHECK_SECONDS)
+        with suppress(KubeError):  # the reconciler reports API errors
+            if settings.watch_namespaces and await _find_namespaces(kube, settings) != namespaces:
+                logger.warning("restarting because the set of accessible namespaces changed")
+                return
+
+
+async def _become_leader(
+    kube: KubeClient, settings: Settings, namespaces: Sequence[str], heartbeat: Heartbeat
+) -> tuple[list[LeaderElection], list[asyncio.Task[None]]]:
+    """Acquire the Lease of each scope, and return the elections with their renewal tasks.
+
+    All operators acquire Leases in the same order, so two of them cannot wait for each other.
+    """
+    identity = os.environ.get("HOSTNAME") or socket.gethostname()
+    shared = settings.lease_namespace or DEFAULT_LEASE_NAMESPACE
+    elections = [LeaderElection(kube, identity, n, shared, heartbeat.beat, settings.installation) for n in namespaces]
+    renewals = []
+    for election in elections:
+        await retry_until_available(election.acquire)
+        renewals.append(asyncio.create_task(election.renew()))
+    await asyncio.sleep(max(election.handover_until for election in elections) - time.monotonic())
+    kube.may_write = lambda: all(election.is_leader() for election in elections)
+    return elections, renewals
+
+
+def _find_scope(resource: Resource, settings: Settings, namespaces: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the namespaces in which to read a resource. The inventory needs the pods and claims of all of them."""
+    if settings.namespace:
+        return namespaces
+    if namespaces == ("",) or not resource.namespaced or resource in (PODS, CLAIMS):
+        return ("",)
+    has_inventory = resource is CONFIG_MAPS and settings.static_inventory and settings.static_namespace
+    return tuple(sorted({*namespaces, settings.static_namespace})) if has_inventory else namespaces
+
+
+async def discover_resources(kube: KubeClient, settings: Settings, namespaces: Sequence[str]) -> dict[Resource, str]:
+    """Return the resources to watch, each with its label selector."""
     sources = dict.fromkeys((PROFILES, PODS, ENSEMBLES), "")
     sources |= dict.fromkeys((CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, REVISIONS), PART_OF_SELECTOR)
     for resource in (LIMIT_RANGES, QUOTAS):
-        if await kube.can_list(resource, settings.namespace):
+        if await kube.can_list(resource, namespaces[0]):
             sources[resource] = ""
     if not settings.namespace:
         sources[NODES] = ""
@@ -205,7 +258,7 @@ async def monitor_crds(kube: KubeClient, metrics: Metrics) -> None:
         try:
             missing = await find_missing_crd_fields(kube)
         except KubeError as error:  # the reconciler reports API errors
-            logger.debug("cannot look at the schemas: %s", error)
+            logger.debug("cannot read the CRD schemas: %s", error)
         else:
             metrics.outdated.set(len(missing))
             if missing and missing != logged:

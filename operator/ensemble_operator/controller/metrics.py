@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import time
 from collections import Counter as Tally
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 
 from aiohttp import web
 from prometheus_client import (
@@ -17,10 +18,50 @@ from prometheus_client import (
     ProcessCollector,
     generate_latest,
 )
+from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.registry import Collector
 
 from ensemble_operator.api.status import ConditionType
 
 _DURATION_BUCKETS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
+
+
+@dataclass(frozen=True, slots=True)
+class EnsembleState:
+    """The part of an ensemble's status that is exported as metrics."""
+
+    namespace: str
+    name: str
+    desired: int
+    """Desired replicas; 0 if the ensemble is suspended or only planned."""
+    ready: int
+    conditions: Mapping[str, str]
+    """Status by condition type."""
+
+
+_ENSEMBLE_GAUGES: Mapping[str, tuple[str, Callable[[EnsembleState], float]]] = {
+    "ensembles_operator_ensemble_ready": ("1 if at least one replica is ready.", lambda one: one.ready > 0),
+    "ensembles_operator_ensemble_ready_replicas": ("Replicas that are ready.", lambda one: one.ready),
+    "ensembles_operator_ensemble_desired_replicas": ("Desired replicas; 0 if suspended.", lambda one: one.desired),
+    "ensembles_operator_ensemble_waiting": (
+        "1 if a desired replica is waiting for devices.",
+        lambda one: one.desired > 0 and one.conditions.get(ConditionType.PLANNED) == "False",
+    ),
+}
+
+
+class _EnsembleCollector(Collector):
+    """Builds the series of each ensemble at scrape time, so that they cost a reconcile cycle nothing."""
+
+    def __init__(self) -> None:
+        self.states: tuple[EnsembleState, ...] = ()
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        for name, (text, read) in _ENSEMBLE_GAUGES.items():
+            family = GaugeMetricFamily(name, text, labels=["namespace", "ensemble"])
+            for state in self.states:
+                family.add_metric([state.namespace, state.name], float(read(state)))
+            yield family
 
 
 class Metrics:
@@ -34,41 +75,48 @@ class Metrics:
             return f"ensembles_operator_{name}"
 
         self.cycles = Histogram(
-            named("reconcile_seconds"), "Time of a cycle", buckets=_DURATION_BUCKETS, registry=self.registry
+            named("reconcile_seconds"),
+            "Duration of a reconcile cycle.",
+            buckets=_DURATION_BUCKETS,
+            registry=self.registry,
         )
         self.errors = Counter(
-            named("reconcile_errors"), "Failures in cycles, by what failed", ["what"], registry=self.registry
+            named("reconcile_errors"), "Reconcile errors by failed step.", ["what"], registry=self.registry
         )
         self.planning = Histogram(
             named("planning_seconds"),
-            "Time of deciding within a cycle",
+            "Duration of scheduling and planning in a cycle.",
             buckets=_DURATION_BUCKETS,
             registry=self.registry,
         )
         self.requests = Counter(
-            named("api_requests"), "Requests to the API server", ["verb", "kind", "status"], registry=self.registry
+            named("api_requests"), "Requests to the API server.", ["verb", "kind", "status"], registry=self.registry
         )
-        self.events = Counter(named("watch_events"), "Events that watches brought", ["kind"], registry=self.registry)
+        self.events = Counter(named("watch_events"), "Watch events received.", ["kind"], registry=self.registry)
         self.last_event = Gauge(
             named("watch_last_event_timestamp_seconds"),
-            "When a watch brought its last",
+            "Time of the last watch event.",
             ["kind"],
             registry=self.registry,
         )
         self.last_cycle = Gauge(
-            named("last_cycle_timestamp_seconds"), "When the last cycle ended", registry=self.registry
+            named("last_cycle_timestamp_seconds"), "End time of the last reconcile cycle.", registry=self.registry
         )
         self.outdated = Gauge(
-            named("crd_missing_fields"), "Fields that the API server's CRDs lack", registry=self.registry
+            named("crd_missing_fields"), "Fields that the installed CRDs lack.", registry=self.registry
         )
+        self.leader = Gauge(named("leader"), "1 on the leader, 0 on a standby.", registry=self.registry)
+        self.orphans = Gauge(named("orphaned_pods"), "Pods whose ensemble does not exist.", registry=self.registry)
+        self._collector = _EnsembleCollector()
+        self.registry.register(self._collector)
         self._devices = Gauge(
             named("devices"),
-            "Devices that ensembles may use, by type and use",
+            "Devices available to ensembles, by type and state.",
             ["type", "state"],
             registry=self.registry,
         )
         self._ensembles = Gauge(
-            named("ensembles"), "Ensembles by condition", ["condition", "status"], registry=self.registry
+            named("ensembles"), "Ensembles by condition.", ["condition", "status"], registry=self.registry
         )
 
     def request(self, verb: str, kind: str, status: int) -> None:
@@ -82,9 +130,10 @@ class Metrics:
             self._devices, {(kind, use): counts.get((kind, use), 0) for kind in kinds for use in ("used", "free")}
         )
 
-    def show_ensembles(self, conditions: Iterable[Mapping[str, str]]) -> None:
-        """Set the ensemble counts per condition, from one mapping of condition type to status per ensemble."""
-        tally = Tally(item for one in conditions for item in one.items())
+    def show_ensembles(self, states: Iterable[EnsembleState]) -> None:
+        """Set the series of each ensemble, and the ensemble counts per condition."""
+        self._collector.states = tuple(states)
+        tally = Tally(item for one in self._collector.states for item in one.conditions.items())
         for kind in ConditionType:
             for status in ("True", "False", "Unknown"):
                 tally.setdefault((kind.value, status), 0)
@@ -112,7 +161,7 @@ class Heartbeat:
     def check(self) -> str | None:
         """Return the reason why the liveness probe fails, or None."""
         elapsed = time.monotonic() - self._last
-        return f"the loop has not turned for {elapsed:.0f} s" if elapsed > self._timeout else None
+        return f"the reconcile loop has made no progress for {elapsed:.0f} s" if elapsed > self._timeout else None
 
 
 @asynccontextmanager

@@ -11,8 +11,8 @@ import logging
 import math
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -63,7 +63,7 @@ from ensemble_operator.controller.profiling import (
     apply_profiling_actions,
     with_api_errors,
 )
-from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, compute_changes
+from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, compute_changes, release_held_budget
 from ensemble_operator.controller.rollout.strategy import DeletionBudget, select_removals
 from ensemble_operator.controller.scheduler.rejections import NodeRejections
 from ensemble_operator.controller.settings import Settings
@@ -72,6 +72,7 @@ from ensemble_operator.controller.status.events import StatusReporter
 from ensemble_operator.inventory.slices import DRIVERS
 from ensemble_operator.inventory.static import NODES_KEY
 from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.objects import Owner
 from ensemble_operator.manifests.settings import USER, PodSettings
 
 _OWNED_RESOURCES = (CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, TEMPLATES)
@@ -122,7 +123,7 @@ class EnsembleSnapshot:
 def take_snapshots(
     cache: ObjectCache,
     decisions: Mapping[ObjectKey, Decision],
-    scheduled: Mapping[ObjectKey, EnsembleRecord],
+    scheduled: ClusterState,
     is_edited: Callable[[ResourceKey, ChildRecord], bool],
     observed: Mapping[str, RuntimeStats],
     contested: str | None,
@@ -132,15 +133,19 @@ def take_snapshots(
     Args:
         cache: The observed objects.
         decisions: Decisions by ensemble.
-        scheduled: The ensemble records that the decisions are based on.
+        scheduled: The state that the decisions are based on.
         is_edited: Whether an object was edited since it was applied.
         observed: Runtime statistics by ensemble UID.
         contested: Names a second operator for these ensembles.
     """
-    pods: dict[str, dict[str, ManagedPod]] = defaultdict(dict)
-    for (_, name), record in cache.all(PODS).items():
+    # A pod that disappeared during scheduling still counts: the decision could not use its devices yet.
+    terminating = {key: pod for key, pod in scheduled.pods.items() if pod.own is not None and pod.own.deleting}
+    pods: dict[tuple[str, str], dict[str, ManagedPod]] = defaultdict(dict)
+    for (namespace, name), record in (terminating | cache.all(PODS)).items():
         if record.own is not None and record.own.labels.get(COMPONENT) == labels.SERVING and record.own.owner:
-            pods[record.own.owner][name] = record.own
+            pods[namespace, record.own.owner][name] = record.own
+    nominations = (decision.nomination for decision in decisions.values() if decision.nomination is not None)
+    victims = {victim.ensemble for nomination in nominations for victim in nomination.victims}
     children: dict[str, dict[tuple[Resource, str], ChildRecord]] = defaultdict(dict)
     edited: dict[str, set[tuple[Resource, str]]] = defaultdict(set)
     for resource in _OWNED_RESOURCES:
@@ -156,10 +161,12 @@ def take_snapshots(
     snapshots = []
     for key, record in sorted(cache.all(ENSEMBLES).items()):
         decision = decisions.get(key)
-        fresh = record == scheduled.get(key)
+        fresh = record == scheduled.ensembles.get(key)
         if decision is not None and fresh and not record.deleting:
             uid = record.uid
-            own = pods.get(uid, {}), children.get(uid, {}), frozenset(edited.get(uid, ()))
+            if victims and "/".join(key) in victims:  # a budget that waits for a drain must not block a preemption
+                decision = replace(decision, replaceable=False)
+            own = pods.get((record.namespace, uid), {}), children.get(uid, {}), frozenset(edited.get(uid, ()))
             existing = ObservedObjects(*own, tuple(spec_revisions.get(uid, ())))
             snapshots.append(EnsembleSnapshot(record, decision, existing, observed.get(uid, RuntimeStats()), contested))
     return snapshots
@@ -192,7 +199,7 @@ class PoolStore:
                 {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {_POOL_STORE_KEY: pool_shapes}}
             )
         except KubeError as error:
-            logger.warning("cannot keep what was learnt of node pools: %s", error)
+            logger.warning("cannot store the node shapes of the pools: %s", error)
 
 
 class Reconciler:
@@ -207,7 +214,8 @@ class Reconciler:
         metrics: Metrics,
         sources: Mapping[Resource, str],
         beat: Callable[[], None] = lambda: None,
-        election: LeaderElection | None = None,
+        elections: Sequence[LeaderElection] = (),
+        scopes: Mapping[Resource, Sequence[str]] | None = None,
     ) -> None:
         """Wire up the reconciler.
 
@@ -219,10 +227,13 @@ class Reconciler:
             metrics: The operator's metrics.
             sources: The resources to list, each with its label selector.
             beat: Heartbeat callback.
-            election: The leader election, or None if there are no other operators.
+            elections: The leader election of each scope.
+            scopes: The namespaces in which to list each resource. An empty string stands for all.
         """
-        self._election = election or LeaderElection(kube, "")
-        self._election.on_change = self.trigger
+        self._elections = elections
+        self._scopes = scopes or dict.fromkeys(sources, (settings.namespace,))
+        for election in elections:
+            election.on_change = self.trigger
         self._settings, self._kube, self._cache = settings, kube, cache
         self._worker, self._metrics, self._sources, self._beat = worker, metrics, sources, beat
         self._pod_settings = PodSettings(
@@ -239,6 +250,8 @@ class Reconciler:
         self._done: dict[str, EnsembleSnapshot] = {}
         self._reconciled_at: dict[str, float] = {}
         self._due: dict[str, float] = {}
+        self._stuck: dict[str, frozenset[str]] = {}
+        """By ensemble, the UIDs of its pods that are still terminating after their deadline."""
         self._writer = ObjectWriter(kube, cache, self.trigger)
         self._pool_store = PoolStore(settings, cache, self._writer)
         self._reporter = StatusReporter(kube, cache)
@@ -273,7 +286,7 @@ class Reconciler:
                 await self.cycle()
             except DecisionError as error:
                 self._metrics.errors.labels("decision").inc()
-                logger.error("no decision: %s", error)
+                logger.error("scheduling failed: %s", error)
                 self._backoff.record_failure("decision", str(error), time.monotonic())
             except KubeError as error:
                 self._metrics.errors.labels("api").inc()
@@ -287,7 +300,7 @@ class Reconciler:
                     await self.list_all()
                 except KubeError as error:  # the watches still work, and the next resync retries
                     self._metrics.errors.labels("resync").inc()
-                    logger.warning("cannot list everything anew: %s", error)
+                    logger.warning("resync failed: %s", error)
 
     async def _wait_for_work(self, resync: float) -> None:
         """Sleep until a trigger, the end of a backoff, a progress deadline or the next resync."""
@@ -317,10 +330,11 @@ class Reconciler:
             KubeError: A resource cannot be listed.
         """
         for resource, selector in self._sources.items():
-            found = await self._kube.list(resource, namespace=self._settings.namespace, selector=selector)
-            if self._cache.replace(resource, found.items, found.version):
-                self.trigger()
-            self._beat()
+            for namespace in self._scopes[resource]:
+                found = await self._kube.list(resource, namespace=namespace, selector=selector)
+                if self._cache.replace(resource, found.items, found.version, namespace):
+                    self.trigger()
+                self._beat()
 
     async def cycle(self) -> None:
         """Run one reconcile cycle over all ensembles.
@@ -331,13 +345,14 @@ class Reconciler:
         started = time.monotonic()
         self._backoff.advance(started)
         self._profiling.backoff.advance(started)
+        await self._adopt_orphans()
         state = self._collect_state(started)
         with self._metrics.planning.time():
             result = await self._worker.decide(state, self._settings.plan_seconds)
         self._beat()
         decisions = with_api_errors(result.ensembles, lambda pod_key: self._backoff.last_error(("profiling", *pod_key)))
-        edited, contested = self._writer.is_edited, self._election.contested
-        snapshots = take_snapshots(self._cache, decisions, state.ensembles, edited, self._observed, contested)
+        contested = next(filter(None, (election.contested for election in self._elections)), None)
+        snapshots = take_snapshots(self._cache, decisions, state, self._writer.is_edited, self._observed, contested)
         budget = DeletionBudget(0 if self._is_first_cycle else self._settings.max_pod_changes)
         waiting = [snapshot for snapshot in snapshots if self._needs_reconcile(snapshot)]
         waiting.sort(key=lambda snapshot: self._reconciled_at.get(snapshot.record.uid, 0.0))
@@ -349,23 +364,69 @@ class Reconciler:
         except Exception as error:  # a profiling failure must not affect serving ensembles
             self._metrics.errors.labels("unexpected").inc()
             self._backoff.record_failure("measuring", repr(error), time.monotonic())
-            logger.exception("an unexpected failure")
+            logger.exception("unexpected error while profiling")
         if self._is_first_cycle or budget.exhausted:
             self.trigger()
         self._is_first_cycle = False
         self._prune()
         await self._pool_store.store(result.overview.pool_shapes)
         self._metrics.show_devices(result.overview.devices)
-        self._metrics.show_ensembles(self._reporter.conditions())
+        self._metrics.show_ensembles(self._reporter.states.values())
         self._metrics.cycles.observe(time.monotonic() - started)
         self._metrics.last_cycle.set_to_current_time()
 
+    def is_managed(self, namespace: str) -> bool:
+        """Return whether this operator manages the ensembles of a namespace."""
+        scope = self._scopes[ENSEMBLES]
+        is_watched = "" in scope or namespace in scope
+        return is_watched and not any(namespace in election.foreign_namespaces for election in self._elections)
+
+    async def _adopt_orphans(self) -> None:
+        """Adopt objects that have lost their owner, so that their ensemble keeps them or replaces them as usual.
+
+        Objects whose ensemble does not exist are left alone: it may still be restored or applied again.
+        """
+        by_ensemble: dict[ObjectKey, list[tuple[Resource, str]]] = defaultdict(list)
+        for (resource, namespace, name), ensemble in self._cache.orphans.items():
+            if self.is_managed(namespace):
+                by_ensemble[namespace, ensemble].append((resource, name))
+        claimed = {key for key in by_ensemble if self._cache.get(ENSEMBLES, *key) is not None}
+        self._metrics.orphans.set(sum(r is PODS for key in by_ensemble.keys() - claimed for r, _ in by_ensemble[key]))
+        await _run_bounded(_MAX_CONCURRENT, (self._adopt(key, by_ensemble[key]) for key in sorted(claimed)))
+
+    async def _adopt(self, key: ObjectKey, orphans: Iterable[tuple[Resource, str]]) -> None:
+        if self._backoff.is_waiting(("adoption", *key), time.monotonic()):
+            return
+        namespace, fields = key[0], {"ensemble": "/".join(key)}
+        try:
+            # The cache may not show yet that the ensemble is being deleted with `--cascade=orphan`.
+            body = await self._kube.find_by_name(ENSEMBLES, *key)
+            if body is None:
+                if (cached := self._cache.get(ENSEMBLES, *key)) is not None:
+                    self._cache.drop(ENSEMBLES, *key, cached.uid)
+                return
+            self._cache.observe(ENSEMBLES, body)
+            if "deletionTimestamp" in body["metadata"]:
+                return
+            for resource, name in orphans:
+                if (seen := self._cache.get(resource, namespace, name)) is not None:
+                    logger.info("adopting %s %s", resource.kind, name, extra=fields)
+                    await self._writer.adopt(
+                        resource, name, seen.uid, Owner(key[1], namespace, body["metadata"]["uid"])
+                    )
+        except KubeError as error:
+            self._metrics.errors.labels("ensemble").inc()
+            self._backoff.record_failure(("adoption", *key), str(error), time.monotonic())
+            logger.warning("cannot adopt an object: %s", error, extra=fields)
+
     def _collect_state(self, now: float) -> ClusterState:
         """Collect the scheduler's input."""
-        records, foreign = self._cache.all, self._election.foreign_namespaces
-        pods = records(PODS)
+        records = self._cache.all
+        pods, ensembles = records(PODS), {key: r for key, r in records(ENSEMBLES).items() if self.is_managed(key[0])}
+        owners = {(record.namespace, record.uid) for record in ensembles.values()}
+        owned = (pod.own for key, pod in pods.items() if pod.own is not None and (key[0], pod.own.owner) in owners)
         return ClusterState(
-            ensembles={key: record for key, record in records(ENSEMBLES).items() if key[0] not in foreign},
+            ensembles=ensembles,
             profiles=records(PROFILES),
             revisions=records(REVISIONS),
             nodes=records(NODES),
@@ -379,7 +440,8 @@ class Reconciler:
             claims=records(CLAIMS),
             static_inventory=self._read_static_inventory(),
             profiling_failures=self._profiling.failures(now),
-            rejections=self._rejections.update((pod.own for pod in pods.values() if pod.own is not None), now),
+            rejections=self._rejections.update(owned, now),
+            stuck_pods=frozenset().union(*self._stuck.values()),
             reached={uid: stats.reached for uid, stats in self._observed.items() if stats.reached},
             pool_shapes=self._pool_store.stored,
         )
@@ -414,18 +476,28 @@ class Reconciler:
         except Exception as error:
             self._metrics.errors.labels("unexpected").inc()
             self._backoff.record_failure(snapshot.record.uid, repr(error), time.monotonic())
-            logger.exception("an unexpected failure", extra=_log_fields(snapshot.record, snapshot.decision))
+            logger.exception(
+                "unexpected error while reconciling", extra=_log_fields(snapshot.record, snapshot.decision)
+            )
 
     async def _reconcile(self, snapshot: EnsembleSnapshot, budget: DeletionBudget) -> None:
         """Advance one ensemble by one rollout step, and write its status."""
         record, uid = snapshot.record, snapshot.record.uid
         ensemble = self._effective_ensemble(record, snapshot.decision) if snapshot.decision.spec_error is None else None
-        now = Changes()
-        if ensemble is not None:
+        if ensemble is None:
+            now = release_held_budget(Owner(record.name, record.namespace, uid), snapshot.existing)
+        else:
             moment = datetime.now(UTC)
             settings = namespace_pod_settings(record.namespace, self._pod_settings, self._cache)
             now = compute_changes(record, ensemble, snapshot.decision, snapshot.existing, settings, moment)
-        self._due[uid] = time.monotonic() + now.progress.due if now.progress.due is not None else math.inf
+        self._due[uid] = time.monotonic() + now.due if now.due is not None else math.inf
+        stuck = frozenset(snapshot.existing.pods[name].uid for name in now.stuck)
+        if stuck != self._stuck.get(uid, frozenset()):
+            self._stuck[uid] = stuck
+            self.trigger()
+        if now.unready is not None:
+            node = snapshot.existing.pods[now.unready.name].node
+            self._rejections.avoid_node(uid, node, now.progress.late or "", time.monotonic())
         # unproven revisions are rolled back instead
         if now.progress.late is not None and now.steps.ready_replicas and now.proven:
             self._rejections.block_surge(uid, now.progress.late, time.monotonic())
@@ -436,11 +508,11 @@ class Reconciler:
             complete = await self._apply_changes(snapshot, now, budget)
         except KubeError as error:
             problem = str(error)
-            if error.status == FORBIDDEN and _QUOTA_ERROR in problem:
+            if (error.status == FORBIDDEN and _QUOTA_ERROR in problem) or (now.evacuating and not error.is_transient):
                 self._rejections.block_surge(uid, problem, time.monotonic())
             self._metrics.errors.labels("ensemble").inc()
             self._backoff.record_failure(uid, problem, time.monotonic())
-            logger.warning("cannot carry out: %s", problem, extra=_log_fields(record, snapshot.decision))
+            logger.warning("cannot apply changes: %s", problem, extra=_log_fields(record, snapshot.decision))
         try:
             await self._reporter.report(
                 StatusInput(
@@ -452,6 +524,7 @@ class Reconciler:
                     problem,
                     snapshot.observed,
                     snapshot.contested,
+                    self._parsed.unknown_fields(uid),
                 )
             )
         except KubeError as error:
@@ -474,7 +547,7 @@ class Reconciler:
             del pods[name]
             complete = False
         for name in pods:
-            logger.info("creates pod %s", name, extra=_log_fields(record, snapshot.decision))
+            logger.info("creating pod %s", name, extra=_log_fields(record, snapshot.decision))
         await _run_all(map(self._writer.apply, pods.values()))
         if self._is_first_cycle:
             return complete and not (now.remove or now.delete)
@@ -483,7 +556,7 @@ class Reconciler:
             pod = removal.pod
             if pod.ended:
                 self._backoff.record_failure(("pod", record.uid, pod.name), "ended", time.monotonic())
-            logger.info("deletes pod %s: %s", pod.name, removal.reason, extra=_log_fields(record, snapshot.decision))
+            logger.info("deleting pod %s: %s", pod.name, removal.reason, extra=_log_fields(record, snapshot.decision))
             await self._writer.delete(PODS, record.namespace, pod.name, pod.uid)
         for deletion in now.delete:
             seen = self._cache.get(deletion.resource, record.namespace, deletion.name)
@@ -510,7 +583,8 @@ class Reconciler:
             for snapshot in snapshots
             if snapshot.decision.missing or snapshot.decision.background
         ]
-        foreign_namespaces, now = self._election.foreign_namespaces, time.monotonic()
+        namespaces = {key[0] for resource in (PODS, CONFIG_MAPS, TEMPLATES) for key in self._cache.all(resource)}
+        foreign_namespaces, now = {name for name in namespaces if not self.is_managed(name)}, time.monotonic()
         actions = self._profiling.next_actions(waiting, self._cache, self._pod_settings, now, foreign_namespaces)
         await apply_profiling_actions(
             actions,
@@ -527,7 +601,7 @@ class Reconciler:
     def _record_profiling_error(self, pod_key: ObjectKey, error: KubeError, *, pod: bool) -> None:
         """Record an API error of a profiling action. A failed pod creation gets the longer backoff."""
         self._metrics.errors.labels("profiling").inc()
-        logger.warning("cannot measure: %s", error, extra={"pod": "/".join(pod_key)})
+        logger.warning("cannot profile: %s", error, extra={"pod": "/".join(pod_key)})
         if pod:
             self._profiling.record_failure(pod_key, str(error), time.monotonic())
         else:
@@ -536,13 +610,13 @@ class Reconciler:
     def _effective_ensemble(self, record: EnsembleRecord, decision: Decision) -> InferenceEnsemble:
         """Return the ensemble to apply: the desired one, or the last good one during a rollback."""
         ensemble = self._parsed.parse(record, decision.effective_spec)
-        assert not isinstance(ensemble, str), "what is carried out has passed the same check"
+        assert not isinstance(ensemble, str), "the scheduler has validated this spec"
         return ensemble
 
     def _prune(self) -> None:
         """Drop the state of deleted ensembles."""
         alive = {record.uid for record in self._cache.all(ENSEMBLES).values()}
-        tables: tuple[dict[str, Any], ...] = self._done, self._reconciled_at, self._due, self._observed
+        tables: tuple[dict[str, Any], ...] = self._done, self._reconciled_at, self._due, self._observed, self._stuck
         for table in tables:
             for uid in table.keys() - alive:
                 del table[uid]

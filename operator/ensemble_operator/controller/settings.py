@@ -32,6 +32,16 @@ class Settings(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     namespace: str = Field("", description="Namespace to watch. If empty, the whole cluster.")
+    watch_namespaces: Annotated[str, StringConstraints(pattern=r"^([a-z0-9-]+( *, *[a-z0-9-]+)*)?$")] = Field(
+        "",
+        description=(
+            "Comma-separated namespaces whose ensembles are managed, while nodes and pods are read in the whole "
+            "cluster. Ignored if `namespace` is set."
+        ),
+    )
+    installation: str = Field(
+        "", description="Identifies the replicas of one installation, so that a standby is not reported as a conflict."
+    )
     runtime_image_onnx: Image = Field(description="Image of the runtime for ensembles whose members are all ONNX.")
     runtime_image_full: Image = Field(description="Image of the runtime with torch, for all other ensembles.")
     image_pull_policy: Literal["Always", "IfNotPresent", "Never"] = Field(
@@ -79,7 +89,7 @@ class Settings(BaseModel):
         ),
     )
     static_inventory: str = Field(
-        "", description="Name of a ConfigMap that lists the devices, for installs that may not read nodes."
+        "", description="Name of a ConfigMap that lists nodes and node pools (the static inventory)."
     )
     static_namespace: str = Field("", description="Namespace of that ConfigMap. Defaults to `namespace`.")
     model_cache_claim: str = Field(
@@ -103,6 +113,11 @@ class Settings(BaseModel):
     metrics_port: Port = Field(8081, description="Port of /metrics; 0 picks a free port.")
     log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = Field("INFO", description="Minimum log level.")
     log_format: Literal["json", "text"] = Field("json", description="JSON lines, or plain text.")
+
+    @property
+    def namespaces(self) -> tuple[str, ...]:
+        """The managed namespaces, sorted. The result is empty if all are managed."""
+        return tuple(sorted({name.strip() for name in (self.namespace or self.watch_namespaces).split(",")} - {""}))
 
     @property
     def platforms(self) -> tuple[str, ...]:

@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+from ensemble_operator.api.rollout import ServiceSettings, ServiceType
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object, Owner, make_shards_name
 from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_runtime.config import Serving
 
+AWAITS_REPLACEMENT = f"{labels.GROUP}/awaits-replacement"
+"""Label of a PodDisruptionBudget that blocks every eviction, and that only the operator releases."""
 
-def build_service(owner: Owner, revision: str, serving: Serving) -> Object:
+
+def build_service(
+    owner: Owner, revision: str | None, serving: Serving, settings: ServiceSettings | None = None
+) -> Object:
     """Build the client-facing Service. It is never recreated, so its address is stable.
 
     Args:
         owner: The ensemble.
-        revision: The pod revision that receives requests. All plans of one revision return the same predictions, so
-            they replace each other replica by replica. Applying the Service again switches between revisions.
-        serving: The ensemble's TLS settings and additional ports.
+        revision: The pod revision that receives requests, or None for all. All plans of one revision return the same
+            predictions, so they replace each other replica by replica.
+        serving: The TLS settings and additional ports of the selected pods.
+        settings: The ensemble's `spec.service`.
     """
+    settings = settings or ServiceSettings()
     secure = serving.tls is not None
     ports: list[Object] = [_HTTP_PORT | ({"appProtocol": "https"} if secure else {})]
     if serving.grpc_port:
@@ -26,10 +34,10 @@ def build_service(owner: Owner, revision: str, serving: Serving) -> Object:
     return {
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": owner.metadata(owner.name, labels.build_common_labels(owner.name)),
+        "metadata": owner.metadata(owner.name, labels.build_common_labels(owner.name), settings.annotations),
         "spec": {
-            "type": "ClusterIP",
-            "selector": labels.select_heads(owner.name) | {labels.REVISION: revision},
+            "type": (settings.type or ServiceType.CLUSTER_IP).value,
+            "selector": labels.select_heads(owner.name) | ({} if revision is None else {labels.REVISION: revision}),
             "ports": ports,
         },
     }
@@ -80,28 +88,30 @@ def build_shard_network_policy(owner: Owner) -> Object:
     }
 
 
-def build_disruption_budget(owner: Owner, copies: int, pods: int = 0) -> Object | None:
+def build_disruption_budget(owner: Owner, replicas: int, pods: int = 0, *, held: int = 0) -> Object | None:
     """Build a PodDisruptionBudget that allows one pod to be evicted at a time.
 
-    A single replica gets none, because its node could never be drained.
+    A single replica gets none unless it is held, because its node could never be drained.
 
     Args:
         owner: The ensemble.
-        copies: The number of replicas.
+        replicas: The number of replicas.
         pods: The total number of pods, if replicas have several. A replica that loses any of its pods is down.
+        held: The number of pods to protect from any eviction, while a replacement is possible.
     """
-    if copies < 2:
+    if replicas < 2 and not held:
         return None
-    several = pods > copies
+    several = pods > replicas or held > 1
+    marks = labels.build_common_labels(owner.name) | ({AWAITS_REPLACEMENT: "true"} if held else {})
     chosen = (
         {labels.ENSEMBLE: owner.name, labels.COMPONENT: labels.SERVING} if several else labels.select_heads(owner.name)
     )
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
-        "metadata": owner.metadata(owner.name, labels.build_common_labels(owner.name)),
+        "metadata": owner.metadata(owner.name, marks),
         "spec": {
-            "minAvailable": max(copies, pods) - 1,
+            "minAvailable": held or max(replicas, pods) - 1,
             "selector": {"matchLabels": chosen},
             "unhealthyPodEvictionPolicy": "AlwaysAllow",
         },

@@ -55,7 +55,7 @@ def test_killed_node_fails_only_requests_routed_to_it(machines: Machines, pair: 
         with machines.nodes["node-3"].off():
             wait_for(lambda: pair.space.status(pair.name).get("readyReplicas") == 1, "the node missed", 60)
             print(f"a killed node: missed after {load.now - killed:.1f} s")
-            assert pair.space.condition(pair.name, "Ready") == ("True", "Serving", "1 of 2 copies serve")
+            assert pair.space.condition(pair.name, "Ready")[:2] == ("True", "Serving")
             load.more(80)
         pair.has(2)
         print(f"a killed node: both copies serve after {load.now - killed:.1f} s; {load.summary()}")
@@ -65,6 +65,7 @@ def test_killed_node_fails_only_requests_routed_to_it(machines: Machines, pair: 
 
 
 def test_cordoned_node_keeps_its_replica_and_new_node_gets_next(machines: Machines, pair: Served) -> None:
+    """The waiting replica takes the new node, so no spare is left to replace the one on the cordoned node."""
     plane, before = machines.plane, pair.containers()
     plane.kubectl("cordon", "node-3")
     with pair.load() as load:

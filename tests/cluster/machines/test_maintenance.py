@@ -42,6 +42,27 @@ def test_draining_node_with_both_replicas_fails_no_request(machines: Machines, s
     assert not load.failures, load.summary()
 
 
+@pytest.mark.usefixtures("serving")
+def test_draining_node_of_the_only_replica_fails_no_request(machines: Machines, served: Callable[..., Served]) -> None:
+    """The old pod must be ready until its replacement is, however long a terminating pod would linger."""
+    one, plane = served("one", devices=ONE_CORE), machines.plane
+    one.apply()
+    one.has(1)
+    (home,) = nodes(one)
+    try:
+        with one.load() as load:
+            load.more()
+            plane.kubectl(*DRAIN, home)
+            one.has(1)
+            load.more()
+    finally:
+        plane.kubectl("uncordon", home)
+    print(load.summary())
+    assert nodes(one) != [home] and not load.failures, load.summary()
+    evictions = [r for r in plane.requests() if r.resource == "pods/eviction" and r.namespace == one.space.namespace]
+    assert evictions and not [r for r in evictions if r.code < 300], "the budget held every eviction"
+
+
 def operator(cluster: Cluster) -> tuple[str, str]:
     """Return the UID and node of the operator's ready, non-terminating pod, if there is one."""
     label = SELECTOR[1]

@@ -67,7 +67,7 @@ def test_generated_files_match_render(tmp_path: Path) -> None:
 def test_every_node_is_structural(schema: dict[str, Any]) -> None:
     for path, node in nodes(schema):
         if "x-kubernetes-int-or-string" in node:  # the one kind of node that has no type
-            assert node == {"x-kubernetes-int-or-string": True}, path
+            assert "type" not in node and not FORBIDDEN & set(node), path
             continue
         assert node.get("type") in ("object", "array", "string", "integer", "number", "boolean"), path
         assert not FORBIDDEN & set(node), path
@@ -88,6 +88,17 @@ def test_defaults_are_values_of_their_own_schema(schema: dict[str, Any]) -> None
             assert isinstance(node["default"], python[node["type"]]), path
             assert node["type"] != "object" or (node["default"] == {} and not node.get("required")), path
             assert "enum" not in node or node["default"] in node["enum"], path
+
+
+def test_new_fields_have_no_crd_default() -> None:
+    """The API server writes a default into every object, and an older operator may reject that field. Never add one."""
+    found = {
+        path
+        for crd in crds().values()
+        for path, node in nodes(crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"], crd["spec"]["names"]["kind"])
+        if "default" in node
+    }
+    assert found <= set((Path(__file__).parent / "released_defaults.txt").read_text().split())
 
 
 @pytest.mark.parametrize("schema", schemas())

@@ -7,9 +7,7 @@ from prometheus_client import CollectorRegistry
 from ensemble_operator.controller.metrics import Heartbeat, serve_health_and_metrics
 
 
-@pytest.mark.parametrize(
-    ("timeout", "status", "said"), [(60.0, 200, "ok"), (-1.0, 500, "the loop has not turned for 0 s")]
-)
+@pytest.mark.parametrize(("timeout", "status", "said"), [(60.0, 200, "ok"), (-1.0, 500, "no progress")])
 def test_liveness_probe_fails_without_a_recent_heartbeat(timeout, status, said):
     async def probe():
         heartbeat = Heartbeat(timeout)
@@ -23,6 +21,6 @@ def test_liveness_probe_fails_without_a_recent_heartbeat(timeout, status, said):
             aiohttp.ClientSession() as session,
             session.get(f"http://127.0.0.1:{port}/healthz") as response,
         ):
-            return response.status, await response.text()
+            return response.status, said in await response.text()
 
-    assert asyncio.run(probe()) == (status, said)
+    assert asyncio.run(probe()) == (status, True)

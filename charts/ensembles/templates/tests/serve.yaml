@@ -1,5 +1,6 @@
 {{- $name := printf "%s-test" (include "ensembles.fullname" .) }}
 {{- $model := .Files.Get "files/test/double.onnx" }}
+{{- $target := .Values.watchNamespaces | default list | first | default .Release.Namespace }}
 {{- define "ensembles.hook" }}
   annotations:
     helm.sh/hook: test
@@ -19,7 +20,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ $target | quote }}
   labels: {{- include "ensembles.labels" . | nindent 4 }}
   {{- include "ensembles.hook" "-5" }}
 rules:
@@ -31,7 +32,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ $target | quote }}
   labels: {{- include "ensembles.labels" . | nindent 4 }}
   {{- include "ensembles.hook" "-5" }}
 roleRef:
@@ -98,9 +99,9 @@ spec:
       command: [python, /model/serve.py]
       env:
         - name: NAMESPACE
-          value: {{ .Release.Namespace }}
+          value: {{ $target | quote }}
         - name: ENSEMBLE
-          value: {{ $name }}-double # its Service bears this name, and must not be the one that hands out the model
+          value: {{ $name }}-double # must differ from the name of the Service that serves the model file
         - name: SECONDS
           value: "240"
         - name: MODEL_URI

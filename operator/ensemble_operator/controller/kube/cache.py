@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from ensemble_operator.controller.kube.records import parse_record
-from ensemble_operator.controller.kube.resources import LIMIT_RANGES, QUOTAS, Resource
+from ensemble_operator.controller.kube.records import find_orphaned_from, parse_record
+from ensemble_operator.controller.kube.resources import ADOPTABLE, LIMIT_RANGES, QUOTAS, Resource
 from ensemble_operator.manifests.resource_limits import merge_limits
 from ensemble_operator.manifests.settings import PodSettings
 
@@ -40,6 +40,8 @@ class ObjectCache:
         self._parse = parse
         self._objects: dict[Resource, dict[tuple[str, str], CachedObject]] = {}
         self._deleted: OrderedDict[str, None] = OrderedDict()
+        self.orphans: dict[Key, str] = {}
+        """The operator's objects that have no owner, each with the name of the ensemble that it was created for."""
 
     def observe(self, resource: Resource, body: Body) -> bool:
         """Add or update an object, and return whether its record changed."""
@@ -52,6 +54,9 @@ class ObjectCache:
             return False
         record = self._parse(resource, body)
         seen[key] = CachedObject(uid, version, record)
+        self.orphans.pop((resource, *key), None)
+        if resource in ADOPTABLE and (ensemble := find_orphaned_from(body)) is not None:
+            self.orphans[resource, *key] = ensemble
         if before is not None and before.uid == uid:
             return bool(before.record != record)
         return record is not None or (before is not None and before.record is not None)
@@ -70,22 +75,25 @@ class ObjectCache:
         if before is None or before.uid != uid:
             return False
         del self._objects[resource][namespace, name]
+        self.orphans.pop((resource, namespace, name), None)
         return before.record is not None
 
-    def replace(self, resource: Resource, bodies: Iterable[Body], version: int) -> bool:
+    def replace(self, resource: Resource, bodies: Iterable[Body], version: int, namespace: str = "") -> bool:
         """Replace the objects of a resource with a full list, and return whether any record changed.
 
         Args:
             resource: The listed resource.
             bodies: All its objects.
             version: Resource version of the list. Newer cached objects are kept.
+            namespace: The listed namespace, or empty for all.
         """
         changed, present = False, set()
         for body in bodies:
             present.add((body["metadata"].get("namespace") or "", body["metadata"]["name"]))
             changed |= self.observe(resource, body)
         seen = self._objects.setdefault(resource, {})
-        for key in [key for key, one in seen.items() if key not in present and one.version <= version]:
+        listed = (key for key in seen if key not in present and namespace in ("", key[0]))
+        for key in [key for key in listed if seen[key].version <= version]:
             changed |= self.drop(resource, *key, seen[key].uid)
         return changed
 

@@ -90,7 +90,7 @@ class KubeClient:
             except KubeError as error:
                 if error.status != _GONE:
                     raise
-                logger.info("a listing took too long and starts anew", extra={"kind": resource.kind})
+                logger.info("a paginated list expired and is restarted", extra={"kind": resource.kind})
 
     async def _list_pages(self, resource: Resource, namespace: str, selector: str) -> Listing:
         items: list[Body] = []
@@ -140,7 +140,7 @@ class KubeClient:
             await self._request("list", "GET", resource, resource.path(namespace), {"limit": "1"})
         except KubeError as error:
             if error.status == FORBIDDEN:
-                logger.warning("no right to list %s: pods are made as if there were none", resource.plural)
+                logger.warning("RBAC forbids listing %s, so they are ignored", resource.path(namespace))
                 return False
             raise
         return True
@@ -272,7 +272,7 @@ class KubeClient:
         """Send a request, and retry transient errors with exponential backoff and jitter."""
         for attempt in range(1, _MAX_ATTEMPTS + 1):
             if method != "GET" and resource is not LEASES and not self.may_write():
-                raise KubeError(f"{verb} {resource.kind} {path}: not before the operator's Lease is renewed", 0)
+                raise KubeError(f"{verb} {resource.kind} {path}: not sent because the operator's Lease has expired", 0)
             status, result, retry_after = await self._attempt(method, path, query or {}, body)
             self._observe(verb, resource.kind, status)
             if 200 <= status < 300:
@@ -281,7 +281,7 @@ class KubeClient:
                 break
             delay = min(_MAX_BACKOFF, _INITIAL_BACKOFF * 2**attempt) * random.uniform(0.5, 1.0)
             await asyncio.sleep(max(delay, retry_after))
-        raise KubeError(f"{verb} {resource.kind} {path}: {result.get('message', 'no answer')}", status)
+        raise KubeError(f"{verb} {resource.kind} {path}: {result.get('message', 'no response')}", status)
 
     async def _attempt(
         self, method: str, path: str, query: Mapping[str, str], body: Body | None
@@ -299,7 +299,7 @@ class KubeClient:
             response = await self._client.call_api(*arguments, _request_timeout=_REQUEST_SECONDS)
             text = await response.read()
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            return 0, {"message": f"no answer from the API server: {error or type(error).__name__}"}, 0.0
+            return 0, {"message": f"no response from the API server: {error or type(error).__name__}"}, 0.0
         try:
             return response.status, json.loads(text), _parse_retry_after(response.headers.get("Retry-After"))
         except ValueError:
@@ -322,7 +322,7 @@ async def retry_until_available(request: Callable[[], Awaitable[_Result]], secon
         except KubeError as error:
             if not error.is_transient:
                 raise
-            logger.warning("waits for the API server: %s", error)
+            logger.warning("waiting for the API server: %s", error)
         await asyncio.sleep(seconds)
 
 

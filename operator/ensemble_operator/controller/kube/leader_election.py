@@ -1,6 +1,6 @@
 """Leader election with one Lease per scope.
 
-An operator's scope is the cluster or one namespace, and a namespaced operator takes precedence over a cluster-wide
+An operator's scope is the cluster or some namespaces, and a namespace's operator takes precedence over a cluster-wide
 one. Node clocks differ, so a Lease counts as valid while its reader sees it change, by the reader's own clock.
 """
 
@@ -25,6 +25,9 @@ DEFAULT_LEASE_NAMESPACE = "kube-system"
 """Default namespace of the cluster-wide Lease. Operators of all Helm releases must use the same one."""
 STANDBY_ANNOTATION = "ensembles.dev/waits"
 """Lease annotation with the identity of a standby operator and the time of its last announcement."""
+
+INSTALLATION_ANNOTATION = "ensembles.dev/installation"
+"""Lease annotation with the holder's installation. Its other replicas are expected, and do not announce themselves."""
 
 _LEASE_SECONDS = 15
 _RENEW_SECONDS = 3.0
@@ -83,6 +86,7 @@ class LeaderElection:
         namespace: str = "",
         lease_namespace: str = DEFAULT_LEASE_NAMESPACE,
         beat: Callable[[], None] = lambda: None,
+        installation: str = "",
     ) -> None:
         """Prepare the election without sending a request.
 
@@ -92,7 +96,11 @@ class LeaderElection:
             namespace: The scope, or empty for the whole cluster.
             lease_namespace: Namespace of the cluster-wide Lease.
             beat: Heartbeat callback, called while waiting for the Lease.
+            installation: Identifies the replicas of one Deployment.
         """
+        self._installation = installation
+        self.handover_until = 0.0
+        """The time, on the monotonic clock, until which a cluster-wide operator may still write in this scope."""
         self._kube, self._identity, self._beat = kube, identity, beat
         self._namespace, self._name = (namespace, NAMESPACE_LEASE) if namespace else (lease_namespace, CLUSTER_LEASE)
         self._renewals = RenewalTracker()
@@ -120,7 +128,7 @@ class LeaderElection:
         except KubeError as error:
             if error.status != FORBIDDEN:
                 raise
-            logger.warning("no right to Leases, so that a second operator would go unnoticed: %s", error)
+            logger.warning("leader election is disabled because RBAC forbids reading Leases: %s", error)
             return
         self._expires_at, began, last_holder = -math.inf, time.monotonic(), ""
         while not self.is_leader():
@@ -134,22 +142,26 @@ class LeaderElection:
                         raise
                     self._expires_at = math.inf
                     logger.warning(
-                        "may not write the Lease %s, so that a second operator would go unnoticed; the chart's "
-                        "`settings.leaseNamespace` names another namespace for it: %s",
+                        "leader election is disabled because writing Lease %s is forbidden; choose another namespace "
+                        "with the chart's `settings.leaseNamespace`: %s",
                         *(self._lease, error),
                     )
                     return
             else:
                 if holder != last_holder:
-                    logger.warning("waits: %s looks after the ensembles, by Lease %s", holder, self._lease)
-                if current is not None and time.monotonic() > began + _STANDBY_AFTER_SECONDS:
+                    logger.info("standing by: %s holds Lease %s", holder, self._lease)
+                if (
+                    current is not None
+                    and not self._is_held_by_sibling(current)
+                    and time.monotonic() > began + _STANDBY_AFTER_SECONDS
+                ):
                     await self._announce([current])
                 await asyncio.sleep(1.0)
             last_holder = holder
             if not self.is_leader():
                 current = await self._kube.find_by_name(LEASES, self._namespace, self._name)
         if self._name == NAMESPACE_LEASE and last_holder != self._identity:
-            await asyncio.sleep(_HANDOVER_SECONDS)
+            self.handover_until = time.monotonic() + _HANDOVER_SECONDS
         await self._find_other_operators()
 
     async def renew(self) -> None:
@@ -181,11 +193,15 @@ class LeaderElection:
             if current is not None and self._get_holder(current) == self._identity:
                 await self._write(current, "")
         except KubeError as error:
-            logger.info("leaves its Lease to run out: %s", error)
+            logger.info("cannot release the Lease, so it will expire: %s", error)
 
     @property
     def _lease(self) -> str:
         return f"{self._namespace}/{self._name}"
+
+    def _is_held_by_sibling(self, lease: Mapping[str, Any]) -> bool:
+        holder = (lease["metadata"].get("annotations") or {}).get(INSTALLATION_ANNOTATION)
+        return bool(self._installation) and holder == self._installation
 
     def _get_holder(self, lease: Mapping[str, Any] | None) -> str:
         """Return the holder of a Lease, or an empty string if it has expired."""
@@ -212,7 +228,8 @@ class LeaderElection:
 
     async def _write(self, current: Mapping[str, Any] | None, holder: str) -> None:
         """Write the Lease, provided that it is unchanged since it was read or does not exist."""
-        metadata = {"name": self._name, "namespace": self._namespace}
+        metadata: dict[str, Any] = {"name": self._name, "namespace": self._namespace}
+        metadata["annotations"] = {INSTALLATION_ANNOTATION: self._installation}
         if current is not None:
             metadata |= {key: current["metadata"][key] for key in ("uid", "resourceVersion")}
         renewed = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
@@ -228,9 +245,7 @@ class LeaderElection:
         others = [lease for lease in leases if self._get_holder(lease) not in ("", self._identity)]
         foreign_namespaces = frozenset(lease["metadata"]["namespace"] for lease in others)
         if foreign_namespaces != self.foreign_namespaces:
-            logger.info(
-                "other operators look after the namespaces: %s", ", ".join(sorted(foreign_namespaces)) or "none"
-            )
+            logger.info("other operators manage these namespaces: %s", ", ".join(sorted(foreign_namespaces)) or "none")
             self.foreign_namespaces = foreign_namespaces
             self.on_change()
         if others:
@@ -258,9 +273,7 @@ class LeaderElection:
             STANDBY_ANNOTATION, text, time.monotonic(), 3 * _ANNOUNCE_SECONDS, trust_first=False
         )
         if is_recent and other not in ("", self._identity):
-            contested = (
-                f"{self._identity} looks after it, by Lease {self._lease}; {other} would as well, and leaves it alone"
-            )
+            contested = f"operator {self._identity} holds Lease {self._lease}, and {other} is waiting for it"
         if contested != self.contested:
             self.contested = contested
             self.on_change()

@@ -8,6 +8,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any
 
 from pydantic import ValidationError
@@ -51,6 +52,7 @@ from ensemble_operator.manifests.revision import (
     SPEC_REVISION_LABEL,
     RolloutFailure,
 )
+from ensemble_operator.manifests.services import AWAITS_REPLACEMENT
 from ensemble_runtime.errors import ModelEvictedError
 
 DIGEST = "ensembles.dev/digest"
@@ -182,6 +184,12 @@ class ManagedPod:
     """Whether a model was evicted from the cache. Only a new pod can fetch it again."""
     done: bool = False
     """Whether the operator's containers have exited. A service mesh sidecar may still run."""
+    deletion: tuple[float, float] | None = None
+    """For a terminating pod, the Unix times at which it was deleted and at which its grace period ends."""
+    ports: Mapping[str, int] = field(default_factory=dict)
+    """The runtime container's ports by name."""
+    tls: bool = False
+    """Whether the runtime container serves HTTPS."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,6 +214,8 @@ class ChildRecord:
     """The component label: serving or profiling."""
     foreign: bool = False
     """Whether another field manager wrote to it, apart from status and finalizers."""
+    awaits_replacement: bool = False
+    """Whether it is a PodDisruptionBudget that blocks evictions until a replacement is ready."""
     data: Mapping[str, str] = field(default_factory=dict)
     """The data of a ConfigMap that the operator does not manage, such as the static inventory."""
 
@@ -218,7 +228,7 @@ def parse_record(resource: Resource, body: Body) -> object | None:
     except (LookupError, TypeError, ArithmeticError, ValueError, AttributeError) as error:
         # One malformed object must not hide the others.
         name = "/".join(filter(None, (body["metadata"].get("namespace"), body["metadata"]["name"])))
-        logger.warning("%s %s is passed over, for it cannot be read: %r", resource.kind, name, error)
+        logger.warning("ignoring %s %s because it cannot be parsed: %r", resource.kind, name, error)
         return None
 
 
@@ -256,7 +266,7 @@ def _parse_profile(body: Body) -> ProfileRecord | None:
         problem = error.errors()[0]
         where = ".".join(map(str, problem["loc"]))
         name = f"{meta['namespace']}/{meta['name']}"
-        logger.warning("ModelProfile %s is passed over: %s: %s", name, where, problem["msg"], extra={"profile": name})
+        logger.warning("ignoring ModelProfile %s: %s: %s", name, where, problem["msg"], extra={"profile": name})
         return None
     return ProfileRecord(document, (meta.get("annotations") or {}).get(URI))
 
@@ -271,6 +281,15 @@ def _is_managed(body: Body) -> bool:
     return (body["metadata"].get("labels") or {}).get("app.kubernetes.io/managed-by") == MANAGER
 
 
+def find_orphaned_from(body: Body) -> str | None:
+    """Return the name of the ensemble that an object was created for, if the object has lost its owner."""
+    meta = body["metadata"]
+    if _owner_uid(meta) is not None or "deletionTimestamp" in meta or not _is_managed(body):
+        return None
+    name: str | None = meta["labels"].get(labels.ENSEMBLE)
+    return name
+
+
 def _owner_uid(meta: Body) -> str | None:
     return next((o["uid"] for o in meta.get("ownerReferences") or () if o.get("controller")), None)
 
@@ -282,6 +301,7 @@ def _parse_managed_pod(body: Body, *, unhealthy: bool) -> ManagedPod:
     # Kubernetes marks an init container as started as soon as it runs, even on a retry after a failure.
     before = [c if c.get("ready") else {**c, "started": False} for c in status.get("initContainerStatuses") or ()]
     containers = [*before, *(status.get("containerStatuses") or ())]
+    runtime: Body = next((c for c in body["spec"].get("containers") or () if c["name"] == CONTAINER), {})
     return ManagedPod(
         uid=meta["uid"],
         created=meta["creationTimestamp"],
@@ -300,10 +320,20 @@ def _parse_managed_pod(body: Body, *, unhealthy: bool) -> ManagedPod:
         unhealthy=unhealthy,
         done=status.get("phase") in ("Succeeded", "Failed") or _has_runtime_exited(body["spec"], containers),
         injected=compute_injected_requests(body),
+        deletion=_parse_deletion(meta),
+        ports={port["name"]: port["containerPort"] for port in runtime.get("ports") or () if "name" in port},
+        tls=runtime.get("readinessProbe", {}).get("httpGet", {}).get("scheme") == "HTTPS",
         model_evicted=any(
             _last_termination(container).get("exitCode") == ModelEvictedError.exit_code for container in containers
         ),
     )
+
+
+def _parse_deletion(meta: Body) -> tuple[float, float] | None:
+    if "deletionTimestamp" not in meta:
+        return None
+    end = datetime.fromisoformat(meta["deletionTimestamp"]).timestamp()
+    return end - meta.get("deletionGracePeriodSeconds", 0), end
 
 
 def _has_runtime_exited(spec: Body, containers: list[Body]) -> bool:
@@ -378,6 +408,7 @@ def _parse_child(body: Body) -> ChildRecord:
         deleting="deletionTimestamp" in meta,
         component=(meta.get("labels") or {}).get(COMPONENT, ""),
         foreign=any(map(_is_foreign_manager, meta.get("managedFields") or ())),
+        awaits_replacement=AWAITS_REPLACEMENT in (meta.get("labels") or {}),
         data={} if _is_managed(body) else dict(body.get("data") or {}),
     )
 
@@ -416,7 +447,7 @@ def describe_node_wait(pods: Mapping[str, ManagedPod]) -> str | None:
     if not waiting:
         return None
     text = ", ".join(f"{count} for pool {pool}" for pool, count in sorted(waiting.items()))
-    return f"{waiting.total()} of {len(pods)} pods wait for a node to come: {text}"
+    return f"{waiting.total()} of {len(pods)} pods are waiting for a node pool to scale up: {text}"
 
 
 def describe_gated_pods(pods: Mapping[str, ManagedPod]) -> str | None:

@@ -54,6 +54,8 @@ EVENTS = Resource("", "v1", "events", "Event")
 
 CHILDREN = (PODS, CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, SECRETS, CLAIMS, TEMPLATES)
 """The resources that an ensemble can own."""
+ADOPTABLE = frozenset({PODS, CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, TEMPLATES, REVISIONS})
+"""The resources whose objects an ensemble adopts if they have lost their owner."""
 
 BY_KIND = {
     resource.kind: resource

@@ -3,9 +3,9 @@
 Only `on.event` handlers are registered, so kopf writes neither annotations nor finalizers.
 
 kopf 1.45 stops the operator on any ERROR event except "410 Gone", and on a paginated list that expires. It has no
-setting
-to restart the watch instead, and no hook that reports a restart. `restart_watches_on_error` therefore wraps a private
-function. pyproject.toml pins kopf's minor version, and test_watch.py checks these assumptions.
+setting to restart the watch instead, no hook that reports a restart, and one list of namespaces for all resources.
+`restart_watches_on_error` therefore wraps a private function. pyproject.toml pins kopf's minor version, and
+test_watch.py checks these assumptions.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import asyncio
 import logging
 import os
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -67,13 +67,23 @@ def login(**arguments: Any) -> kopf.ConnectionInfo | None:
     return replace(found, server=f"https://{address}:{port}") if host else found
 
 
-def restart_watches_on_error(on_restart: Callable[[], None]) -> None:
+def restart_watches_on_error(
+    on_restart: Callable[[], None], scopes: Mapping[Resource, Sequence[str]] | None = None
+) -> None:
     """Make kopf restart a watch with exponential backoff when the server aborts it.
 
     Args:
         on_restart: Called whenever a watch ends. Deletions before the next watch starts produce no event.
+        scopes: The namespaces in which to watch each resource, if kopf is told to watch the whole cluster.
     """
+    by_plural = {resource.plural: namespaces for resource, namespaces in (scopes or {}).items()}
     delays: dict[object, Iterator[float]] = defaultdict(lambda: iter(EndlessBackoff()))
+
+    async def watch_all(**arguments: Any) -> AsyncIterator[Any]:
+        namespaces = by_plural.get(arguments["resource"].plural, ("",))
+        streams = [watch(**arguments | {"namespace": namespace or None}) for namespace in namespaces]
+        async for event in streams[0] if len(streams) == 1 else _merge(streams):
+            yield event
 
     async def watch(**arguments: Any) -> AsyncIterator[Any]:
         resource = arguments["resource"]
@@ -85,11 +95,29 @@ def restart_watches_on_error(on_restart: Callable[[], None]) -> None:
         except (watching.WatchingError, errors.APIError) as error:
             if isinstance(error, errors.APIError) and error.status != _GONE:
                 raise
-            logger.warning("a watch of %s begins anew: %s", resource, error)
+            logger.warning("restarting the watch of %s: %s", resource, error)
             await asyncio.sleep(next(delays[resource]))
         on_restart()
 
-    watching.__dict__["continuous_watch"] = watch  # `infinite_watch` resolves it on every restart
+    watching.__dict__["continuous_watch"] = watch_all  # `infinite_watch` resolves it on every restart
+
+
+async def _merge(streams: Sequence[AsyncIterator[Any]]) -> AsyncIterator[Any]:
+    """Yield the items of all streams as they arrive, until one of them ends or fails."""
+    pending = {asyncio.ensure_future(anext(stream)): stream for stream in streams}
+    try:
+        while True:
+            done, _ = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                if isinstance(task.exception(), StopAsyncIteration):
+                    return
+                yield task.result()
+                stream = pending.pop(task)
+                pending[asyncio.ensure_future(anext(stream))] = stream
+    finally:
+        for task in pending:
+            task.cancel()
+        await asyncio.gather(*pending, return_exceptions=True)
 
 
 def build_registry(resources: Mapping[Resource, str], on_event: EventHandler) -> kopf.OperatorRegistry:

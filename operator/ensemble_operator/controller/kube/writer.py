@@ -6,9 +6,10 @@ from collections.abc import Callable
 from typing import Any
 
 from ensemble_operator.controller.kube.cache import ObjectCache
-from ensemble_operator.controller.kube.client import KubeClient, KubeError
+from ensemble_operator.controller.kube.client import MANAGER, KubeClient, KubeError
 from ensemble_operator.controller.kube.records import ChildRecord, content_hash
 from ensemble_operator.controller.kube.resources import BUDGETS, BY_KIND, PODS, POLICIES, SECRETS, SERVICES, Resource
+from ensemble_operator.manifests.objects import Owner
 
 _USER_NAMED_RESOURCES = (SERVICES, BUDGETS, POLICIES)
 """Resources that are named after the ensemble, so that their name may collide with a user's object."""
@@ -42,6 +43,18 @@ class ObjectWriter:
         if resource is not PODS:  # hash the response, since the cache may already hold a later edit
             self._applied[resource, meta["namespace"], meta["name"]] = content_hash(result)
         self._on_change()
+
+    async def adopt(self, resource: Resource, name: str, uid: str, owner: Owner) -> None:
+        """Make an ensemble the owner of the object with this UID, and change nothing else.
+
+        Raises:
+            KubeError: The request failed.
+        """
+        metadata = owner.metadata(name, {}) | {"uid": uid}
+        del metadata["labels"]
+        body = {"apiVersion": resource.api_version, "kind": resource.kind, "metadata": metadata}
+        # An apply by the usual field manager would remove all fields that this body omits.
+        self._cache.observe(resource, await self._kube.apply(body, manager=f"{MANAGER}-adoption"))
 
     async def delete(
         self, resource: Resource, namespace: str, name: str, uid: str, *, immediately: bool = False
@@ -84,7 +97,7 @@ class ObjectWriter:
         owners = {owner["uid"] for owner in meta["ownerReferences"]}
         if found is not None and not any(o["uid"] in owners for o in found["metadata"].get("ownerReferences", ())):
             raise KubeError(
-                f"{body['kind']} {meta['namespace']}/{meta['name']} is there already and not this ensemble's; "
-                "delete or rename it, or name the ensemble otherwise",
+                f"{body['kind']} {meta['namespace']}/{meta['name']} already exists and is not owned by this ensemble; "
+                "delete or rename it, or rename the ensemble",
                 409,
             )

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
@@ -27,10 +27,11 @@ from ensemble_operator.controller.kube.resources import (
     TEMPLATES,
     Resource,
 )
-from ensemble_operator.controller.rollout.history import Progress, check_progress, update_history
+from ensemble_operator.controller.rollout.history import Progress, check_progress, seconds_until_stuck, update_history
 from ensemble_operator.controller.rollout.strategy import (
     DesiredPodSet,
     PodRemoval,
+    RolloutLimits,
     RolloutStep,
     RunningPod,
     next_rollout_step,
@@ -49,12 +50,13 @@ from ensemble_operator.manifests.services import (
 )
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.plan import Plan
-from ensemble_runtime.config import Serving
+from ensemble_runtime.config import Serving, Tls
 from ensemble_runtime.errors import EnsembleError
 
 Object = dict[str, Any]
 ChildKey = tuple[Resource, str]
 """Resource and name."""
+_SAFE_TO_EVICT = "cluster-autoscaler.kubernetes.io/safe-to-evict"
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +97,16 @@ class Changes:
     """Whether this spec revision has served before, so that a missed deadline is blamed on the placement."""
     problem: str | None = None
     """The error, if the plans cannot be rendered as pods."""
+    serving: Serving | None = None
+    """The TLS settings and ports that the Service has after these changes."""
+    stuck: frozenset[str] = frozenset()
+    """Names of the pods that are still terminating after their deadline."""
+    unready: RunningPod | None = None
+    """The pod that is replaced because it stayed unready."""
+    evacuating: bool = False
+    """Whether evictions are blocked because a replacement for a replica on a draining node is starting."""
+    due: float | None = None
+    """Seconds until the changes must be recomputed even if nothing is observed."""
 
 
 def compute_changes(
@@ -115,18 +127,21 @@ def compute_changes(
         settings: Installation-wide pod settings.
         now: The current time.
     """
-    running = [to_running_pod(name, pod, decision.unavailable_nodes) for name, pod in existing.pods.items()]
+    owner, rollout = Owner.of(ensemble, record.uid), ensemble.spec.rollout
+    timeout = rollout.progress_timeout_seconds
+    terminating = seconds_until_stuck(existing.pods, timeout, now)
+    stuck = frozenset(name for name, left in terminating.items() if left <= 0)
+    running = [to_running_pod(name, pod, decision, stuck=name in stuck) for name, pod in existing.pods.items()]
     if decision.frozen:
-        return Changes(steps=_count_only(running))
+        return replace(release_held_budget(owner, existing), steps=_count_only(running), stuck=stuck)
     plans = {} if decision.plan_only else decision.plans
     wanted = desired_pod_sets(ensemble, decision)
-    step = next_rollout_step(
-        wanted, running, _effective_strategy(ensemble, decision), decision.stranded, decision.taken
-    )
-    owner = Owner.of(ensemble, record.uid)
+    strategy, limits = _effective_strategy(ensemble, decision), _resolve_limits(ensemble, existing)
+    step = next_rollout_step(wanted, running, strategy, decision.stranded, decision.taken, limits)
     present = _find_current_record(ensemble, decision, existing)
-    timeout = ensemble.spec.rollout.progress_timeout_seconds
+    proven = present is not None and present.served
     progress = check_progress(wanted, existing.pods, present.created if present else None, timeout, now)
+    unready = _find_pod_to_replace(progress, running, existing) if proven else None
     history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, progress)
     objects: list[Object] = []
     try:
@@ -137,8 +152,14 @@ def compute_changes(
                 )
                 objects += [o for o in rendered if o["kind"] != "Pod" or o["metadata"]["name"] in step.create]
     except EnsembleError as error:
-        return Changes(steps=_count_only(running), problem=str(error))
-    shared = _shared_objects(owner, decision, step, wanted, existing, with_default_ports(ensemble.spec.serving))
+        return replace(release_held_budget(owner, existing), steps=_count_only(running), problem=str(error))
+    evacuated, patience = _find_evacuated_pods(wanted, running, existing, step, timeout, now)
+    serving = _find_served_ports(with_default_ports(ensemble.spec.serving), decision, step, existing)
+    shared: list[Object] = []
+    if not decision.plan_only and decision.revision is not None:
+        selected = None if step.mixed else step.serving or decision.revision
+        shared.append(build_service(owner, selected, serving, ensemble.spec.service))
+        shared += _build_budget(owner, ensemble, decision, wanted, running, evacuated)
     shard_objects = _shard_objects(owner, plans.values(), existing)
     # The operator cannot read Secrets, so it tries to create the token with every new pod and never updates it.
     token = [build_token_secret(owner)] if step.create and spans_nodes(plans.values()) else []
@@ -155,15 +176,88 @@ def compute_changes(
                 key=lambda o: bool(o["kind"] == "Pod"),
             )
         ),
-        remove=step.delete,
+        remove=(*step.delete, *([PodRemoval(unready, "it stayed unready past the deadline")] if unready else ())),
         delete=(
             *_find_unused_objects(ensemble.metadata.name, existing, needed, keep_service=decision.suspended),
-            *(Deletion(REVISIONS, spec_revision.name, "it is not gone back to") for spec_revision in history.delete),
+            *(Deletion(REVISIONS, spec_revision.name, "no rollback needs it") for spec_revision in history.delete),
         ),
         steps=step,
         progress=progress,
-        proven=present is not None and present.served,
+        proven=proven,
+        serving=serving,
+        stuck=stuck,
+        unready=unready,
+        evacuating=bool(evacuated),
+        due=min((left for left in (progress.due, patience, *terminating.values()) if left and left > 0), default=None),
     )
+
+
+def release_held_budget(owner: Owner, existing: ObservedObjects) -> Changes:
+    """Return the changes that stop blocking evictions, for an ensemble whose pods cannot be replaced at present."""
+    budget = existing.children.get((BUDGETS, owner.name))
+    if budget is None or not budget.awaits_replacement:
+        return Changes()
+    ready = [pod for pod in existing.pods.values() if pod.ready and not pod.deleting]
+    usual = build_disruption_budget(owner, len({pod.labels.get(labels.COPY) for pod in ready}), len(ready))
+    if usual is None:
+        return Changes(delete=(Deletion(BUDGETS, owner.name, "no replacement is possible"),))
+    return Changes(apply=(with_digest(usual),))
+
+
+def _resolve_limits(ensemble: InferenceEnsemble, existing: ObservedObjects) -> RolloutLimits:
+    """Return the rollout's limits. Revisions are never mixed if TLS changes, since a client speaks one protocol."""
+    rollout, replicas, tls = ensemble.spec.rollout, ensemble.spec.replicas, ensemble.spec.serving.tls is not None
+    changes_tls = any(pod.tls != tls for pod in existing.pods.values() if pod.labels.get(labels.ROLE) == labels.HEAD)
+    mix = False if changes_tls else rollout.mix_revisions
+    return RolloutLimits(rollout.surge_limit(replicas), rollout.unavailable_limit(replicas), mix)
+
+
+def _find_pod_to_replace(
+    progress: Progress, running: Sequence[RunningPod], existing: ObservedObjects
+) -> RunningPod | None:
+    """Return the pod that missed the progress deadline, if a new pod may succeed where the kubelet's retries failed.
+
+    That requires that all pods of its replica run on available nodes, and that no other pod serves in its place.
+    """
+    late = next((pod for pod in running if pod.name == progress.late_pod and not pod.ended), None)
+    if late is None:
+        return None
+    own = [pod for pod in running if pod.replica == late.replica and not pod.deleting]
+    if any(pod.lost or (pod.head and pod.ready) or existing.pods[pod.name].phase != "Running" for pod in own):
+        return None
+    return next((pod for pod in own if not pod.head and not pod.ready), late)  # a head is unready while a shard is
+
+
+def _find_evacuated_pods(
+    wanted: Sequence[DesiredPodSet],
+    running: Sequence[RunningPod],
+    existing: ObservedObjects,
+    step: RolloutStep,
+    timeout: float,
+    now: datetime,
+) -> tuple[frozenset[str], float | None]:
+    """Return the serving pods of replicas on draining nodes whose replacement is starting, and the time it has left."""
+    draining = {pod.replica for pod in running if pod.draining and pod.ready and not pod.deleting}
+    evacuated: set[str] = set()
+    seconds: list[float] = []
+    for pod_set in (one for one in wanted if one.replica in draining):
+        own = {pod.name for pod in running if pod.replica == pod_set.replica and pod.ready and not pod.deleting}
+        started = [existing.pods[name].created for name in pod_set.pods if name in existing.pods]
+        age = max(((now - datetime.fromisoformat(created)).total_seconds() for created in started), default=0.0)
+        if own - {*pod_set.pods} and (started or pod_set.pods[0] in step.create) and age < timeout:
+            evacuated |= own
+            seconds.append(timeout - age)
+    return frozenset(evacuated), min(seconds, default=None)
+
+
+def _find_served_ports(serving: Serving, decision: Decision, step: RolloutStep, existing: ObservedObjects) -> Serving:
+    """Return the settings for the Service's ports: those of the old pods, for as long as it selects any."""
+    for _, pod in sorted(existing.pods.items(), key=lambda item: (item[1].created, item[0])):
+        revision, is_head = pod.labels.get(labels.REVISION), pod.labels.get(labels.ROLE) == labels.HEAD
+        if is_head and pod.ready and revision != decision.revision and (step.mixed or revision == step.serving):
+            ports = {"grpc_port": pod.ports.get("grpc"), "page_port": pod.ports.get("page")}
+            return serving.model_copy(update={**ports, "tls": Tls.model_construct() if pod.tls else None})
+    return serving
 
 
 def _effective_strategy(ensemble: InferenceEnsemble, decision: Decision) -> Strategy:
@@ -195,7 +289,7 @@ def desired_pod_sets(ensemble: InferenceEnsemble, decision: Decision) -> tuple[D
     return tuple(found)
 
 
-def to_running_pod(name: str, pod: ManagedPod, unavailable_nodes: Container[str] = ()) -> RunningPod:
+def to_running_pod(name: str, pod: ManagedPod, decision: Decision, *, stuck: bool) -> RunningPod:
     """Convert a pod record for the rollout strategy."""
     try:
         devices = frozenset(
@@ -214,9 +308,11 @@ def to_running_pod(name: str, pod: ManagedPod, unavailable_nodes: Container[str]
         ready=pod.ready,
         deleting=pod.deleting,
         ended=pod.phase in ("Failed", "Succeeded") or pod.model_evicted,
-        lost=pod.unhealthy or any(node in unavailable_nodes for node, _ in devices),
+        lost=pod.unhealthy or any(node in decision.unavailable_nodes for node, _ in devices),
         unhealthy=pod.unhealthy,
         placed=bool(pod.node),
+        draining=pod.node in decision.draining_nodes,
+        stuck=stuck,
     )
 
 
@@ -233,21 +329,29 @@ def _count_only(running: Iterable[RunningPod]) -> RolloutStep:
     return RolloutStep(serving=ready[0].revision if ready else None, ready_replicas=len({pod.replica for pod in ready}))
 
 
-def _shared_objects(
+def _build_budget(
     owner: Owner,
+    ensemble: InferenceEnsemble,
     decision: Decision,
-    now: RolloutStep,
     wanted: Sequence[DesiredPodSet],
-    existing: ObservedObjects,
-    serving: Serving,
+    running: Sequence[RunningPod],
+    evacuated: frozenset[str],
 ) -> list[Object]:
-    """Return the objects that all replicas share: the Service and the PodDisruptionBudget."""
-    if decision.plan_only or decision.revision is None:
-        return []
-    stranded = [pod for pod in existing.pods.values() if int(pod.labels.get(labels.COPY, 0)) in decision.stranded]
-    replicas = len(wanted) + len(decision.stranded)
-    found = build_disruption_budget(owner, replicas, sum(len(pod_set.pods) for pod_set in wanted) + len(stranded))
-    return [build_service(owner, now.serving or decision.revision, serving), *([found] if found else [])]
+    """Return the PodDisruptionBudget, if there is one. It blocks all evictions only while a replacement can come.
+
+    `kubectl drain` evicts right after it cordons, so a single replica is protected in advance. Cluster Autoscaler does
+    not remove a node with such a pod, so pods that are marked for it are protected only once it taints the node.
+    """
+    names = {name for pod_set in wanted for name in pod_set.pods}
+    held = len(names | evacuated) if evacuated else 0
+    may_evict = ensemble.spec.placement.annotations.get(_SAFE_TO_EVICT) == "true"
+    is_pending = ensemble.spec.rollout.strategy is Strategy.ON_DELETE and any(pod.name not in names for pod in running)
+    is_draining = any(pod.draining and not pod.deleting for pod in running)
+    if not held and decision.replaceable and not (may_evict or is_pending or is_draining):
+        held = len(names)
+    stranded = sum(pod.replica in decision.stranded for pod in running)
+    found = build_disruption_budget(owner, len(wanted) + len(decision.stranded), len(names) + stranded, held=held)
+    return [found] if found else []
 
 
 def _shard_objects(owner: Owner, plans: Iterable[Plan], existing: ObservedObjects) -> list[Object]:
@@ -285,4 +389,4 @@ def _find_unused_objects(
         elif resource is TEMPLATES and child not in existing.pods:
             yield Deletion(resource, child, "its pod is gone")
         elif resource in (BUDGETS, POLICIES) or (resource is SERVICES and not keep_service):
-            yield Deletion(resource, child, "the ensemble has no use for it")
+            yield Deletion(resource, child, "the ensemble does not need it")

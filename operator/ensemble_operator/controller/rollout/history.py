@@ -20,6 +20,8 @@ from ensemble_operator.manifests.revision import (
 
 _HISTORY_LIMIT = 3
 """Number of successful spec revisions to keep besides the current one."""
+_TERMINATION_SLACK_SECONDS = 60.0
+"""Time after its grace period at which a terminating pod counts as stuck, unless the progress deadline comes first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +34,8 @@ class Progress:
     """A message about the pod that missed the progress deadline."""
     due: float | None = None
     """Seconds until the next deadline."""
+    late_pod: str | None = None
+    """The name of the pod that missed the deadline."""
 
 
 def check_progress(
@@ -40,9 +44,9 @@ def check_progress(
     """Check the desired pods against the progress deadline.
 
     A pod's timer starts when it is created or becomes unready. It restarts whenever another pod becomes ready, so
-    replicas
-    that are replaced in sequence each get the full timeout. Recreating a failed pod does not restart it. The timer is
-    paused while a pod of the replica waits for a scale-up or a scheduling gate, and restarts once all are scheduled.
+    replicas that are replaced in sequence each get the full timeout. Recreating a failed pod does not restart it. The
+    timer is paused while a pod of the replica waits for a scale-up or a scheduling gate, and restarts once all are
+    scheduled.
 
     Args:
         wanted: The desired pod sets.
@@ -66,8 +70,17 @@ def check_progress(
     left = timeout - (now - waiting[slowest]).total_seconds()
     if left > 0:
         return Progress(due=left)
-    reason = pods[slowest].problem or "it runs and stays unready"
-    return Progress(late=f"pod {slowest} was not ready within {timeout:g} s: {reason}")
+    reason = pods[slowest].problem or "it is running, but its readiness probe fails"
+    return Progress(late=f"pod {slowest} was not ready within {timeout:g} s: {reason}", late_pod=slowest)
+
+
+def seconds_until_stuck(pods: Mapping[str, ManagedPod], timeout: float, now: datetime) -> dict[str, float]:
+    """Return, by name, the seconds that each terminating pod has left to disappear. Stuck pods have none left."""
+    return {
+        name: min(pod.deletion[0] + timeout, pod.deletion[1] + _TERMINATION_SLACK_SECONDS) - now.timestamp()
+        for name, pod in pods.items()
+        if pod.deletion is not None
+    }
 
 
 def _unready_pods(

@@ -44,13 +44,12 @@ _HEALTHY_STATUS: Mapping[ConditionType, ConditionStatus] = {
 }
 """The healthy status of each condition, with causes ordered before their effects."""
 _DRIFT_MESSAGE = (
-    "fewer answers of the cascade than asked for have the whole ensemble's class: its thresholds are wider now, and "
-    "more members are asked; `ensemblectl evaluate --write` finds new ones from rows as they come today"
+    "the cascade's agreement with the full ensemble fell below the target, so its thresholds were widened and more "
+    "members run; find new thresholds on recent data with `ensemblectl evaluate --write`"
 )
 _DIGITS = 4
-_LONGEST = 4096
 _MAX_MATRIX_ROWS = 4096  # the CRD's limit; exceeding it would invalidate the whole status
-_ROLLBACK_MESSAGE = "what served before goes on, until the spec is changed"
+_ROLLBACK_MESSAGE = "the previous revision keeps serving until the spec changes"
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,8 +121,7 @@ def _observed_generation(condition: Condition, before: Mapping[str, Any] | None,
     """Return a condition's `observedGeneration` while no replica with the current spec is serving.
 
     Ready keeps the last generation that served. Otherwise `kubectl wait --for=condition=Ready` would succeed on old
-    pods
-    during a rollout or after a rollback.
+    pods during a rollout or after a rollback.
     """
     if condition.type is not ConditionType.READY or condition.status != "True":
         return generation
@@ -161,6 +159,8 @@ class StatusInput:
     observed: RuntimeStats = RuntimeStats()
     contested: str | None = None
     """Names a second operator that would manage the ensemble."""
+    unknown_fields: tuple[str, ...] = ()
+    """Paths of the spec's fields that this version of the operator ignores."""
 
 
 def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> dict[str, Any]:
@@ -200,7 +200,9 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         "nodes": len({node for node, _ in _planned_devices(plans)}) if plans else 0,
         "members": _ready_members(view) if ensemble is not None else None,
         "matrix": _matrix(view),
-        "endpoints": [make_endpoint_url(Owner.of(ensemble, view.record.uid), ensemble.spec.serving)]
+        "endpoints": [
+            make_endpoint_url(Owner.of(ensemble, view.record.uid), view.changes.serving or ensemble.spec.serving)
+        ]
         if ensemble and view.changes.steps.ready_replicas
         else [],
         "lastFailure": _last_failure(view.existing.pods) or before.get("lastFailure"),
@@ -226,7 +228,8 @@ def _base_conditions(view: StatusInput) -> list[Condition]:
             Condition(kind, "Unknown", "NotAccepted") for kind in (ConditionType.PROFILED, ConditionType.PLANNED)
         ]
         return [invalid, *unknown, *_pod_conditions(view)]
-    accepted = Condition(ConditionType.ACCEPTED, "True", "Valid")
+    ignored = f"this version of the operator ignores {', '.join(view.unknown_fields)}" if view.unknown_fields else ""
+    accepted = Condition(ConditionType.ACCEPTED, "True", "Valid", ignored)
     return [accepted, _profiled_condition(decision), _planned_condition(view), *_pod_conditions(view)]
 
 
@@ -246,24 +249,24 @@ def _profiled_condition(decision: Decision) -> Condition:
         return Condition(kind, "False", _extract_reason(stuck[0].problem or ""), message)
     waits = ", ".join(f"{m.member} on {m.key[1]}" for m in decision.missing)
     if not any(m.device or m.measuring for m in decision.missing):
-        return Condition(kind, "False", "NoDeviceToMeasureOn", f"no device is free to measure {waits}")
+        return Condition(kind, "False", "NoDeviceToMeasureOn", f"no device is free to profile {waits}")
     if awaited := _describe_profiling_wait(decision):
         return Condition(kind, "False", "AwaitingNodes", awaited)
-    return Condition(kind, "False", "Profiling", f"measures {waits}")
+    return Condition(kind, "False", "Profiling", f"profiling {waits}")
 
 
 def _describe_profiling_wait(decision: Decision) -> str | None:
     """Describe the scale-ups that profiling waits for, or return None."""
     waits = [
-        f"pool {m.awaited_pool}, to measure {m.member} on {m.key[1]}"
+        f"pool {m.awaited_pool}, to profile {m.member} on {m.key[1]}"
         for m in decision.missing
         if m.awaited_pool is not None
     ]
-    return f"waits for a node of {', and of '.join(waits)}" if waits else None
+    return f"waiting for a node of {', and of '.join(waits)}" if waits else None
 
 
 def _describe_profiling_pod(missing: MissingProfile) -> str:
-    return f"pod {missing.pod}, which measures {missing.member} on {missing.key[1]}"
+    return f"pod {missing.pod}, which profiles {missing.member} on {missing.key[1]}"
 
 
 def _planned_condition(view: StatusInput) -> Condition:
@@ -273,17 +276,17 @@ def _planned_condition(view: StatusInput) -> Condition:
     if view.changes.problem is not None:
         return Condition(kind, "False", "NotServable", view.changes.problem)
     if decision.preempted_by is not None and decision.waiting is None:
-        return Condition(kind, "False", "Preempted", f"{decision.preempted_by} has taken its devices")
+        return Condition(kind, "False", "Preempted", f"preempted by {decision.preempted_by}")
     if decision.waiting is not None:
         if decision.frozen and (decision.missing or decision.revision is None):
             return Condition(kind, "Unknown", "Waiting", decision.waiting)
         if decision.frozen and decision.revision is not None:
             return Condition(kind, "False", "UpgradeBlocked", decision.waiting)
         reason = "Preempted" if decision.preempted_by else "DoesNotFit"
-        by = f"{decision.preempted_by} has taken its devices; " if decision.preempted_by else ""
+        by = f"preempted by {decision.preempted_by}; " if decision.preempted_by else ""
         return Condition(kind, "False", reason, by + decision.waiting)
     replicas = len(decision.plans)
-    return Condition(kind, "True", "Planned", f"{replicas} {'copy' if replicas == 1 else 'copies'}")
+    return Condition(kind, "True", "Planned", f"{replicas} {'replica' if replicas == 1 else 'replicas'}")
 
 
 def _pod_conditions(view: StatusInput) -> list[Condition]:
@@ -295,7 +298,7 @@ def _pod_conditions(view: StatusInput) -> list[Condition]:
         reason = "Suspended" if decision.suspended else "PlanOnly"
         going = len(pods)
         conditions.append(
-            Condition(ConditionType.PROGRESSING, "True", "Stopping", f"{going} pods are ending")
+            Condition(ConditionType.PROGRESSING, "True", "Stopping", f"{going} pods are terminating")
             if going
             else Condition(ConditionType.PROGRESSING, "False", reason)
         )
@@ -325,7 +328,7 @@ def _progressing_condition(view: StatusInput) -> Condition:
     if changes.progress.late is not None:
         return Condition(kind, "False", "ProgressDeadlineExceeded", changes.progress.late)
     if changes.steps.must_stop is not None:
-        return Condition(kind, "True", "UpgradeBlocked", f"no room beside what runs: {changes.steps.must_stop}")
+        return Condition(kind, "True", "UpgradeBlocked", f"no spare device for a surge: {changes.steps.must_stop}")
     wanted = {name for pod_set in (_desired_sets(view)) for name in pod_set.pods}
     ready = {
         name for name in wanted if (pod := view.existing.pods.get(name)) is not None and pod.ready and not pod.deleting
@@ -333,11 +336,11 @@ def _progressing_condition(view: StatusInput) -> Condition:
     others = [
         name
         for name, pod in view.existing.pods.items()
-        if name not in wanted and int(pod.labels.get(labels.COPY, 0)) not in decision.stranded
+        if name not in wanted | changes.stuck and int(pod.labels.get(labels.COPY, 0)) not in decision.stranded
     ]
     if ready == wanted and not others:
         if decision.rollback is not None:
-            return Condition(kind, "False", "RolledBack", "what served before serves")
+            return Condition(kind, "False", "RolledBack", "the previous revision is serving")
         return Condition(kind, "False", "Complete" if wanted else "Waiting")
     if awaited := describe_node_wait(view.existing.pods):
         return Condition(kind, "True", "AwaitingNodes", awaited)
@@ -345,11 +348,11 @@ def _progressing_condition(view: StatusInput) -> Condition:
         return Condition(kind, "True", GATED, queued)
     if decision.rollback is not None:
         return Condition(
-            kind, "True", "RollingBack", f"{len(ready)} of {len(wanted)} pods that served before are ready"
+            kind, "True", "RollingBack", f"{len(ready)} of {len(wanted)} pods of the previous revision are ready"
         )
     if others:
         return Condition(
-            kind, "True", "Replacing", f"{len(ready)} of {len(wanted)} pods are ready, {len(others)} are to go"
+            kind, "True", "Replacing", f"{len(ready)} of {len(wanted)} pods are ready, {len(others)} old pods remain"
         )
     return Condition(kind, "True", "Starting", f"{len(ready)} of {len(wanted)} pods are ready")
 
@@ -363,8 +366,8 @@ def _ready_condition(ready: int, wanted: int) -> Condition:
     if wanted == 0:
         return Condition(kind, "False", "NoCopies", "spec.replicas is 0")
     if ready == 0:
-        return Condition(kind, "False", "NotReady", f"0 of {wanted} copies serve")
-    return Condition(kind, "True", "Serving", f"{ready} of {wanted} copies serve")
+        return Condition(kind, "False", "NotReady", f"0 of {wanted} replicas are ready")
+    return Condition(kind, "True", "Serving", f"{ready} of {wanted} replicas are ready")
 
 
 def _degraded_condition(view: StatusInput) -> Condition:
@@ -384,8 +387,10 @@ def _degraded_condition(view: StatusInput) -> Condition:
         return Condition(kind, "True", "RolledBack", f"{view.decision.rollback.message}; {_ROLLBACK_MESSAGE}")
     wanted = view.ensemble.spec.replicas if view.ensemble else 0
     served = view.changes.steps.ready_replicas
+    if view.changes.stuck and served < wanted:
+        return Condition(kind, "True", "StuckTerminating", f"pod {min(view.changes.stuck)} is still terminating")
     if 0 < served < wanted:
-        return Condition(kind, "True", "FewerCopies", f"{served} of {wanted} copies serve")
+        return Condition(kind, "True", "FewerCopies", f"{served} of {wanted} replicas are ready")
     return Condition(kind, "False", "AsPlanned")
 
 
@@ -437,7 +442,7 @@ def _bottleneck(plans: Mapping[int, Plan], ensemble: InferenceEnsemble | None) -
         describe_gateway_bottleneck(ensemble.spec, max(plan.rate for plan in plans.values())) if ensemble else None
     )
     return f"{slowest.bottleneck}: {slowest.bottleneck_member}" + (
-        f"; the way in is {gateway_limit}" if gateway_limit else ""
+        f"; the gateway is {gateway_limit}" if gateway_limit else ""
     )
 
 

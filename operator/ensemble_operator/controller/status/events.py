@@ -6,7 +6,7 @@ import contextlib
 import hashlib
 import json
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Literal
@@ -17,6 +17,7 @@ from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import MANAGER, KubeClient, KubeError
 from ensemble_operator.controller.kube.records import EnsembleRecord, to_canonical_json
 from ensemble_operator.controller.kube.resources import ENSEMBLES
+from ensemble_operator.controller.metrics import EnsembleState
 from ensemble_operator.controller.status.conditions import StatusInput, compute_status, condition_statuses
 
 _MAX_MESSAGE_LENGTH = 1024
@@ -152,16 +153,13 @@ class StatusReporter:
         """Read stored statuses from `cache`, and write new ones through to it."""
         self._kube, self._cache = kube, cache
         self._deduplicator = EventDeduplicator()
-        self._conditions: dict[str, dict[str, str]] = {}
-
-    def conditions(self) -> Iterable[Mapping[str, str]]:
-        """Return, for each ensemble, the status of its conditions by type."""
-        return self._conditions.values()
+        self.states: dict[str, EnsembleState] = {}
+        """The last reported state of each ensemble, by UID."""
 
     def retain(self, uids: set[str]) -> None:
         """Drop the entries of all other ensembles."""
-        for uid in self._conditions.keys() - uids:
-            del self._conditions[uid]
+        for uid in self.states.keys() - uids:
+            del self.states[uid]
 
     async def report(self, view: StatusInput) -> None:
         """Write an ensemble's status and Events if they changed.
@@ -177,7 +175,11 @@ class StatusReporter:
         after = compute_status(view, before, now)
         text = after["conditions"]
         after["conditions"] = [c | {"message": advised(c["reason"], c["message"])} for c in text]
-        self._conditions[record.uid] = condition_statuses(after)
+        is_idle = view.decision.suspended or view.decision.plan_only
+        desired = view.ensemble.spec.replicas if view.ensemble else json.loads(record.document).get("replicas", 1)
+        self.states[record.uid] = EnsembleState(
+            record.namespace, record.name, 0 if is_idle else desired, after["readyReplicas"], condition_statuses(after)
+        )
         if to_canonical_json(after) == written:
             return
         body = {

@@ -1,8 +1,7 @@
 """Polls serving pods for GPU UUIDs, throughput and cascade statistics.
 
 Stage ratios feed into planning, and the rest only into the status. Nothing waits for a poll. Unreachable pods, e.g.
-behind
-a NetworkPolicy, are polled with exponential backoff.
+behind a NetworkPolicy, are polled with exponential backoff.
 """
 
 from __future__ import annotations
@@ -103,8 +102,15 @@ class PodSample:
 class PodObserver:
     """Polls all ready pods periodically."""
 
-    def __init__(self, cache: ObjectCache, publish: Callable[[str, RuntimeStats], None], port: int = PORT) -> None:
-        """Poll pods on `port`, and pass each ensemble's UID and statistics to `publish`."""
+    def __init__(
+        self,
+        cache: ObjectCache,
+        publish: Callable[[str, RuntimeStats], None],
+        port: int = PORT,
+        is_managed: Callable[[str], bool] = lambda _: True,
+    ) -> None:
+        """Poll the pods of managed namespaces on `port`, and pass each ensemble's UID and statistics to `publish`."""
+        self._is_managed = is_managed
         self._cache, self._publish, self._port = cache, publish, port
         self._backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
         self._samples: dict[str, PodSample] = {}
@@ -123,9 +129,9 @@ class PodObserver:
     async def poll_all(self, session: aiohttp.ClientSession) -> None:
         """Poll each ready pod once, and publish the results."""
         pods = {
-            name: record.own
-            for (_, name), record in self._cache.all(PODS).items()
-            if record.own is not None and _is_serving(record.own)
+            (namespace, name): record.own
+            for (namespace, name), record in self._cache.all(PODS).items()
+            if record.own is not None and _is_serving(record.own) and self._is_managed(namespace)
         }
         now = time.monotonic()
         self._backoff.advance(now)
@@ -135,7 +141,7 @@ class PodObserver:
             async with free:
                 await self._poll(session, name, pod)
 
-        await asyncio.gather(*(one(n, p) for n, p in pods.items() if not self._backoff.is_waiting(p.uid, now)))
+        await asyncio.gather(*(one(n, p) for (_, n), p in pods.items() if not self._backoff.is_waiting(p.uid, now)))
         alive = {pod.uid for pod in pods.values()}
         for uid in self._samples.keys() - alive:
             del self._samples[uid]
@@ -176,7 +182,7 @@ class PodObserver:
         self._backoff.reset(pod.uid)
         if stages and pod.owner is not None and self._ratios.record(pod.owner, pod.uid, stages):
             ratios = ", ".join(f"{ratio:.1%}" for ratio in self._ratios.get(pod.owner))
-            logger.info("plans of %s count on these parts of the rows at its stages: %s", model, ratios)
+            logger.info("planning %s with these fractions of rows per cascade stage: %s", model, ratios)
         moment = time.monotonic()
         grown = before is not None and head and moment > before.moment and rows >= before.rows
         rate = (rows - before.rows) / (moment - before.moment) if before is not None and grown else None

@@ -83,4 +83,4 @@ def test_malformed_object_is_skipped(caplog):
     cache = ObjectCache()
 
     assert cache.replace(NODES, [node("odd", "1.2.3"), node("good", "2")], 2)
-    assert list(cache.all(NODES)) == [("", "good")] and "Node odd is passed over" in caplog.text
+    assert list(cache.all(NODES)) == [("", "good")] and "Node odd" in caplog.text

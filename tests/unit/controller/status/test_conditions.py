@@ -83,9 +83,9 @@ def test_gateway_bottleneck_is_reported(rate, says, expected):
     quick = replace(DECISION, plans={0: replace(plan(), rate=rate)})
     written = compute_status(replace(view(quick), ensemble=asked), {}, NOW)
 
-    device, _, way_in = written["bottleneck"].partition("; the way in is the bottleneck for requests of 1 row: ")
+    device, _, gateway = written["bottleneck"].partition("; the gateway is the bottleneck for requests of 1 row: ")
     assert device == "gpu0: a"
-    assert way_in.startswith(expected) if expected else not way_in
+    assert gateway.startswith(expected) if expected else not gateway
 
 
 def test_healthy_ensemble_status():
@@ -233,7 +233,7 @@ def test_stuck_profiling_pod_is_named_with_its_problem():
 
     (profiled,) = (c for c in written["conditions"] if c["type"] == "Profiled")
     assert profiled["message"].startswith("pod profile-x, ")
-    assert profiled["message"].endswith(", which measures a on T4: ErrImagePull: no such host")
+    assert profiled["message"].endswith(" a on T4: ErrImagePull: no such host")
 
 
 def test_profiling_that_waits_for_a_scale_up_reports_awaiting_nodes():

@@ -1,0 +1,105 @@
+"""Upgrades and downgrades of the operator and its CRDs, with the source of the previous release."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import yaml
+
+from support.testbed.kwok import Kwok, gpu_node
+from support.testbed.operating import Operator, Space
+from support.testbed.processes import wait_for
+
+pytestmark = pytest.mark.timeout(300)
+ROOT = Path(__file__).parents[2]
+PREVIOUS = "7f0b1a2"
+NODES = (gpu_node("upgrade-a", count=2), gpu_node("upgrade-b", count=2))
+ONE = {"devices": {"kinds": ["GPU"], "max": 1}}
+
+
+@pytest.fixture(scope="module")
+def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The source of the previous release."""
+    command = ["git", "-C", str(ROOT), "archive", PREVIOUS, "operator", "runtime", "crds"]
+    archive = subprocess.run(command, capture_output=True, check=False)
+    if archive.returncode != 0:
+        pytest.skip(f"this checkout lacks commit {PREVIOUS}")
+    folder = tmp_path_factory.mktemp("previous")
+    subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
+    return folder
+
+
+@pytest.fixture
+def space(kwok: Kwok, nodes: list[str], namespace: str) -> Iterator[Space]:
+    found = Space(kwok.plane, namespace)
+    found.profiles("a", "b")
+    yield found
+    found.clear()
+    kwok.plane.install_crds(ROOT / "crds")
+
+
+@contextmanager
+def running(space: Space, source: Path, crds: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Install CRDs, and run the operator of a source tree until it is idle."""
+    space.plane.install_crds(crds)
+    monkeypatch.setenv("PYTHONPATH", f"{source / 'operator'}:{source / 'runtime'}")
+    with Operator(space.plane) as operator:
+        operator.idle()
+        assert ("ensembles_operator_leader" in operator.metrics()) == (source == ROOT), "the intended version runs"
+        yield
+        operator.idle()
+        operator.program.kill(signal.SIGTERM)
+
+
+def test_upgrade_and_downgrade_restart_no_pod(space: Space, previous: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def check(expected: set[str] | None = None) -> set[str]:
+        for name in ("one", "two"):
+            space.wait(name, "UpToDate", seconds=30)
+        pods = {pod["metadata"]["uid"] for pod in space.items("pods")}
+        assert len(pods) == 3 and pods == (expected or pods)
+        return pods
+
+    with running(space, previous, previous / "crds", monkeypatch):
+        space.apply("one", **ONE)
+        space.apply("two", **ONE, replicas=2)
+        pods = check()
+    with running(space, ROOT, ROOT / "crds", monkeypatch):
+        check(pods)
+    with running(space, previous, ROOT / "crds", monkeypatch):  # the older chart with crds.install=false
+        space.apply("one", **ONE, priority=1)
+        check(pods)
+        assert not space.made("one")["poddisruptionbudgets"], "the older operator could not release it"
+    with running(space, ROOT, ROOT / "crds", monkeypatch):
+        space.apply("two", **ONE, replicas=2, rollout={"maxSurge": 1}, service={"type": "NodePort"})
+        check(pods)
+    with running(space, previous, previous / "crds", monkeypatch):  # helm rollback, with new fields in use
+        space.plane.kubectl(
+            "patch", "ie/two", "--type=merge", "-p", '{"spec":{"priority":2}}', namespace=space.namespace
+        )
+        check(pods)
+
+
+def test_fields_of_later_crds_are_ignored_and_reported(
+    space: Space, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    crd = yaml.safe_load((ROOT / "crds" / "inferenceensembles.yaml").read_text())
+    spec = crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"]
+    for properties in (spec, spec["serving"]["properties"], spec["members"]["items"]["properties"]):
+        properties["future"] = {"type": "string", "default": "on"}
+    (tmp_path / "later.json").write_text(json.dumps(crd))
+
+    with running(space, ROOT, ROOT / "crds", monkeypatch):
+        space.apply("one", **ONE)
+        space.wait("one", "UpToDate")
+        before = [pod["metadata"]["uid"] for pod in space.pods()]
+        space.plane.install_crds(tmp_path)
+        wait_for(lambda: "spec.serving.future" in space.condition("one", "Accepted")[2], "the ignored fields", 30)
+        space.apply("one", **ONE, replicas=2)
+        space.wait("one", "UpToDate", seconds=30)
+        assert {*before} < {pod["metadata"]["uid"] for pod in space.pods()}
