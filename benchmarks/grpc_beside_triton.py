@@ -11,14 +11,14 @@ import numpy as np
 import psutil
 from common import Effort, Report, alternate, main, ratio, verdict
 from configurations import BATCH, dealt_out, on_one_core
-from grpc_load import GrpcLoad, h2load, infer
+from grpc_load import GrpcLoad, h2load, infer, with_grpc_port
 from models import CLASSES, PIXELS, TINY_INPUT, tiny_onnx
 from planned import fresh_profiles, planned
 from servers import free_port
 from serving import runtime
 from triton_server import NAME, triton
 
-from ensemble_runtime.config import Hosting, RuntimeConfig
+from ensemble_runtime.config import Hosting
 
 MEMBERS = 4
 BATCHES = (1, 8, BATCH)
@@ -39,7 +39,7 @@ def beside_triton(effort: Effort) -> Report:
             "ensemble, members on one core": on_one_core("tiny", paths, TINY_INPUT),
         }.items():
             port = free_port()
-            _, parent = stack.enter_context(runtime(_with_grpc_port(config, port)))
+            _, parent = stack.enter_context(runtime(with_grpc_port(config, port)))
             targets[side] = infer(port, psutil.Process(parent.pid), "tiny", row)
         loads: dict[tuple[str, int], list[GrpcLoad]] = {}
 
@@ -52,19 +52,15 @@ def beside_triton(effort: Effort) -> Report:
             sides = {side: (lambda side=side, many=connections: measured(side, many)) for side in targets}
             alternate(sides, effort.rounds)
     return Report(
-        f"{MEMBERS} ONNX MLPs ({PIXELS} -> 256 -> 10), batch limit {BATCH}, one row a request, raw contents, h2load "
+        f"{MEMBERS} ONNX MLPs ({PIXELS} -> 256 -> 10), batch limit {BATCH}, one row per request, raw contents, h2load "
         f"with one thread on the same cores; medians of {effort.rounds} alternating runs of {effort.seconds:g} s, and "
         "ratios of rates. Triton runs all members in one model of its Python backend, the only one that its wheel has, "
-        "with dynamic batching; a second instance took more of the processor's time a request. CPU is that of all "
+        "with dynamic batching; a second instance took more CPU time per request. CPU is that of all "
         "processes of a server.",
         ["server", *(f"{what}, {connections}" for connections in (f"{CONNECTIONS} connections", "1 connection")
-                     for what in ("requests/s", "ratio", "p50 in ms", "CPU µs a request"))],
+                     for what in ("requests/s", "ratio", "p50 in ms", "CPU µs per request"))],
         [[side, *(cell for many in (CONNECTIONS, 1) for cell in _cells(loads, side, many))] for side in targets],
     )  # fmt: skip
-
-
-def _with_grpc_port(config: RuntimeConfig, port: int) -> RuntimeConfig:
-    return config.model_copy(update={"serving": config.serving.model_copy(update={"grpc_port": port})})
 
 
 def _cells(loads: dict[tuple[str, int], list[GrpcLoad]], side: str, connections: int) -> list[str]:

@@ -15,6 +15,7 @@ import psutil
 from numpy.typing import NDArray
 from serving import processor_seconds
 
+from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.gateway.grpc.messages import INFERENCE_SERVICE, message_class
 
 WARM = 1
@@ -38,6 +39,11 @@ class GrpcLoad:
     p50_ms: float
     cpu_us: float
     """CPU time per request, summed over the server's processes."""
+
+
+def with_grpc_port(config: RuntimeConfig, port: int) -> RuntimeConfig:
+    """Return the configuration with gRPC enabled on a port."""
+    return config.model_copy(update={"serving": config.serving.model_copy(update={"grpc_port": port})})
 
 
 def infer(port: int, process: psutil.Process, model: str, rows: NDArray[np.float32]) -> GrpcTarget:

@@ -118,6 +118,15 @@ class Serving(Schema):
     drain_ms: float = Field(
         10_000, ge=0, le=MAX_DURATION_MS, description="Grace period for in-flight requests at shutdown."
     )
+    max_connection_age_ms: float | None = Field(
+        None,
+        ge=0,
+        le=MAX_DURATION_MS,
+        description=(
+            "Age at which a client connection is asked to reconnect (Connection: close, GOAWAY), with 10% jitter, so "
+            "that persistent clients reach new replicas. 0 disables it. Default: 30000 in a cluster, otherwise 0."
+        ),
+    )
     quorum: Quorum | None = Field(
         None, description="Allows responses from a subset of members. By default all are required."
     )
@@ -173,7 +182,7 @@ class Serving(Schema):
         taken: dict[int, str] = {}
         for name, port in self.ports.items():
             if port in taken:
-                yield ("serving", name), f"got {port}, expected another port than that of {taken[port]}"
+                yield ("serving", name), f"got {port}, expected a port that differs from {taken[port]}"
             taken[port] = name
         if (quorum := self.quorum) is None:
             return
@@ -182,7 +191,7 @@ class Serving(Schema):
             yield path, f"rule {rule} needs the values of every member; remove the quorum, or choose another rule"
         if quorum.min_members > combined:
             got = f"got {quorum.min_members}"
-            yield (*path, "minMembers"), f"{got}, expected at most {combined}, the members that are combined"
+            yield (*path, "minMembers"), f"{got}, expected at most {combined}, the number of combined members"
         if quorum.deadline_ms >= self.timeout_ms:
             got = f"got {quorum.deadline_ms:g}"
             yield (*path, "deadlineMs"), f"{got}, expected less than serving.timeoutMs, {self.timeout_ms:g}"

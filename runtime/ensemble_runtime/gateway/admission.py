@@ -6,6 +6,7 @@ The body of a queued request stays unread, so TCP applies backpressure to its cl
 from __future__ import annotations
 
 import asyncio
+import sys
 from bisect import insort
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -153,7 +154,7 @@ class BufferedRequest(QueuedRequest, Protocol):
 
 
 class BodyMemoryBudget:
-    """Limits the total size of the bodies that are buffered outside the arena, such as JSON bodies.
+    """Limits the total size of the bodies that are buffered outside the arena, such as JSON and gRPC messages.
 
     Partial bodies could fill the budget and deadlock, so one request at a time may exceed it.
     """
@@ -164,6 +165,11 @@ class BodyMemoryBudget:
         self._exempt: BufferedRequest | None = None
         """The request that may exceed the budget."""
         self._queue = AdmissionQueue()
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether all memory is reserved, or a request waits for some."""
+        return self._reserved >= self._max_bytes or bool(self._queue.entries)
 
     def try_reserve(self, body: BufferedRequest, size: int, *, is_small: bool = False) -> bool:
         """Reserve `size` more bytes if they are available. A small body always gets them."""
@@ -189,3 +195,53 @@ class BodyMemoryBudget:
         if self._exempt is None and self._reserved + body.pending_bytes > self._max_bytes:
             self._exempt = body
         return body.pending_bytes if self.try_reserve(body, body.pending_bytes) else None
+
+
+class Reservation:
+    """A share of a `BodyMemoryBudget` for a coroutine. It implements `BufferedRequest`.
+
+    Attributes:
+        size: The reserved bytes.
+    """
+
+    __slots__ = ("_budget", "_granted", "pending_bytes", "size")
+
+    _granted: asyncio.Future[None]
+
+    def __init__(self, budget: BodyMemoryBudget) -> None:
+        self._budget = budget
+        self.size = self.pending_bytes = 0
+
+    async def acquire(self, size: int) -> None:
+        """Wait for `size` more bytes. The caller sets the timeout, and calls `release` even after a cancellation."""
+        if self._budget.try_reserve(self, size):
+            self.size += size
+            return
+        self.pending_bytes, self._granted = size, asyncio.get_running_loop().create_future()
+        self._budget.wait(self, sys.maxsize)
+        await self._granted
+
+    def resize(self, size: int) -> None:
+        """Set the reserved size without waiting, for memory that is already in use."""
+        change, self.size = size - self.size, size
+        self._budget.try_reserve(self, change, is_small=True)
+
+    def release(self, keep: int = 0) -> None:
+        """Return all but `keep` bytes, and the right to exceed the budget."""
+        keep = min(keep, self.size)
+        freed, self.size = self.size - keep, keep
+        self._budget.release(self, freed)
+
+    @property
+    def is_done(self) -> bool:
+        """See `QueuedRequest`."""
+        return self._granted.done()
+
+    def admit(self, grant: int) -> None:
+        """See `QueuedRequest`."""
+        self.size += grant
+        self._granted.set_result(None)
+
+    def reject(self) -> None:
+        """See `QueuedRequest`."""
+        self._granted.cancel()

@@ -97,19 +97,19 @@ class ApiKeyStore:
     """Maps API keys to clients. Only digests are stored, so lookup timing reveals nothing about the keys."""
 
     def __init__(self, keys: ApiKeys, table: ClientTable | None = None, gateway: int = 0) -> None:
-        """Load the keys.
+        """Load the keys. There may be none, so that a gateway can restart after the last one was revoked.
 
         Raises:
             ManifestError: The keys cannot be read.
         """
         if keys.file is None:
-            raise ManifestError("serving.apiKeys: expected a file; Secrets are only for a cluster")
+            raise ManifestError("serving.apiKeys: expected `file`; secretName works only in a cluster")
         self._path = Path(keys.file)
         self._create_client = partial(ApiClient, max_requests=keys.max_requests, table=table, gateway=gateway)
         self._files = FileWatcher([keys.file])
         self.by_name: dict[str, ApiClient] = {}
         self._by_digest: dict[bytes, ApiClient] = {}
-        self._set_keys(read_keys(self._path))
+        self._set_keys(self._read())
 
     def authenticate(self, authorization: bytes | None) -> ApiClient:
         """Return the client for an Authorization header.
@@ -133,20 +133,26 @@ class ApiKeyStore:
         if not self._files.has_changed():
             return False
         try:
-            keys = read_keys(self._path)
+            keys = self._read()
         except ManifestError as error:
-            logger.error("the keys stay as they were: %s", error)
+            logger.error("cannot reload the API keys, so the current ones stay valid: %s", error)
             return False
         self._set_keys(keys)
-        logger.info("%d clients have keys", len(keys))
+        if keys:
+            logger.info("loaded the API keys of %d clients", len(keys))
+        else:
+            logger.warning("%s contains no API key, so every request is rejected", self._path)
         return True
+
+    def _read(self) -> dict[str, str]:
+        return read_keys(self._path, allow_empty=True) if self._path.exists() else {}
 
     def _set_keys(self, keys: Mapping[str, str]) -> None:
         self.by_name = {name: self.by_name.get(name) or self._create_client(name) for name in keys}
         self._by_digest = {_hash_key(key.encode()): self.by_name[name] for name, key in keys.items()}
 
 
-def read_keys(path: Path) -> dict[str, str]:
+def read_keys(path: Path, *, allow_empty: bool = False) -> dict[str, str]:
     """Read keys by client name from a file of NAME=KEY lines, or from a directory such as a mounted Secret.
 
     Raises:
@@ -163,15 +169,15 @@ def read_keys(path: Path) -> dict[str, str]:
     for name, key, where in entries:
         if not _NAME_PATTERN.fullmatch(name):
             raise ManifestError(
-                f"serving.apiKeys: {path}, {where}: expected NAME=KEY, a name of letters, digits, . _ -"
+                f"serving.apiKeys: {path}, {where}: expected NAME=KEY, with letters, digits, . _ or - in NAME"
             )
         if not _KEY_PATTERN.fullmatch(key):
             raise ManifestError(f"serving.apiKeys: {path}, {where}: expected a key of at least 8 characters, no spaces")
         if name in found or key in found.values():
-            raise ManifestError(f"serving.apiKeys: {path}, {where}: this name or key is there twice")
+            raise ManifestError(f"serving.apiKeys: {path}, {where}: duplicate name or key")
         found[name] = key
-    if not found:
-        raise ManifestError(f"serving.apiKeys: {path} holds no key, so that nobody could ask")
+    if not found and not allow_empty:
+        raise ManifestError(f"serving.apiKeys: {path} contains no key; add a line NAME=KEY")
     return found
 
 
@@ -201,7 +207,7 @@ class ServerCertificate:
             ManifestError: The files are unreadable or do not match.
         """
         if tls.certificate_file is None or tls.key_file is None:
-            raise ManifestError("serving.tls: expected certificateFile and keyFile; Secrets are only for a cluster")
+            raise ManifestError("serving.tls: expected certificateFile and keyFile; secretName needs a cluster")
         self._certificate, self._key = tls.certificate_file, tls.key_file
         self._files = FileWatcher([self._certificate, self._key])
         self.https = self._create_context()
@@ -216,11 +222,11 @@ class ServerCertificate:
         try:
             self._create_context()
         except ManifestError as error:
-            logger.error("the certificate stays as it was: %s", error)
+            logger.error("cannot reload the TLS certificate, so the current one stays in use: %s", error)
             return False
         self.https.load_cert_chain(self._certificate, self._key, password="")
         self.pem = self._read_pem()
-        logger.info("the certificate was renewed")
+        logger.info("reloaded the TLS certificate")
         return True
 
     def _read_pem(self) -> tuple[bytes, bytes]:
@@ -236,5 +242,5 @@ class ServerCertificate:
         except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
             reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or type(error).__name__
             names = f"{self._certificate} and {self._key}"
-            raise ManifestError(f"serving.tls: cannot serve with {names}: {reason}") from None
+            raise ManifestError(f"serving.tls: cannot load {names}: {reason}") from None
         return context

@@ -8,12 +8,11 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
-import resource
 import signal
 import socket
 import ssl
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -24,10 +23,11 @@ from aiohttp import web
 from ensemble_runtime.config import RuntimeConfig, Serving
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import Pipeline
-from ensemble_runtime.gateway.auth import ApiKeyStore, ServerCertificate
+from ensemble_runtime.gateway import limits
+from ensemble_runtime.gateway.auth import ApiKeyStore, ServerCertificate, read_keys
 from ensemble_runtime.gateway.http.aiohttp_connection import AiohttpConnection
 from ensemble_runtime.gateway.http.app import build_app, build_metrics_app
-from ensemble_runtime.gateway.http.fastlane import BUSY_IDLE_SECONDS, IDLE_SECONDS, FastLaneConnection, FastLaneServer
+from ensemble_runtime.gateway.http.fastlane import FastLaneConnection, FastLaneServer
 from ensemble_runtime.gateway.http.headers import HeaderParser
 from ensemble_runtime.gateway.request import InferenceService
 from ensemble_runtime.gateway.response import refresh_date_header
@@ -39,18 +39,11 @@ from ensemble_runtime.shm.gateway_tables import GatewayTables, SharedCounters
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
-MAX_CONNECTIONS = 4096
-"""The HTTP connection limit. A low RLIMIT_NOFILE reduces it."""
 _BACKLOG = 1024
-_SPARE_FILES = 64
-_AIOHTTP_SETTINGS: dict[str, Any] = {"access_log": None, "auto_decompress": False}
-"""`http.body` decompresses request bodies instead of aiohttp."""
+_SWEEP_SECONDS = 1.0
 _SPAN_FLUSH_SECONDS = 1.0
-RELOAD_SECONDS = 5
+RELOAD_SECONDS = 2
 """The interval for checking the API key and certificate files."""
-
-StopServer = Callable[[float], Awaitable[object]]
-"""Stops a secondary server within a grace period in seconds."""
 
 _GIL_SWITCH_SECONDS = 1e-4
 """The GIL switch interval, which the event loop may wait at each step of a request.
@@ -60,6 +53,66 @@ late to acquire it and restarts its wait, so with a longer interval it would nev
 """
 
 logger = logging.getLogger(__name__)
+
+
+class HttpPort:
+    """An HTTP server with the limits and timeouts of `limits`. Connections start in the fast lane."""
+
+    _manager: web.Server
+    _server: asyncio.Server
+
+    def __init__(
+        self,
+        service: InferenceService,
+        app: web.Application,
+        header_parser: HeaderParser,
+        closing: asyncio.Event,
+        max_connections: int,
+        max_age_seconds: float,
+    ) -> None:
+        self._drain_seconds = service.config.serving.drain_ms / 1e3
+        self._runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=self._drain_seconds)
+        self._max_connections = max_connections
+        self._lane: FastLaneServer = FastLaneServer(
+            service,
+            header_parser,
+            lambda expires: AiohttpConnection(self._manager, self._lane, expires),
+            lambda: self.connection_count >= max_connections,
+            closing,
+            max_age_seconds,
+        )
+
+    @property
+    def connection_count(self) -> int:
+        """The number of open connections in both lanes."""
+        return len(self._lane.connections) + len(self._manager.connections)
+
+    async def start(self, sock: socket.socket, context: ssl.SSLContext | None) -> None:
+        """Accept connections from a bound socket, with TLS if there is a `context`."""
+        await self._runner.setup()
+        assert self._runner.server is not None
+        self._manager = self._runner.server
+        self._server = await asyncio.get_running_loop().create_server(
+            lambda: FastLaneConnection(self._lane),
+            sock=sock,
+            backlog=_BACKLOG,
+            ssl=context,
+            ssl_handshake_timeout=None if context is None else limits.HEADER_TIMEOUT_SECONDS,
+        )
+
+    def sweep(self) -> None:
+        """Advance the timeouts of both lanes by one second."""
+        is_busy = self.connection_count > self._max_connections / 2
+        self._lane.idle_seconds = limits.BUSY_IDLE_SECONDS if is_busy else limits.IDLE_SECONDS
+        self._lane.sweep()
+        for connection in self._manager.connections:
+            assert isinstance(connection, AiohttpConnection)
+            connection.sweep()
+
+    async def stop(self) -> None:
+        """Stop accepting, and drain the requests in flight for at most `serving.drainMs`."""
+        self._server.close()
+        await asyncio.gather(self._lane.drain(self._drain_seconds), self._runner.cleanup())
 
 
 async def serve(
@@ -77,14 +130,13 @@ async def serve(
         pipeline: Receives the requests.
         listeners: The sockets, possibly shared with other gateways. They are closed on exit.
         stop: Starts the shutdown.
-        closing: Makes each response close its connection. Set it some time before `stop`, so that no client reuses a
-            connection just as it is closed.
+        closing: Asks clients to reconnect, with `Connection: close` and GOAWAY. Set it some time before `stop`, so that
+            no client reuses a connection just as it is closed.
         tables: State shared between gateways. None creates private tables.
         gateway: The index of this gateway.
         on_loaded: Called after setup, before the main port accepts connections.
     """
     closing = closing or asyncio.Event()
-    loop = asyncio.get_running_loop()
     config = pipeline.config
     tables = tables or GatewayTables.alone(config)
     service = (
@@ -94,61 +146,41 @@ async def serve(
     )
     service.tracer = _create_tracer(config)
     certificate = ServerCertificate(config.serving.tls) if config.serving.tls is not None else None
-    drain_seconds = config.serving.drain_ms / 1e3
-    app = build_app(service)
-
-    async def add_close_header(_: web.Request, response: web.StreamResponse) -> None:
-        if closing.is_set():
-            response.headers["Connection"] = "close"
-            response.force_close()
-
-    app.on_response_prepare.append(add_close_header)
-    runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=drain_seconds)
-    await runner.setup()
-    manager = runner.server
-    assert manager is not None
-
-    def create_fallback() -> asyncio.Protocol:
-        return AiohttpConnection(manager, loop=loop, **_AIOHTTP_SETTINGS)
-
-    max_connections = _compute_connection_limit()
-
-    def is_full() -> bool:
-        return len(lane.connections) + len(manager.connections) >= max_connections
-
-    target = f"/v2/models/{config.name}"
-    targets = (
-        (f"{target}/infer", f"{target}/versions/{config.version}/infer")
-        if config.shard is None
-        else (SHARD_INFER_PATH,)
-    )
-    accept_origin = not config.serving.allowed_origins
-    header_parser = HeaderParser(
-        targets, service.max_body, service.authorization, service.clients, accept_origin=accept_origin
-    )
-    lane = FastLaneServer(service, header_parser, create_fallback, is_full, closing)
-    # Start these first, so that every port serves once readiness is reported.
     context = certificate.https if certificate is not None else None
-    other_servers = [
-        *await _start_grpc(service, listeners, certificate),
-        *await _start_extra_ports(service, listeners, context),
-    ]
+    allowed = limits.ConnectionLimits.from_config(config)
+    # The other ports start first, so that every port serves once readiness is reported.
+    other_servers, ports = [], []
+    if config.serving.grpc_port and config.shard is None:
+        from ensemble_runtime.gateway.grpc.server import GrpcPort  # grpcio is imported on demand
+
+        other_servers.append(GrpcPort(service, certificate, allowed, closing))
+        await other_servers[-1].start()
+    for name, number in config.serving.ports.items() if config.shard is None else ():
+        if name != "grpcPort":
+            is_ui = name == "pagePort"
+            app = build_app(service, ui_port=True) if is_ui else build_metrics_app(service)
+            ports.append(HttpPort(service, app, HeaderParser((), 0), closing, allowed.side, allowed.max_age_seconds))
+            await ports[-1].start(listeners.at(name, config.listen, number), context if is_ui else None)
+    model = f"/v2/models/{config.name}"
+    targets = (f"{model}/infer", f"{model}/versions/{config.version}/infer")
+    header_parser = HeaderParser(
+        targets if config.shard is None else (SHARD_INFER_PATH,),
+        service.max_body,
+        service.authorization,
+        service.clients,
+    )
+    ports.append(HttpPort(service, build_app(service), header_parser, closing, allowed.main, allowed.max_age_seconds))
     if on_loaded is not None:
         on_loaded()
-    server = await loop.create_server(
-        lambda: FastLaneConnection(lane), sock=listeners.main, backlog=_BACKLOG, ssl=context
-    )
     refresh_date_header()
-    sweeper = asyncio.create_task(_sweep_periodically(lane, manager, max_connections, service.record_heartbeat))
+    await ports[-1].start(listeners.main, context)
+    sweeper = asyncio.create_task(_sweep_periodically(ports, service.record_heartbeat))
     refresher = asyncio.create_task(_reload_credentials(service, certificate, header_parser))
-    logger.info("gateway of '%s' serves on %s", config.name, listeners.main.getsockname())
+    logger.info("serving '%s' over HTTP on %s", config.name, listeners.main.getsockname())
     try:
         await stop.wait()
     finally:
-        server.close()
-        await asyncio.gather(
-            lane.drain(drain_seconds), runner.cleanup(), *(stop_server(drain_seconds) for stop_server in other_servers)
-        )
+        await asyncio.gather(*(server.stop() for server in other_servers), *(port.stop() for port in ports))
         sweeper.cancel()
         refresher.cancel()
         if service.tracer is not None:
@@ -164,37 +196,6 @@ def _create_tracer(config: RuntimeConfig) -> Tracer | None:
     return Tracer(config, OtlpExporter(config, config.serving.tracing))
 
 
-async def _start_grpc(
-    service: InferenceService, listeners: Listeners, certificate: ServerCertificate | None
-) -> list[StopServer]:
-    """Start the gRPC server if it is configured. grpcio is imported on demand."""
-    if not service.config.serving.grpc_port or service.config.shard is not None:
-        return []
-    from ensemble_runtime.gateway.grpc.server import start_grpc_server
-
-    return [await start_grpc_server(service, certificate, reuse_port="grpcPort" in listeners.extra)]
-
-
-async def _start_extra_ports(
-    service: InferenceService, listeners: Listeners, context: ssl.SSLContext | None
-) -> list[StopServer]:
-    """Start the metrics and web UI servers if they have ports of their own."""
-    config = service.config
-    apps: list[tuple[socket.socket, web.Application, ssl.SSLContext | None]] = []
-    if (port := config.serving.metrics_port) is not None and config.shard is None:
-        apps.append((listeners.at("metricsPort", config.listen, port), build_metrics_app(service), None))
-    if (port := config.serving.page_port) is not None and config.shard is None:
-        apps.append((listeners.at("pagePort", config.listen, port), build_app(service, ui_port=True), context))
-    return [await _start_site(app, sock, tls) for sock, app, tls in apps]
-
-
-async def _start_site(app: web.Application, sock: socket.socket, context: ssl.SSLContext | None) -> StopServer:
-    runner = web.AppRunner(app, handler_cancellation=True, **_AIOHTTP_SETTINGS)
-    await runner.setup()
-    await web.SockSite(runner, sock, ssl_context=context).start()
-    return lambda _: runner.cleanup()
-
-
 async def _reload_credentials(
     service: InferenceService, certificate: ServerCertificate | None, header_parser: HeaderParser
 ) -> None:
@@ -207,33 +208,16 @@ async def _reload_credentials(
             if service.clients is not None and service.clients.refresh():
                 header_parser.clear_cache()
         except OSError as error:  # replaced while being read; the next poll retries
-            logger.warning("certificate or keys cannot be read now: %s", error)
+            logger.warning("cannot read the TLS certificate or the API keys, will retry: %s", error)
 
 
-def _compute_connection_limit() -> int:
-    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    opened = len(list(Path("/proc/self/fd").iterdir()))
-    return max(1, min(MAX_CONNECTIONS, files - opened - _SPARE_FILES))
-
-
-async def _sweep_periodically(
-    lane: FastLaneServer, manager: web.Server, max_connections: int, record_heartbeat: Callable[[], None]
-) -> None:
+async def _sweep_periodically(ports: list[HttpPort], record_heartbeat: Callable[[], None]) -> None:
     while True:
         record_heartbeat()
-        await asyncio.sleep(1)
-        sweep_connections(lane, manager, max_connections)
-
-
-def sweep_connections(lane: FastLaneServer, manager: web.Server, max_connections: int) -> None:
-    """Advance the timeouts of both HTTP lanes by one second."""
-    refresh_date_header()
-    is_busy = len(lane.connections) + len(manager.connections) > max_connections / 2
-    lane.idle_seconds = BUSY_IDLE_SECONDS if is_busy else IDLE_SECONDS
-    lane.sweep()
-    for connection in manager.connections:
-        assert isinstance(connection, AiohttpConnection)
-        connection.sweep(lane.idle_seconds)
+        await asyncio.sleep(_SWEEP_SECONDS)
+        refresh_date_header()
+        for port in ports:
+            port.sweep()
 
 
 def validate_serving_files(serving: Serving) -> None:
@@ -247,12 +231,13 @@ def validate_serving_files(serving: Serving) -> None:
         ServerCertificate(serving.tls)
     if serving.api_keys is not None:
         ApiKeyStore(serving.api_keys)
+        read_keys(Path(serving.api_keys.file or ""))  # a server does not start without any key
     if serving.tracing is not None:
         import_module("opentelemetry.exporter.otlp.proto.http")
 
 
 def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners, gateway: int) -> int:
-    """Serve until SIGTERM, drain, and return 0. After SIGUSR1, each HTTP response closes its connection.
+    """Serve until SIGTERM, drain, and return 0. After SIGUSR1, clients are asked to reconnect.
 
     Args:
         arena: The ensemble's arena.
@@ -268,9 +253,7 @@ def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners
         loop.add_signal_handler(signal.SIGUSR1, closing.set)
         pipeline: Pipeline[Any] = Batcher(arena, doorbells, loop, gateway)
         if arena.config.combination.cascade is not None:
-            from ensemble_runtime.dispatch.cascade.pipeline import (
-                CascadePipeline,  # imported on demand
-            )
+            from ensemble_runtime.dispatch.cascade.pipeline import CascadePipeline  # imported on demand
 
             pipeline = CascadePipeline(pipeline, loop, counts=SharedCounters(arena.gateway_tables.cascade, gateway))
         await serve(pipeline, listeners, stop, closing, arena.gateway_tables, gateway, on_loaded=_freeze_gc)

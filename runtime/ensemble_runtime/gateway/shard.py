@@ -73,7 +73,7 @@ class ShardParser(RequestParser):
         partial = _parse_partial(orjson.loads(raw).get(PARTIAL_SUM_FIELD), self._members)
         if partial is None and any(choice.member is None for choice in request.outputs):
             raise bad_request(
-                f"outputs: expected <output>@<member>, or `{PARTIAL_SUM_FIELD}`, which says how to combine"
+                f"outputs: expected <output>@<member>, or `{PARTIAL_SUM_FIELD}` with the combination rule"
             )
         summed = partial.shares if partial else ()
         named = (*(choice.member for choice in request.outputs if choice.member), *summed)
@@ -83,7 +83,7 @@ class ShardParser(RequestParser):
 
     def parse_raw(self, size: int) -> InferRequest:
         """Reject a raw request, because the head always names the members."""
-        raise bad_request("Inference-Header-Content-Length: a shard needs the JSON that says which members are asked")
+        raise bad_request("Inference-Header-Content-Length: a shard needs a JSON header that names the members")
 
 
 class ShardEncoder(ResponseEncoder):

@@ -219,6 +219,9 @@ class Wire:
 class Served:
     """A running gateway."""
 
+    close_connections: Callable[[], object]
+    """Has the effect of SIGUSR1."""
+
     def __init__(self, pipeline: ArrayPipeline, address: tuple[str, int], stop: Callable[[], None]) -> None:
         self.pipeline = pipeline
         self.stop = stop
@@ -282,7 +285,7 @@ def running(config: RuntimeConfig) -> Iterator[Served]:
     failures: list[dict[str, Any]] = []
     loop = uvloop.new_event_loop()
     loop.set_exception_handler(lambda _, context: failures.append(context))
-    stopping = asyncio.Event()
+    stopping, draining = asyncio.Event(), asyncio.Event()
 
     def stop() -> None:
         # The loop is closed if the gateway has already stopped.
@@ -291,11 +294,12 @@ def running(config: RuntimeConfig) -> Iterator[Served]:
 
     def work() -> None:
         with asyncio.Runner(loop_factory=lambda: loop) as runner:
-            runner.run(serve(pipeline, Listeners(sock), stopping))
+            runner.run(serve(pipeline, Listeners(sock), stopping, draining))
 
     thread = threading.Thread(target=work)
     thread.start()
     served = Served(pipeline, address, stop)
+    served.close_connections = lambda: loop.call_soon_threadsafe(draining.set)
     try:
         yield served
         assert served.idle(), "a request still holds a lease"

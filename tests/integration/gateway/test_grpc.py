@@ -20,6 +20,8 @@ from tritonclient.grpc import service_pb2, service_pb2_grpc
 from tritonclient.grpc.model_config_pb2 import TYPE_FP32, ModelInstanceGroup
 from tritonclient.utils import InferenceServerException
 
+from support import http2
+from support.http2 import DATA, frame, grpc_message
 from support.testbed.processes import free_ports
 
 Start = Callable[..., Any]
@@ -112,9 +114,9 @@ def test_advertised_extensions_work(client: tritonclient.grpc.InferenceServerCli
         ) == (2, 1, 1)
         assert expected_text.last_inference > 0 and expected_text.inference_stats.compute_infer.ns > 0
     client.load_model("digits")
-    with pytest.raises(InferenceServerException, match="as it was started"):
+    with pytest.raises(InferenceServerException, match="parameters"):
         client.load_model("digits", config="{}")
-    with pytest.raises(InferenceServerException, match="until it is stopped"):
+    with pytest.raises(InferenceServerException, match="INVALID_ARGUMENT"):
         client.unload_model("digits")
 
 
@@ -170,6 +172,51 @@ def test_health_check_reports_serving_status(grpc_gateway: tuple[Any, str]) -> N
         with pytest.raises(grpc.RpcError) as failure:
             check(b"\x0a\x01q", timeout=TIMEOUT)
         assert failure.value.code() is grpc.StatusCode.NOT_FOUND
+
+
+def test_health_watch_reports_unknown_service_and_ends_on_drain(
+    grpc_gateway: tuple[Any, str], channel: grpc.Channel
+) -> None:
+    watch = channel.unary_stream("/grpc.health.v1.Health/Watch")
+    known, unknown = watch(b"", timeout=TIMEOUT), watch(b"\x0a\x01q", timeout=TIMEOUT)
+    assert (next(known), next(unknown)) == (b"\x08\x01", b"\x08\x03")  # SERVING, SERVICE_UNKNOWN
+    assert watch(b"\xff", timeout=TIMEOUT).code() is grpc.StatusCode.INVALID_ARGUMENT
+    grpc_gateway[0].close_connections()
+    assert (list(known), list(unknown)) == ([b"\x08\x02"], [])  # NOT_SERVING
+
+
+def test_unknown_model_or_version_is_not_ready(client: tritonclient.grpc.InferenceServerClient) -> None:
+    assert client.is_model_ready("other") is client.is_model_ready("digits", "9") is False
+    assert client.is_model_ready("digits", "3")
+
+
+def test_stream_error_has_the_request_id(channel: grpc.Channel) -> None:
+    request = service_pb2.ModelInferRequest(model_name="digits", id="7", raw_input_contents=[bytes(16)])
+    request.inputs.add(name="x", datatype="FP32", shape=[1, 4]).contents.fp32_contents.extend([1, 2, 3, 4])
+    stub = service_pb2_grpc.GRPCInferenceServiceStub(channel)
+    (response,) = stub.ModelStreamInfer(iter([request]), timeout=TIMEOUT)
+    assert response.infer_response.id == "7" and "raw_input_contents" in response.error_message
+
+
+def test_long_model_name_and_large_metadata_get_a_status(channel: grpc.Channel) -> None:
+    call = service_pb2_grpc.GRPCInferenceServiceStub(channel).ModelInfer.future
+    request = service_pb2.ModelInferRequest(model_name="ä" * 100_000)
+    for size, code in ((15_000, grpc.StatusCode.NOT_FOUND), (17_000, grpc.StatusCode.RESOURCE_EXHAUSTED)):
+        assert call(request, metadata=[("padding", "x" * size)], timeout=TIMEOUT).code() is code
+
+
+def test_reflection_v1_describes_every_service(channel: grpc.Channel) -> None:
+    from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
+
+    def ask(**fields: str) -> Any:
+        method = channel.unary_unary("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo")
+        return ServerReflectionResponse.FromString(
+            method(ServerReflectionRequest(**fields).SerializeToString(), TIMEOUT)
+        )
+
+    names = [service.name for service in ask(list_services="").list_services_response.service]
+    assert "grpc.reflection.v1.ServerReflection" in names
+    assert all(ask(file_containing_symbol=name).HasField("file_descriptor_response") for name in names)
 
 
 def test_reflection_lists_services(grpc_gateway: tuple[Any, str]) -> None:
@@ -306,16 +353,6 @@ def test_unknown_method_and_http_1_are_rejected(grpc_gateway: tuple[Any, str], c
     assert channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=TIMEOUT) == b"\x08\x01"
 
 
-def framed(message: bytes) -> bytes:
-    """Prefix a message with gRPC's compression flag and length."""
-    return b"\0" + len(message).to_bytes(4, "big") + message
-
-
-def http2(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
-    """Build an HTTP/2 frame."""
-    return len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big") + payload
-
-
 def read_stream(wire: Any, stream: int) -> bytes:
     """Read a stream's DATA frames until it ends."""
     found = b""
@@ -330,21 +367,15 @@ def read_stream(wire: Any, stream: int) -> bytes:
 
 def test_request_may_be_split_at_any_byte(grpc_gateway: tuple[Any, str]) -> None:
     """Includes a split after which the remainder looks like a complete message."""
-    data, headers, settings = 0, 1, 4
-    tensor = b"1234" + framed(b"abcdefg")
+    tensor = b"1234" + grpc_message(b"abcdefg")
     made = service_pb2.ModelInferRequest(model_name="digits", raw_input_contents=[tensor])
     made.inputs.add(name="x", datatype="FP32", shape=[1, 4])
-    request = framed(made.SerializeToString())
-    fields = {":method": "POST", ":scheme": "http", ":path": "/inference.GRPCInferenceService/ModelInfer"}
-    fields |= {":authority": "here", "te": "trailers", "content-type": "application/grpc"}
-    head = b"".join(b"\0" + b"".join(bytes((len(text),)) + text.encode() for text in field) for field in fields.items())
-    host, _, port = grpc_gateway[1].partition(":")
-    with socket.create_connection((host, int(port)), TIMEOUT) as client, client.makefile("rb") as wire:
-        client.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + http2(settings, 0, 0, b""))
+    request = grpc_message(made.SerializeToString())
+    with http2.connect(int(grpc_gateway[1].partition(":")[2])) as client, client.makefile("rb") as wire:
         for cut in range(len(request)):
             stream = 2 * cut + 1
-            client.sendall(http2(headers, 4, stream, head) + http2(data, 0, stream, request[:cut]))
-            client.sendall(http2(data, 1, stream, request[cut:]))
+            client.sendall(http2.start_call(stream, "ModelInfer") + frame(DATA, 0, stream, request[:cut]))
+            client.sendall(frame(DATA, 1, stream, request[cut:]))
             (tensor_back,) = service_pb2.ModelInferResponse.FromString(
                 read_stream(wire, stream)[5:]
             ).raw_output_contents

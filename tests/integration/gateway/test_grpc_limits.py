@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import queue
 import select
 import socket
@@ -17,12 +18,14 @@ import numpy as np
 import pytest
 from tritonclient.grpc import service_pb2, service_pb2_grpc
 
-from ensemble_runtime.gateway.grpc import server
+from ensemble_runtime.gateway import limits
+from ensemble_runtime.gateway.grpc import receiving, server
+from support import http2
+from support.http2 import DATA, HEADERS, PING, RST_STREAM, SETTINGS, WINDOW_UPDATE, frame, pop_frames
 from support.testbed.certificates import certificate
 from support.testbed.processes import free_ports
 
 TIMEOUT = 20.0
-DATA, HEADERS, RST_STREAM, SETTINGS, PING, WINDOW_UPDATE = 0, 1, 3, 4, 6, 8
 DEFAULT_WINDOW = 65_535
 Start = Callable[..., Any]
 
@@ -54,57 +57,30 @@ def make_request(rows: int = 1, columns: int = 4) -> Any:
     return request
 
 
-def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
-    return len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big") + payload
-
-
 def open_call(port: int, method: str) -> socket.socket:
     """Open a raw HTTP/2 connection and start a call on stream 1."""
-    fields = {":method": "POST", ":scheme": "http", ":path": f"/inference.GRPCInferenceService/{method}"}
-    fields |= {":authority": "here", "te": "trailers", "content-type": "application/grpc"}
-    block = b"".join(
-        b"\0" + b"".join(bytes((len(text),)) + text.encode() for text in field) for field in fields.items()
-    )
-    client = socket.create_connection(("127.0.0.1", port), TIMEOUT)
-    client.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0, 0) + frame(HEADERS, 4, 1, block))
+    client = http2.connect(port)
+    client.sendall(http2.start_call(1, method))
     return client
-
-
-def pop_frames(data: bytearray) -> Iterator[tuple[int, int, int, bytes]]:
-    """Remove the complete frames from `data`, and yield the type, flags, stream and payload of each."""
-    while len(data) >= 9 and len(data) >= (end := 9 + int.from_bytes(data[:3], "big")):
-        parsed = data[3], data[4], int.from_bytes(data[5:9], "big"), bytes(data[9:end])
-        del data[:end]
-        yield parsed
 
 
 def read_trailers_of_stalled_upload(port: int, method: str, size: int) -> bytes:
     """Send the start of a message of `size` bytes, wait for RST_STREAM, and return the header blocks before it."""
     with open_call(port, method) as client:
-        client.sendall(frame(DATA, 0, 1, b"\0" + size.to_bytes(4, "big") + bytes(999)))
-        data, blocks = bytearray(), b""
-        while chunk := client.recv(65_536):
-            data += chunk
-            for kind, _, _, payload in pop_frames(data):
-                if kind == RST_STREAM:
-                    return blocks
-                blocks += payload if kind == HEADERS else b""
-    pytest.fail("the connection closed without RST_STREAM")
+        client.sendall(frame(DATA, 0, 1, http2.grpc_message(bytes(999), size)))
+        return http2.read_until(client, RST_STREAM)
 
 
-@pytest.mark.parametrize("method", ["ModelInfer", "ModelStreamInfer", "ModelMetadata"])
-def test_call_without_api_key_is_reset_before_its_message_arrives(start: Start, tmp_path: Path, method: str) -> None:
-    (tmp_path / "keys").write_text("alice=alice-0123456789")
-    _, port = start_grpc(start, apiKeys={"file": str(tmp_path / "keys")})
-    assert b"Bearer" in read_trailers_of_stalled_upload(port, method, 8 << 20)
+def wait_until_steady(count: Callable[[], int]) -> int:
+    """Return a count once it is positive and has stopped changing."""
+    previous = 0
+    while not previous or count() != previous:
+        previous = count()
+        time.sleep(0.2)
+    return previous
 
 
-def test_oversized_message_resets_its_stream(start: Start) -> None:
-    _, port = start_grpc(start)
-    assert b"larger than max" in read_trailers_of_stalled_upload(port, "ModelInfer", 70 << 20)
-
-
-@pytest.mark.parametrize("method", ["ModelInfer", "ServerLive"])
+@pytest.mark.parametrize("method", ["ModelMetadata", "ServerLive"])
 def test_stalled_upload_times_out(start: Start, method: str) -> None:
     _, port = start_grpc(start, timeoutMs=200)
     assert b"0.2 s" in read_trailers_of_stalled_upload(port, method, 1 << 20)
@@ -127,18 +103,128 @@ def test_calls_beyond_the_limit_are_rejected_until_one_ends(start: Start, monkey
         assert stub.ModelInfer(make_request(), timeout=TIMEOUT).raw_output_contents
 
 
-def test_stream_stops_reading_at_the_body_limit(start: Start) -> None:
-    served, port = start_grpc(start, 100_000, maxBodyMib=1)
-    served.pipeline.delays["a"] = TIMEOUT
-    with connect(port) as stub:
-        responses = stub.ModelStreamInfer(iter([make_request(1, 100_000)] * 10), timeout=TIMEOUT)
-        while served.pipeline.in_flight < 3:
-            assert not responses.done()
-            time.sleep(0.01)
-        time.sleep(0.2)
-        assert served.pipeline.in_flight == 3  # of 400 kB each
+def open_unread_stream(port: int, request: Any, count: int) -> tuple[grpc.Channel, Any]:
+    """Stream requests on a new connection whose client accepts only 64 KiB of responses until it reads."""
+    options = [("grpc.http2.bdp_probe", 0), ("grpc.use_local_subchannel_pool", 1)]
+    channel = grpc.insecure_channel(f"127.0.0.1:{port}", options)
+    stub = service_pb2_grpc.GRPCInferenceServiceStub(channel)
+    return channel, stub.ModelStreamInfer(iter([request] * count), timeout=TIMEOUT)
+
+
+def test_slow_reader_holds_part_of_the_budget_and_then_gets_every_response(start: Start) -> None:
+    served, port = start_grpc(start, 50_000, maxBodyMib=1)
+    channel, responses = open_unread_stream(port, make_request(1, 50_000), 30)
+    with channel, connect(port) as stub:
+        assert wait_until_steady(lambda: len(served.pipeline.seen)) == 3  # 200 kB each, up to half of maxBodyMib
+        assert stub.ModelInfer(make_request(5, 50_000), timeout=TIMEOUT).raw_output_contents
+        assert sum(not response.error_message for response in responses) == 30
+
+
+def test_stream_is_limited_by_the_size_of_its_responses(start: Start) -> None:
+    """Each request has 40 kB, and its response has the outputs of 16 members."""
+    (port,), members = free_ports(1), [f"m{i}" for i in range(16)]
+    tensors = [{"name": "x", "datatype": "FP32", "shape": [10_000]}]
+    served = start(tensors=tensors, members=members, serving={"grpcPort": port, "maxBodyMib": 2})
+    assert served.get("/v2/health/live").status == 200
+    request = make_request(1, 10_000)
+    request.parameters["return_members"].bool_param = True
+    channel, responses = open_unread_stream(port, request, 30)
+    with channel:
+        assert wait_until_steady(lambda: len(served.pipeline.seen)) == 2
         responses.cancel()
-    assert served.idle()
+
+
+def test_slow_readers_share_the_budget_with_http_and_small_requests_pass(start: Start) -> None:
+    served, port = start_grpc(start, 4096, maxBodyMib=1)
+    streams = [open_unread_stream(port, make_request(60, 4096), 3) for _ in range(12)]
+    with connect(port) as stub, served.wire() as wire:
+        assert wait_until_steady(lambda: len(served.pipeline.seen)) == 5  # four fit into 4 MiB, and one may exceed it
+        assert stub.ModelInfer(make_request(1, 4096), timeout=TIMEOUT).raw_output_contents
+        body = b'{"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 4096], "data": [%b0]}]}' % (b"0," * 4095)
+        wire.send(served.head(body.ljust(400_000)) + body.ljust(400_000))
+        assert not select.select([wire.socket], [], [], 0.2)[0]
+        with ThreadPoolExecutor(len(streams)) as pool:
+            assert list(pool.map(lambda stream: len(list(stream[1])), streams)) == [3] * 12
+        assert wire.receive().status == 200
+    for channel, _ in streams:
+        channel.close()
+
+
+def test_stream_that_is_never_read_times_out(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "WRITE_TIMEOUT_SECONDS", 0.1)
+    served, port = start_grpc(start, 50_000)
+    channel, responses = open_unread_stream(port, make_request(1, 50_000), 10)
+    with channel, pytest.raises(grpc.RpcError, match="did not read"):
+        while b'protocol="grpc",reason="timed_out",version="3"} 1' not in served.get("/metrics").body:
+            assert not responses.done()
+        list(responses)
+
+
+def test_silent_calls_do_not_block_health_checks(start: Start) -> None:
+    _, port = start_grpc(start)
+    with http2.connect(port) as silent, connect(port) as stub:
+        silent.sendall(b"".join(http2.start_call(stream, "ServerLive") for stream in range(1, 41, 2)))
+        time.sleep(0.05)
+        assert stub.ServerLive(service_pb2.ServerLiveRequest(), timeout=TIMEOUT).live
+
+
+@pytest.mark.parametrize(("growth", "expected"), [(0, 10), (2 << 20, receiving.MAX_READS)])
+def test_stalled_reads_give_up_their_slots_unless_memory_grows(
+    monkeypatch: pytest.MonkeyPatch, growth: int, expected: int
+) -> None:
+    sizes = iter([0])
+    monkeypatch.setattr(receiving, "_read_private_bytes", lambda: next(sizes, growth))
+    monkeypatch.setattr(receiving, "_POLL_SECONDS", 0)
+    started: list[object] = []
+
+    async def read(mark_complete: object) -> None:
+        started.append(mark_complete)
+        await asyncio.Event().wait()
+
+    async def main() -> None:
+        gate = receiving.ReadGate(1 << 20, TIMEOUT)
+        reads = [asyncio.create_task(gate.run(read)) for _ in range(10)]
+        for _ in range(100):
+            await asyncio.sleep(0)
+        assert len(started) == expected and not any(task.done() for task in reads)
+
+    asyncio.run(main())
+
+
+def test_frequent_client_pings_are_answered(start: Start) -> None:
+    _, port = start_grpc(start)
+    with http2.connect(port) as client:
+        for _ in range(10):
+            client.sendall(frame(PING, 0, 0, bytes(8)))
+            http2.read_until(client, PING)
+
+
+def test_drain_fails_no_call_of_busy_clients(start: Start) -> None:
+    served, port = start_grpc(start)
+
+    def call_repeatedly(_: int) -> None:
+        while len(served.pipeline.seen) < 400:
+            stub.ModelInfer(make_request(), timeout=TIMEOUT)
+
+    with connect(port) as stub, ThreadPoolExecutor(8) as pool:
+        results = pool.map(call_repeatedly, range(8))
+        while len(served.pipeline.seen) < 50:
+            time.sleep(0.001)
+        served.close_connections()
+        list(results)
+
+
+def test_idle_stream_does_not_delay_shutdown(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "_DRAINING_AGE_SECONDS", 0.1)
+    served, port = start_grpc(start, drainMs=600_000)
+    requests: queue.Queue[Any] = queue.Queue()
+    with connect(port) as stub:
+        responses = stub.ModelStreamInfer(iter(requests.get, None), timeout=TIMEOUT)
+        requests.put(make_request())
+        next(responses)
+        served.stop()
+        assert responses.code() is grpc.StatusCode.UNAVAILABLE
+    requests.put(None)
 
 
 def test_stream_completes_with_the_default_flow_control_window(start: Start) -> None:

@@ -139,7 +139,7 @@ def cut_short(body: bytes) -> bytes:
         ("gzip", bytes, 400, "it is not in gzip"),
         ("x-gzip", bytes, 400, "it is not in gzip"),
         ("deflate", gzip.compress, 400, "it is not in deflate"),
-        ("gzip", cut_short, 400, "its gzip is cut short"),
+        ("gzip", cut_short, 400, "truncated"),
     ],
 )
 def test_undecodable_body_keeps_connection_usable(
@@ -242,7 +242,7 @@ def test_model_cannot_be_unloaded_or_reconfigured(served: Any) -> None:
 
 def test_excess_connection_gets_503_during_upload(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Closing at once would reset the connection before the client reads the response."""
-    monkeypatch.setattr("ensemble_runtime.gateway.server.MAX_CONNECTIONS", 1)
+    monkeypatch.setattr("ensemble_runtime.gateway.limits.MAX_CONNECTIONS", 1)
     served = start()
     with served.wire() as one:
         one.send(served.head(b"x" * 9))

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from ensemble_runtime.gateway import server
+from ensemble_runtime.gateway import limits
 from ensemble_runtime.gateway.http.fastlane import MAX_LINGERING
 
 TENSOR = {"name": "x", "shape": [1, 4], "datatype": "FP32"}
@@ -60,7 +60,7 @@ def test_shutdown_respects_drain_timeout(start: Any, lane: str) -> None:
 
 def test_many_excess_connections_all_get_503(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Lingering connections use file descriptors, so their number is bounded."""
-    monkeypatch.setattr(server, "MAX_CONNECTIONS", 1)
+    monkeypatch.setattr(limits, "MAX_CONNECTIONS", 1)
     served = start()
 
     def taken() -> int:
@@ -79,7 +79,7 @@ def test_many_excess_connections_all_get_503(start: Any, monkeypatch: pytest.Mon
 
 
 def test_excess_connection_gets_503_until_one_closes(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "MAX_CONNECTIONS", 3)
+    monkeypatch.setattr(limits, "MAX_CONNECTIONS", 3)
     served = start()
     with served.wire() as fast, served.wire() as other, served.wire() as third:
         fast.send(served.head(body()) + body())
@@ -163,9 +163,9 @@ def test_internal_error_returns_500_without_details(served: Any, lane: str, monk
 
     monkeypatch.setattr(served.pipeline, "lease", broken)
     response = served.post(body(), lane)
-    assert (response.status, response.json) == (500, {"error": "internal error; the server's log tells more"})
+    assert response.status == 500 and b"internal error" in response.body and b"secret" not in response.body
     monkeypatch.undo()
     assert served.post(body(), lane).status == 200
     monkeypatch.setattr(served.pipeline, "health", broken)
-    assert served.get("/v2/health/ready").json == {"error": "internal error; the server's log tells more"}
+    assert served.get("/v2/health/ready").json == response.json
     assert np.array_equal(served.post(body(), lane).json["outputs"][0]["data"], [2, 3, 4, 5])

@@ -33,7 +33,7 @@ def often(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def keys(tmp_path: Path) -> Path:
     file = tmp_path / "keys"
-    file.write_text(f"# who may ask\nalice={KEY}\nbob = {OTHER}\n")
+    file.write_text(f"# clients\nalice={KEY}\nbob = {OTHER}\n")
     return file
 
 
@@ -174,7 +174,7 @@ def test_grpc_uses_same_certificate_and_api_keys(start: Start, keys: Path, tmp_p
             1,
             4,
         )
-        with pytest.raises(triton.InferenceServerException, match="no key") as refused:
+        with pytest.raises(triton.InferenceServerException, match="Bearer") as refused:
             client.infer("digits", [tensor])
         assert refused.value.status() == "StatusCode.UNAUTHENTICATED"
     tls(tmp_path / "tls", "renewed")
@@ -203,6 +203,39 @@ def test_metrics_and_ui_use_separate_ports(start: Start, keys: Path) -> None:
     assert f"port {metrics}" in served.exchange((requested % "/metrics").encode()).json["error"]
     assert f"port {people}" in served.exchange((requested % "/v2/ensemble/status").encode()).json["error"]
     assert "application/json" in served.exchange((requested % "/").encode()).headers["content-type"]
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({"Origin": "https://other.example", "Content_Type": "text/plain"}, 403),
+        ({"Origin": "null"}, 403),
+        ({"Origin": "https://app.example"}, 200),
+        ({"Origin": "https://own.example", "Host": "own.example"}, 200),
+        ({"Origin": "https://proxy.example", "Sec_Fetch_Site": "same-origin"}, 200),
+        ({"Origin": "http://proxy.example", "Content_Type": "application/json"}, 200),
+    ],
+)
+def test_cross_site_post_without_preflight_is_forbidden(start: Start, headers: dict[str, str], status: int) -> None:
+    assert start(serving={"allowedOrigins": ["https://app.example"]}).post_json(ROW, **headers).status == status
+
+
+def test_preflight_allows_trace_headers(start: Start) -> None:
+    served = start(serving={"allowedOrigins": ["*"]})
+    headers = "Host: h\r\nOrigin: https://app.example\r\nAccess-Control-Request-Method: POST"
+    response = served.exchange(f"OPTIONS {served.path} HTTP/1.1\r\n{headers}\r\n\r\n".encode())
+    assert "traceparent" in response.headers["access-control-allow-headers"]
+
+
+def test_unsupported_encoding_lists_the_supported_ones(served: Any) -> None:
+    response = served.post_json(ROW, Content_Encoding="br")
+    assert (response.status, response.headers["accept-encoding"]) == (415, "gzip, deflate")
+
+
+def test_chunked_http_1_0_request_closes_the_connection(served: Any) -> None:
+    with served.wire() as wire:
+        wire.send(b"GET /v2 HTTP/1.0\r\nConnection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n")
+        assert wire.receive() is not None and wire.receive() is None
 
 
 @pytest.mark.browser

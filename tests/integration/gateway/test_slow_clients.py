@@ -16,24 +16,22 @@ from typing import Any
 import numpy as np
 import pytest
 import uvloop
-from aiohttp import web
 
 from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
-from ensemble_runtime.gateway.http.aiohttp_connection import AiohttpConnection
 from ensemble_runtime.gateway.http.app import build_app
-from ensemble_runtime.gateway.http.fastlane import (
+from ensemble_runtime.gateway.http.headers import HeaderParser
+from ensemble_runtime.gateway.limits import (
     BUSY_IDLE_SECONDS,
+    FIRST_BYTE_TIMEOUT_SECONDS,
     HEADER_TIMEOUT_SECONDS,
     IDLE_SECONDS,
+    MAX_CONNECTIONS,
     WRITE_TIMEOUT_SECONDS,
-    FastLaneConnection,
-    FastLaneServer,
 )
-from ensemble_runtime.gateway.http.headers import HeaderParser
 from ensemble_runtime.gateway.protocol.json_tensors import MAX_METADATA_BYTES
 from ensemble_runtime.gateway.request import InferenceCall, InferenceService
 from ensemble_runtime.gateway.response import Response
-from ensemble_runtime.gateway.server import MAX_CONNECTIONS, sweep_connections
+from ensemble_runtime.gateway.server import HttpPort
 
 TENSOR = {"name": "x", "shape": [1, 4], "datatype": "FP32"}
 
@@ -167,7 +165,7 @@ def test_slow_body_returns_408(start: Any, lane: str) -> None:
         assert wait_for_leases(served, 1)
         response = wire.receive()
         assert response is not None and response.status == 408
-        assert response.json == {"error": "the request took longer than 0.3 s to arrive"}
+        assert "0.3 s" in response.json["error"]
     assert served.idle()
 
 
@@ -330,35 +328,21 @@ def run_with_clock(
     """Run a scenario against both lanes, with a manual clock, a connection count and one connection."""
 
     async def main() -> None:
-        loop = asyncio.get_running_loop()
-        service = InferenceService(served.pipeline)
-        runner = web.AppRunner(build_app(service), handler_cancellation=True)
-        await runner.setup()
-        manager = runner.server
-        assert manager is not None
-        lane_server = FastLaneServer(
-            service,
-            HeaderParser([served.path], 1 << 26),
-            lambda: AiohttpConnection(manager, loop=loop),
-            lambda: False,
-            asyncio.Event(),
-        )
-        server = await loop.create_server(lambda: FastLaneConnection(lane_server), "127.0.0.1", 0)
-        reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname(), limit=1024)
+        service, sock = InferenceService(served.pipeline), socket.create_server(("127.0.0.1", 0))
+        port = HttpPort(service, build_app(service), HeaderParser([served.path], 1 << 26), asyncio.Event(), limit, 1e9)
+        await port.start(sock, None)
+        reader, writer = await asyncio.open_connection(*sock.getsockname(), limit=1024)
 
         async def pass_seconds(seconds: int) -> None:
             await asyncio.sleep(0.05)
             for _ in range(seconds):
-                sweep_connections(lane_server, manager, limit)
+                port.sweep()
             await asyncio.sleep(0.05)
 
         async with asyncio.timeout(20):
-            await scenario(
-                pass_seconds, lambda: len(lane_server.connections) + len(manager.connections), reader, writer
-            )
+            await scenario(pass_seconds, lambda: port.connection_count, reader, writer)
         writer.close()
-        server.close()
-        await runner.cleanup()
+        await port.stop()
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(main())
@@ -369,7 +353,7 @@ def test_idle_connection_times_out(served: Any, lane: str, limit: int, timeout: 
     async def scenario(
         pass_seconds: Pass, connections: Callable[[], int], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        await pass_seconds(int(timeout))
+        await pass_seconds(int(FIRST_BYTE_TIMEOUT_SECONDS))
         for _ in range(2):
             writer.write(request(served, lane))
             assert b"200 OK" in await reader.readuntil(b"\r\n\r\n")
@@ -394,7 +378,7 @@ def test_incomplete_headers_time_out_with_408(served: Any, line: str, again: boo
             writer.write(head + b"\r\nContent-Length: 0\r\n\r\n")
             answer = await reader.readuntil(b"\r\n\r\n")
             await reader.readexactly(int(answer.lower().partition(b"content-length: ")[2].split()[0]))
-        await pass_seconds(30)
+        await pass_seconds(15)
         writer.write(head[:40])
         await pass_seconds(int(HEADER_TIMEOUT_SECONDS))
         writer.write(head[40:])

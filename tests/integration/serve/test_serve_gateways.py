@@ -153,7 +153,7 @@ def test_each_gateway_serves_grpc_with_tls(
     tensor = tritonclient.grpc.InferInput("x", [1, 4], "FP32")
     tensor.set_data_from_numpy(np.ones((1, 4), "f4"))
     entries = [json.loads(line) for line in server.log.read_text().splitlines() if line.startswith("{")]
-    gateways = {entry["process"] for entry in entries if entry["message"].startswith("gRPC of")}
+    gateways = {entry["process"] for entry in entries if "over gRPC" in entry["message"]}
     assert len(gateways) == len(ROLES)
     options = [("grpc.use_local_subchannel_pool", 1)]
 

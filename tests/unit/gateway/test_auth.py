@@ -71,8 +71,8 @@ def test_arbitrary_file_is_parsed_or_gives_one_line_error(tmp_path_factory, raw)
         ("alice=short", "line 1: expected a key of at least 8"),
         ("\n=verysecret", "line 2: expected NAME=KEY"),
         ("a b=verysecret", "line 1: expected NAME=KEY"),
-        ("a=verysecret\nb=verysecret", "line 2: this name or key is there twice"),
-        ("a=verysecret\na=othersecret", "line 2: this name or key is there twice"),
+        ("a=verysecret\nb=verysecret", "line 2: duplicate"),
+        ("a=verysecret\na=othersecret", "line 2: duplicate"),
     ],
 )
 def test_error_names_the_line_but_not_the_key(tmp_path: Path, text, expected_text):

@@ -15,10 +15,12 @@ from typing import Any
 
 import numpy as np
 import orjson
-from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from google.protobuf import text_format
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
+from grpc_reflection.v1alpha import reflection_pb2
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype
@@ -28,6 +30,9 @@ from ensemble_runtime.util.wire_elements import encode_texts
 
 INFERENCE_SERVICE = "inference.GRPCInferenceService"
 HEALTH_SERVICE = "grpc.health.v1.Health"
+REFLECTION_SERVICES = ("grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection")
+"""Both versions have the same messages."""
+REFLECTION_REQUEST = "grpc.reflection.v1alpha.ServerReflectionRequest"
 
 _CONTENTS_FIELDS = {
     Datatype.BOOL: "bool_contents",
@@ -49,6 +54,9 @@ def _load_pool() -> DescriptorPool:
     serialized = files("ensemble_runtime.gateway.grpc").joinpath("descriptors.binpb").read_bytes()
     for file in FileDescriptorSet.FromString(serialized).file:
         pool.AddSerializedFile(file.SerializeToString())
+    reflection = text_format.MessageToString(FileDescriptorProto.FromString(reflection_pb2.DESCRIPTOR.serialized_pb))
+    for text in (reflection, reflection.replace("v1alpha", "v1")):
+        pool.AddSerializedFile(text_format.Parse(text, FileDescriptorProto()).SerializeToString())
     return pool
 
 
@@ -58,6 +66,8 @@ POOL = _load_pool()
 @cache
 def message_class(name: str) -> Any:
     """Return the message class with this fully qualified name."""
+    if name == REFLECTION_REQUEST:  # the reflection library accepts only its own class
+        return reflection_pb2.ServerReflectionRequest
     return GetMessageClass(POOL.FindMessageTypeByName(name))
 
 
@@ -70,7 +80,7 @@ def parse_message(name: str, raw: bytes) -> Any:
     try:
         return message_class(name).FromString(raw)
     except DecodeError as error:
-        raise bad_request(f"the request is no {name}: {error}") from None
+        raise bad_request(f"the message is not a valid {name}: {error}") from None
 
 
 def to_http_body(request: Any) -> list[bytes]:
@@ -85,6 +95,8 @@ def to_http_body(request: Any) -> list[bytes]:
     inline = [tensor for tensor in request.inputs if _REGION_PARAMETER not in tensor.parameters]
     if raw and len(raw) != len(inline):
         raise bad_request(f"raw_input_contents: got {len(raw)}, expected one for each of {len(inline)} inputs")
+    if raw and any(tensor.contents.ListFields() for tensor in inline):
+        raise bad_request("inputs: got both contents and raw_input_contents, expected only one of them")
     tensors = list(raw) if raw else [_pack_contents(tensor) for tensor in inline]
     sizes = map(len, tensors)
     document: dict[str, Any] = {
@@ -130,14 +142,14 @@ def _pack_contents(tensor: Any) -> bytes:
         raise bad_request(f"inputs: '{tensor.name[:80]}' has the unknown datatype '{tensor.datatype[:80]}'") from None
     field = _CONTENTS_FIELDS.get(datatype)
     if field is None:
-        raise bad_request(f"inputs: {datatype} values of '{tensor.name[:80]}' are sent in raw_input_contents alone")
+        raise bad_request(f"inputs: {datatype} values of '{tensor.name[:80]}' must be sent in raw_input_contents")
     values, dtype = getattr(tensor.contents, field), np.dtype(datatype.numpy)
     if datatype is Datatype.BYTES:
         return encode_texts(values)
     array = _to_array(values, {"int_contents": np.int64, "uint_contents": np.uint64}.get(field, dtype))
     cast = array.astype(dtype)
     if (cast != array).any() and dtype.kind in "iu":
-        raise bad_request(f"inputs: '{tensor.name[:80]}' holds a number that is no {datatype}")
+        raise bad_request(f"inputs: '{tensor.name[:80]}' has a value outside the range of {datatype}")
     return cast.tobytes()
 
 

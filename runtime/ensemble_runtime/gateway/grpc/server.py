@@ -8,32 +8,60 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import aclosing, contextmanager
-from math import ceil
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from math import ceil, inf
+from time import monotonic
 from typing import Any, TypeAlias
 
 import grpc
 from grpc_reflection.v1alpha import reflection
-from grpc_reflection.v1alpha.reflection_pb2_grpc import add_ServerReflectionServicer_to_server
 
+from ensemble_runtime.gateway import limits
+from ensemble_runtime.gateway.admission import Reservation
 from ensemble_runtime.gateway.auth import ApiClient, ServerCertificate
-from ensemble_runtime.gateway.errors import RequestError, bad_request, request_timeout, unavailable
-from ensemble_runtime.gateway.grpc.messages import HEALTH_SERVICE, INFERENCE_SERVICE, POOL, parse_message
-from ensemble_runtime.gateway.grpc.service import GrpcService, Method
-from ensemble_runtime.gateway.request import InferenceService
+from ensemble_runtime.gateway.errors import (
+    FailureReason,
+    RequestError,
+    bad_request,
+    internal_error,
+    request_timeout,
+    unavailable,
+)
+from ensemble_runtime.gateway.grpc.messages import (
+    HEALTH_SERVICE,
+    INFERENCE_SERVICE,
+    POOL,
+    REFLECTION_REQUEST,
+    REFLECTION_SERVICES,
+    parse_message,
+)
+from ensemble_runtime.gateway.grpc.receiving import ReadGate
+from ensemble_runtime.gateway.grpc.service import DecodedRequest, GrpcService, InferenceError, Method
+from ensemble_runtime.gateway.request import BUDGET_BODIES, INLINE_BYTES, InferenceService
 from ensemble_runtime.util.trace_context import TRACE_HEADERS
 
 Context: TypeAlias = Any
 """A `grpc.aio.ServicerContext`; grpcio has no type annotations."""
+Handler: TypeAlias = Callable[[Context, ApiClient | None], Awaitable[bytes | None]]
 
 MAX_CALLS = 1024
-"""Concurrent calls and streams per gateway, not counting the methods that need no API key."""
-MAX_PUBLIC_READS = 8
-"""Messages received at a time for health and readiness methods, and concurrent reflection streams.
-
-These need no API key, and grpcio has one message size limit for all methods. Further calls wait.
-"""
+"""Concurrent calls and streams per gateway. Health checks and health watches each have a separate quota."""
+STREAM_CONCURRENCY = 64
+"""Requests of one stream that are in flight at a time."""
+KEEPALIVE_SECONDS = 20.0
+"""A silent connection is pinged after this time, and closed if it does not reply within the same time."""
+_PUBLIC_READ_SECONDS = 2.0
+"""The time for the message of a call that needs no API key."""
+_WINDOW_BYTES = 1 << 16
+"""The HTTP/2 window of a call that is not being read, and so the most that a queued or rejected call can send."""
+_MAX_HEADER_BYTES = 1 << 14
+_MAX_STATUS_BYTES = 2400
+"""Percent-encoding can triple a status message, and clients reject trailers above 8 KiB."""
+_DRAINING_AGE_SECONDS = 1.0
+"""While the server drains, connections get GOAWAY at this age, and streams end after this idle time."""
+_QUIET_SECONDS, _MAX_PAUSE_SECONDS = 0.05, 0.5
+_ABORT_DETECTION_SECONDS = 0.01
+_NO_MEMORY = "the memory for request messages is full; retry later"
 _METADATA_BYTES = 1 << 20
 """Allowance for the fields of a request other than its tensors."""
 _HEALTH_REQUEST = f"{HEALTH_SERVICE}CheckRequest"
@@ -54,163 +82,384 @@ _STATUS_CODES = {
 logger = logging.getLogger(__name__)
 
 
-async def start_grpc_server(
-    service: InferenceService, certificate: ServerCertificate | None, *, reuse_port: bool
-) -> Callable[[float], Awaitable[object]]:
-    """Serve gRPC on `serving.grpcPort`, and return a function that stops the server within a grace period in seconds.
+class GrpcPort:
+    """The gRPC server on `serving.grpcPort`."""
 
-    Args:
-        service: State shared with the HTTP server.
-        certificate: The TLS certificate, or None for plaintext.
-        reuse_port: Set SO_REUSEPORT, to share a port that the supervisor has reserved for its gateways.
-    """
-    host, port = service.config.listen.host, service.config.serving.grpc_port or 0
-    server = grpc.aio.server(
-        options=(
-            ("grpc.max_receive_message_length", service.max_body + _METADATA_BYTES),
-            ("grpc.max_send_message_length", -1),
-            ("grpc.so_reuseport", int(reuse_port)),
-        )
-    )
-    server.add_generic_rpc_handlers(_Router(service).build_handlers())
-    add_ServerReflectionServicer_to_server(_Reflection(), server)
-    address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-    if certificate is None:
-        server.add_insecure_port(address)
-    else:
-        server.add_secure_port(address, _create_credentials(certificate))
-    await server.start()
-    logger.info("gRPC of '%s' on %s:%d", service.config.name, host, port)
-    stop: Callable[[float], Awaitable[object]] = server.stop
-    return stop
+    def __init__(
+        self,
+        service: InferenceService,
+        certificate: ServerCertificate | None,
+        allowed: limits.ConnectionLimits,
+        closing: asyncio.Event,
+    ) -> None:
+        """Prepare a server that sends GOAWAY once `closing` is set. Without a `certificate` it serves plaintext."""
+        self._service = service
+        self._certificate = certificate
+        self._allowed = allowed
+        self._closing = closing
+        self._router = _Router(service, closing)
+        self._servers: list[Any] = []
+        self._is_stopping = False
+
+    async def start(self) -> None:
+        """Start serving."""
+        address = await self._listen(self._allowed.max_age_seconds)
+        self._closer = asyncio.create_task(self._send_goaway_when_closing())
+        logger.info("serving '%s' over gRPC on %s", self._service.config.name, address)
+
+    async def stop(self) -> None:
+        """Stop accepting, and drain the calls in flight for at most `serving.drainMs`."""
+        self._is_stopping = True
+        self._closing.set()
+        self._router.end_idle_streams()
+        started, first_shutdown = monotonic(), await self._closer
+        seconds = self._service.config.serving.drain_ms / 1e3 - (monotonic() - started)
+        await (await self._begin_shutdown(self._servers, max(0, seconds)))
+        if first_shutdown is not None:
+            await first_shutdown
+
+    async def _send_goaway_when_closing(self) -> asyncio.Future[Any] | None:
+        """Replace the server: grpcio sends GOAWAY only at shutdown, but new connections can still arrive."""
+        await self._closing.wait()
+        if self._is_stopping:
+            return None
+        await self._listen(_DRAINING_AGE_SECONDS)
+        return await self._begin_shutdown(self._servers[:1], limits.IDLE_SECONDS)
+
+    async def _begin_shutdown(self, servers: list[Any], grace_seconds: float) -> asyncio.Future[Any]:
+        """Send GOAWAY, and return a future for the end of the shutdown.
+
+        grpcio cancels calls that arrive between its shutdown and the client's receipt of GOAWAY. Responses are held
+        back meanwhile, so that clients which wait for a response before their next request send none at that moment.
+        """
+        router, started = self._router, monotonic()
+        is_busy = started - router.last_call < _MAX_PAUSE_SECONDS
+        router.may_respond.clear()
+        while is_busy and monotonic() - started < min(_MAX_PAUSE_SECONDS, grace_seconds / 2):
+            await asyncio.sleep(_QUIET_SECONDS)
+            if monotonic() - router.last_call >= _QUIET_SECONDS:
+                break
+        shutdown = asyncio.gather(*(server.stop(grace_seconds) for server in servers))
+        await asyncio.wait([shutdown], timeout=min(_QUIET_SECONDS, grace_seconds / 4))
+        router.may_respond.set()
+        return shutdown
+
+    async def _listen(self, max_age_seconds: float) -> str:
+        service, keepalive_ms = self._service, int(KEEPALIVE_SECONDS * 1e3)
+        options = {
+            "max_receive_message_length": service.max_body + _METADATA_BYTES,
+            "max_send_message_length": -1,
+            "max_metadata_size": _MAX_HEADER_BYTES,
+            "absolute_max_metadata_size": _MAX_HEADER_BYTES,
+            "so_reuseport": 1,  # shares the port with other gateways and with the replacement server
+            "max_allowed_incoming_connections": self._allowed.main,
+            "server_handshake_timeout_ms": int(limits.HEADER_TIMEOUT_SECONDS * 1e3),
+            "max_connection_idle_ms": int(limits.BUSY_IDLE_SECONDS * 1e3),
+            "keepalive_time_ms": keepalive_ms,
+            "keepalive_timeout_ms": keepalive_ms,
+            "http2.ping_timeout_ms": keepalive_ms,
+            "keepalive_permit_without_calls": 1,
+            "http2.max_pings_without_data": 0,
+            "http2.max_ping_strikes": 0,  # clients may ping as often as they like
+            "http2.bdp_probe": 0,  # it would grow the window of every call to several MiB
+            "http2.lookahead_bytes": _WINDOW_BYTES,
+        }
+        if max_age_seconds < inf:  # there is no grace limit, so open calls and streams continue after GOAWAY
+            options["max_connection_age_ms"] = ceil(max_age_seconds * 1e3)
+        server = grpc.aio.server(options=[(f"grpc.{name}", value) for name, value in options.items()])
+        server.add_generic_rpc_handlers(self._router.build_handlers())
+        host, port = service.config.listen.host, service.config.serving.grpc_port
+        address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        if self._certificate is None:
+            server.add_insecure_port(address)
+        else:
+            server.add_secure_port(address, _create_credentials(self._certificate))
+        await server.start()
+        self._servers.append(server)
+        return address
 
 
 class _Router:
-    """Adapts `GrpcService` to grpcio: admits each call, reads its request, and maps errors to status codes."""
+    """Adapts `GrpcService` to grpcio. Every method passes through `_guard`.
 
-    def __init__(self, service: InferenceService) -> None:
+    Attributes:
+        may_respond: Unary responses wait while this is clear.
+        last_call: When the latest call arrived, on the monotonic clock.
+    """
+
+    def __init__(self, service: InferenceService, closing: asyncio.Event) -> None:
         self._service = service
-        self._methods = GrpcService(service)
-        self._calls = 0
-        self._public_reads = asyncio.Semaphore(MAX_PUBLIC_READS)
-
-    def build_handlers(self) -> tuple[grpc.GenericRpcHandler, ...]:
-        """Return the handlers of the inference service and the health service."""
-        unary, streaming = grpc.stream_unary_rpc_method_handler, grpc.stream_stream_rpc_method_handler
-        inference = {"ModelInfer": unary(self._infer), "ModelStreamInfer": streaming(self._stream_infer)}
-        for methods, wrap in (
-            (self._methods.public, self._wrap_public),
-            (self._methods.protected, self._wrap_protected),
-        ):
-            inference |= {name: unary(wrap(f"inference.{name}Request", method)) for name, method in methods.items()}
-        health = {
-            "Check": unary(self._wrap_public(_HEALTH_REQUEST, self._methods.check_health)),
-            "Watch": streaming(self._watch_health),
-        }
-        return (
-            grpc.method_handlers_generic_handler(INFERENCE_SERVICE, inference),
-            grpc.method_handlers_generic_handler(HEALTH_SERVICE, health),
+        self._methods = GrpcService(service, closing)
+        self._reflection = reflection.aio.ReflectionServicer(
+            (INFERENCE_SERVICE, HEALTH_SERVICE, *REFLECTION_SERVICES), POOL
         )
+        self._calls = {"protected": 0, "public": 0, "watch": 0}
+        budget, seconds = service.max_body * BUDGET_BODIES, service.receive_seconds
+        self._unary_gate, self._stream_gate = ReadGate(budget, seconds), ReadGate(budget, seconds)
+        self._public_gate = ReadGate(service.max_body // 4, _PUBLIC_READ_SECONDS)
+        self._stream_idle_seconds = limits.IDLE_SECONDS
+        self._idle_streams: set[asyncio.Timeout] = set()
+        self.may_respond = asyncio.Event()
+        self.may_respond.set()
+        self.last_call = -inf
 
-    def _wrap_public(self, request_type: str, method: Method) -> Callable[..., Awaitable[Any]]:
-        async def handle(_: object, context: Context) -> Any:
+    def build_handlers(self) -> list[grpc.GenericRpcHandler]:
+        """Return the handlers of the inference, health and reflection services."""
+        unary, streaming = grpc.stream_unary_rpc_method_handler, grpc.stream_stream_rpc_method_handler
+        inference = {
+            "ModelInfer": unary(self._guard(self._infer, is_inference=True)),
+            "ModelStreamInfer": streaming(self._guard(self._stream_infer, is_inference=True)),
+        }
+        for kind, methods in (("public", self._methods.public), ("protected", self._methods.protected)):
+            inference |= {name: unary(self._wrap(f"inference.{name}Request", m, kind)) for name, m in methods.items()}
+        health = {
+            "Check": unary(self._wrap(_HEALTH_REQUEST, self._methods.check_health, "public")),
+            "Watch": streaming(self._guard(self._watch_health, "watch")),
+        }
+        services = {INFERENCE_SERVICE: inference, HEALTH_SERVICE: health}
+        for name in REFLECTION_SERVICES:
+            services[name] = {"ServerReflectionInfo": streaming(self._guard(self._reflect))}
+        return [grpc.method_handlers_generic_handler(name, methods) for name, methods in services.items()]
+
+    def end_idle_streams(self) -> None:
+        """Shorten the idle timeout of streams, so that they do not delay the shutdown."""
+        self._stream_idle_seconds = _DRAINING_AGE_SECONDS
+        for timeout in self._idle_streams:
+            if not timeout.expired():
+                timeout.reschedule(asyncio.get_running_loop().time() + _DRAINING_AGE_SECONDS)
+
+    def _guard(
+        self, handler: Handler, kind: str = "protected", *, is_inference: bool = False
+    ) -> Callable[[object, Context], Awaitable[bytes | None]]:
+        """Wrap a handler with authentication, the quota of its `kind`, rejection metrics and status codes."""
+
+        async def handle(_: object, context: Context) -> bytes | None:
+            self.last_call = monotonic()
+            self._calls[kind] += 1
             try:
-                async with self._public_reads:
-                    request = parse_message(request_type, await self._read(context))
-                return method(request).SerializeToString()
-            except RequestError as error:
-                await _abort(context, error)
+                try:
+                    client = self._authenticate(context) if kind == "protected" else None
+                    if self._calls[kind] > MAX_CALLS:
+                        raise unavailable(f"too many concurrent gRPC calls; the limit is {MAX_CALLS}")
+                    response = await handler(context, client)
+                    await self.may_respond.wait()
+                    return response
+                except RequestError as error:
+                    if not isinstance(error, InferenceError):
+                        self._service.counters.record_rejection("grpc", error, is_inference=is_inference)
+                    failure = error.detach()
+                except grpc.aio.BaseError:  # the client has disconnected, or the server has stopped
+                    return None
+                except Exception:
+                    logger.exception("a gRPC call failed")
+                    failure = internal_error()
+                await _abort(context, failure)
+                return None
+            finally:
+                self._calls[kind] -= 1
 
         return handle
 
-    def _wrap_protected(self, request_type: str, method: Method) -> Callable[..., Awaitable[Any]]:
-        async def handle(_: object, context: Context) -> Any:
-            try:
-                with self._admit(context):
-                    return method(parse_message(request_type, await self._read(context))).SerializeToString()
-            except RequestError as error:
-                await _abort(context, error)
+    def _authenticate(self, context: Context) -> ApiClient | None:
+        if (keys := self._service.clients) is None:
+            return None
+        header = dict(context.invocation_metadata()).get("authorization")
+        return keys.authenticate(header.encode() if isinstance(header, str) else header)
 
-        return handle
+    def _wrap(self, request_type: str, method: Method, kind: str) -> Callable[..., Awaitable[bytes | None]]:
+        async def handle(context: Context, _: ApiClient | None) -> bytes:
+            request = await self._read_control(context, request_type, is_public=kind == "public")
+            return bytes(method(request).SerializeToString())
 
-    async def _infer(self, _: object, context: Context) -> Any:
-        try:
-            with self._admit(context) as client:
-                request = await self._methods.decode(await self._read(context))
-                response = await self._methods.infer(request, client, self._get_trace_headers(context))
-                return response.SerializeToString()
-        except RequestError as error:
-            await _abort(context, error)
+        return self._guard(handle, kind)
 
-    async def _stream_infer(self, requests: AsyncIterator[bytes], context: Context) -> None:
-        try:
-            with self._admit(context) as client:
-                responses = self._methods.stream_infer(requests, client, self._get_trace_headers(context))
-                async with aclosing(responses):
-                    async for response in responses:
-                        await context.write(response.SerializeToString())
-        except RequestError as error:
-            await _abort(context, error)
-
-    async def _watch_health(self, _: object, context: Context) -> None:
-        try:
-            async with self._public_reads:
-                parse_message(_HEALTH_REQUEST, await self._read(context))
-        except RequestError as error:
-            await _abort(context, error)
-        async for response in self._methods.watch_health():
+    async def _watch_health(self, context: Context, _: ApiClient | None) -> None:
+        request = await self._read_control(context, _HEALTH_REQUEST, is_public=True)
+        async for response in self._methods.watch_health(request.service):
             await context.write(response.SerializeToString())
 
-    @contextmanager
-    def _admit(self, context: Context) -> Iterator[ApiClient | None]:
-        """Authenticate a call and count it against `MAX_CALLS`. Yield its client, or None if there are no API keys."""
-        client = None
-        if (keys := self._service.clients) is not None:
-            header = dict(context.invocation_metadata()).get("authorization")
-            client = keys.authenticate(header.encode() if isinstance(header, str) else header)
-        if self._calls >= MAX_CALLS:
-            raise unavailable(f"too many concurrent gRPC calls; the limit is {MAX_CALLS}")
-        self._calls += 1
+    async def _reflect(self, context: Context, _: ApiClient | None) -> None:
+        async def read_requests() -> AsyncIterator[Any]:
+            while (raw := await self._wait_in_stream(self._stream_gate.run(read))) is not None:
+                self._authenticate(context)
+                yield _parse_control(REFLECTION_REQUEST, raw)
+
+        def read(_: object) -> Awaitable[bytes | None]:
+            return self._receive(context)
+
+        async for response in self._reflection.ServerReflectionInfo(read_requests(), context):
+            await context.write(response.SerializeToString())
+
+    async def _infer(self, context: Context, client: ApiClient | None) -> bytes:
+        memory = Reservation(self._service.body_budget)
         try:
-            yield client
+            request = await self._methods.decode(await self._read_unary(context, self._unary_gate, memory))
+            response: bytes = (await self._methods.infer(request, client, self._get_trace(context))).SerializeToString()
         finally:
-            self._calls -= 1
+            if memory.size:
+                memory.release()
+        if len(response) > INLINE_BYTES:  # grpcio holds it until the client has read it
+            memory.resize(len(response))
+            context.add_done_callback(lambda _: memory.release())
+        return response
 
-    async def _read(self, context: Context) -> bytes:
-        """Receive the request of a unary call within `serving.timeoutMs`."""
-        seconds = self._service.receive_seconds
+    async def _stream_infer(self, context: Context, client: ApiClient | None) -> None:
+        """Run the requests of a stream concurrently, and send their responses in request order.
+
+        A request holds memory from its arrival until its response is sent. Reading pauses while the stream holds too
+        much, and HTTP/2 flow control then blocks only this stream.
+        """
+        budget, trace = self._service.body_budget, self._get_trace(context)
+        pending: asyncio.Queue[Reservation | None] = asyncio.Queue()
+        tasks: dict[Reservation, asyncio.Task[bytes]] = {}
+        progress = asyncio.Event()
+        bytes_per_row = 0
+        """The largest response per row so far. Until it is known, one request runs at a time."""
+
+        async def infer(request: DecodedRequest, memory: Reservation) -> bytes:
+            nonlocal bytes_per_row
+            message = await self._methods.infer_in_stream(request, client, trace)
+            response: bytes = message.SerializeToString()
+            if not message.error_message:
+                bytes_per_row = max(bytes_per_row, ceil(len(response) / request.rows))
+            memory.resize(len(response))
+            progress.set()
+            return response
+
+        def is_full() -> bool:
+            if not bytes_per_row or len(tasks) >= STREAM_CONCURRENCY or budget.is_exhausted:
+                return bool(tasks)
+            return sum(memory.size for memory in tasks) >= self._service.max_body // 2
+
+        async def read_one(mark_complete: Callable[[], None] = lambda: None) -> bool:
+            if (raw := await self._receive(context)) is None:
+                return False
+            mark_complete()
+            self._authenticate(context)  # the key may have been revoked
+            memory = Reservation(budget)
+            try:
+                if len(raw) > INLINE_BYTES:
+                    await memory.acquire(len(raw))
+                request = await self._methods.decode(raw)
+            except BaseException:
+                memory.release()
+                raise
+            memory.resize(max(len(raw), request.rows * bytes_per_row))
+            tasks[memory] = asyncio.create_task(infer(request, memory))
+            pending.put_nowait(memory)
+            return True
+
+        async def read_all() -> None:
+            try:
+                has_more = await self._stream_gate.run(read_one)
+                while has_more:
+                    while is_full():
+                        progress.clear()
+                        await progress.wait()
+                    has_more = await read_one()
+            finally:
+                pending.put_nowait(None)
+
+        await context.send_initial_metadata(())  # otherwise the status after an interrupted write would repeat it
+        reader = asyncio.create_task(read_all())
         try:
-            async with asyncio.timeout(seconds):
-                raw = await context.read()
+            while (memory := await self._wait_in_stream(pending.get())) is not None:
+                await _write(context, await tasks[memory])
+                del tasks[memory]
+                memory.release()
+                progress.set()
+            await reader  # raises if a message was malformed or the key was revoked
         except TimeoutError:
-            raise request_timeout(seconds) from None
-        if not isinstance(raw, bytes):
-            raise bad_request("the request has no message")
-        return raw
+            # grpcio cannot reset a stream, and holds the blocked response until the client reads or disconnects.
+            assert memory is not None
+            blocked = memory
+            del tasks[blocked]
+            blocked.release(keep=blocked.size)
+            context.add_done_callback(lambda _: blocked.release())
+            message = f"the client did not read a response for {limits.WRITE_TIMEOUT_SECONDS:g} s"
+            raise RequestError(408, message, FailureReason.CANCELED) from None
+        finally:
+            reader.cancel()
+            if reader.done() and not reader.cancelled():
+                reader.exception()  # marks it as retrieved
+            for memory, task in tasks.items():
+                task.cancel()
+                memory.release()
 
-    def _get_trace_headers(self, context: Context) -> Mapping[str, str] | None:
+    async def _wait_in_stream(self, next_message: Awaitable[Any]) -> Any:
+        """Await the next message of a stream within the idle timeout."""
+        timeout = asyncio.timeout(self._stream_idle_seconds)
+        try:
+            async with timeout:
+                self._idle_streams.add(timeout)
+                return await next_message
+        except TimeoutError:
+            raise InferenceError(503, "the idle stream was closed; open a new one", FailureReason.REJECTED) from None
+        finally:
+            self._idle_streams.discard(timeout)
+
+    async def _read_control(self, context: Context, request_type: str, *, is_public: bool) -> Any:
+        """Receive and parse the request of a method other than inference."""
+        gate = self._public_gate if is_public else self._unary_gate
+        return _parse_control(request_type, await self._read_unary(context, gate, None))
+
+    async def _read_unary(self, context: Context, gate: ReadGate, memory: Reservation | None) -> bytes:
+        """Receive the only request of a call within `serving.timeoutMs`, and reserve `memory` if it is large."""
+        seconds, is_receiving = self._service.receive_seconds, False
+
+        async def read(mark_complete: Callable[[], None]) -> bytes:
+            nonlocal seconds, is_receiving
+            if gate is self._public_gate and seconds > _PUBLIC_READ_SECONDS:
+                seconds = _PUBLIC_READ_SECONDS
+                timeout.reschedule(asyncio.get_running_loop().time() + seconds)
+            is_receiving = True
+            if (raw := await self._receive(context)) is None:
+                raise bad_request("the call has no request message")
+            is_receiving = False
+            if memory is not None and len(raw) > INLINE_BYTES:
+                mark_complete()
+                await memory.acquire(len(raw))
+            return raw
+
+        try:
+            async with asyncio.timeout(seconds) as timeout:
+                return await gate.run(read)
+        except TimeoutError:
+            raise request_timeout(seconds) if is_receiving else unavailable(_NO_MEMORY) from None
+
+    async def _receive(self, context: Context) -> bytes | None:
+        """Return the next message, or None at the end of the call's requests."""
+        if isinstance(raw := await context.read(), bytes):
+            return raw
+        try:
+            # grpcio rejects oversized and corrupt messages itself. The handler sees an end, and then a cancellation.
+            await asyncio.sleep(_ABORT_DETECTION_SECONDS)
+        except asyncio.CancelledError:
+            self._service.counters.record_rejection("grpc", RequestError(499, "", FailureReason.CANCELED))
+            raise
+        return None
+
+    def _get_trace(self, context: Context) -> Mapping[str, str] | None:
         if self._service.tracer is None:
             return None
         return {name: value for name, value in context.invocation_metadata() if name in TRACE_HEADERS}
 
 
-class _Reflection:
-    """Server reflection with a limit on concurrent streams."""
+def _parse_control(request_type: str, raw: bytes) -> Any:
+    if len(raw) > _METADATA_BYTES:
+        raise RequestError(413, f"the message is larger than {_METADATA_BYTES} bytes", FailureReason.INVALID)
+    return parse_message(request_type, raw)
 
-    def __init__(self) -> None:
-        names = (INFERENCE_SERVICE, HEALTH_SERVICE, reflection.SERVICE_NAME)
-        self._servicer = reflection.aio.ReflectionServicer(names, POOL)
-        self._streams = asyncio.Semaphore(MAX_PUBLIC_READS)
 
-    async def ServerReflectionInfo(self, requests: AsyncIterator[Any], context: Context) -> None:  # noqa: N802  # the RPC's name
-        async with self._streams:
-            async for response in self._servicer.ServerReflectionInfo(requests, context):
-                await context.write(response)
+async def _write(context: Context, response: bytes) -> None:
+    async with asyncio.timeout(limits.WRITE_TIMEOUT_SECONDS):
+        await context.write(response)
 
 
 async def _abort(context: Context, error: RequestError) -> None:
     metadata = () if error.retry_after is None else (("retry-after", str(ceil(error.retry_after))),)
-    await context.abort(_STATUS_CODES.get(error.status, grpc.StatusCode.INTERNAL), error.message, metadata)
+    message = error.message.encode(errors="replace")[:_MAX_STATUS_BYTES].decode(errors="ignore")
+    await context.abort(_STATUS_CODES.get(error.status, grpc.StatusCode.INTERNAL), message, metadata)
 
 
 def _create_credentials(certificate: ServerCertificate) -> grpc.ServerCredentials:

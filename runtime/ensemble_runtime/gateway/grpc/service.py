@@ -1,10 +1,11 @@
-"""The gRPC methods: inference, streaming inference, metadata, shared memory and health."""
+"""The gRPC methods: inference, metadata, shared memory and health."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias
 
 import orjson
@@ -17,6 +18,7 @@ from ensemble_runtime.gateway.errors import (
     RequestError,
     load_parameters_unsupported,
     not_found,
+    payload_too_large,
     unload_unsupported,
 )
 from ensemble_runtime.gateway.grpc.messages import (
@@ -33,11 +35,14 @@ from ensemble_runtime.gateway.request import InferenceCall, InferenceService
 Method: TypeAlias = Callable[[Any], Any]
 """Maps a request message to a response message, or raises `RequestError`."""
 
-_STREAM_CONCURRENCY = 64
-"""Requests of one stream that are in flight at a time."""
 _YIELD_BYTES = 1 << 19
 """Tensor bytes to copy into the arena before yielding to the event loop."""
 _HEALTH_POLL_SECONDS = 1.0
+_HEALTH_RESPONSE = f"{HEALTH_SERVICE}CheckResponse"
+
+
+class InferenceError(RequestError):
+    """A failed inference request, which the metrics have already counted."""
 
 
 class DecodedRequest(NamedTuple):
@@ -46,6 +51,7 @@ class DecodedRequest(NamedTuple):
     id: str
     parts: deque[bytes]
     """The JSON header and the tensors. Each is removed, and so freed, once it is in the arena."""
+    rows: int = 0
     error: RequestError | None = None
     """Set if the message is well-formed but invalid. Unlike a malformed message, it does not end a stream."""
 
@@ -58,7 +64,9 @@ class GrpcService:
         protected: Its other unary methods, except `ModelInfer`.
     """
 
-    def __init__(self, service: InferenceService) -> None:
+    def __init__(self, service: InferenceService, closing: asyncio.Event) -> None:
+        """Once `closing` is set, the health service reports NOT_SERVING."""
+        self._closing = closing
         self._service = service
         self._config = service.config
         self._pipeline = service.pipeline
@@ -92,10 +100,11 @@ class GrpcService:
         """Run one request and return its `ModelInferResponse`.
 
         Raises:
-            RequestError: The request failed.
+            InferenceError: The request failed.
         """
         if request.error is not None:
-            raise request.error
+            self._service.counters.record_rejection("grpc", request.error, is_inference=True)
+            raise InferenceError(request.error.status, request.error.message, request.error.reason)
         parts = request.parts
         call = InferenceCall(self._service, sum(map(len, parts)), len(parts[0]), client, trace)
         try:
@@ -106,93 +115,60 @@ class GrpcService:
             call.cancel()  # frees the rows if the client has disconnected or its deadline has passed
         if response.status != 200:
             message = orjson.loads(response.body)["error"]
-            raise RequestError(response.status, message, FailureReason.INVALID, response.retry_after)
+            raise InferenceError(response.status, message, FailureReason.INVALID, response.retry_after)
         if response.is_large:
             return await asyncio.to_thread(to_infer_response, response, request.id)
         return to_infer_response(response, request.id)
 
-    async def stream_infer(
-        self, requests: AsyncIterator[bytes], client: ApiClient | None, trace: Mapping[str, str] | None
-    ) -> AsyncGenerator[Any]:
-        """Run the requests of a stream concurrently, and yield their responses in request order.
-
-        Reading pauses while `_STREAM_CONCURRENCY` requests, or `serving.maxBodyMib` of them, await their responses.
-
-        Raises:
-            RequestError: A message is malformed.
-        """
-        pending: asyncio.Queue[tuple[asyncio.Task[Any], int] | None] = asyncio.Queue()
-        has_capacity = asyncio.Event()
-        tasks: set[asyncio.Task[Any]] = set()
-        pending_bytes = 0
-
-        async def read() -> None:
-            nonlocal pending_bytes
-            try:
-                async for raw in requests:
-                    task = asyncio.create_task(self._infer_in_stream(await self.decode(raw), client, trace))
-                    tasks.add(task)
-                    pending_bytes += len(raw)
-                    pending.put_nowait((task, len(raw)))
-                    while len(tasks) >= _STREAM_CONCURRENCY or pending_bytes > self._service.max_body:
-                        has_capacity.clear()
-                        await has_capacity.wait()
-            finally:
-                pending.put_nowait(None)
-
-        reader = asyncio.create_task(read())
+    async def infer_in_stream(
+        self, request: DecodedRequest, client: ApiClient | None, trace: Mapping[str, str] | None
+    ) -> Any:
+        """Return a `ModelStreamInferResponse`. It reports a failure with the request's ID, as Triton does."""
         try:
-            while (entry := await pending.get()) is not None:
-                task, size = entry
-                yield await task
-                tasks.discard(task)
-                pending_bytes -= size
-                has_capacity.set()
-            await reader  # raises if a message was malformed
-        finally:
-            for task in (reader, *tasks):
-                task.cancel()
+            return _build_response("ModelStreamInfer", infer_response=await self.infer(request, client, trace))
+        except RequestError as error:
+            return _build_response("ModelStreamInfer", error_message=error.message, infer_response={"id": request.id})
 
     def check_health(self, request: Any) -> Any:
         """Implement `grpc.health.v1.Health/Check`."""
-        if request.service not in ("", INFERENCE_SERVICE, HEALTH_SERVICE, self._config.name):
+        if (status := self._get_health(request.service)) == "SERVICE_UNKNOWN":
             raise not_found(f"unknown service '{request.service[:80]}'")
-        return self._get_health()
+        return message_class(_HEALTH_RESPONSE)(status=status)
 
-    async def watch_health(self) -> AsyncIterator[Any]:
-        """Yield the serving status, and again whenever it changes."""
+    async def watch_health(self, service: str) -> AsyncIterator[Any]:
+        """Yield the status of a service, and again whenever it changes, until the server drains."""
         previous = None
         while True:
-            if (health := self._get_health()) != previous:
-                previous = health
-                yield health
-            await asyncio.sleep(_HEALTH_POLL_SECONDS)
+            is_last = self._closing.is_set()
+            if (status := self._get_health(service)) != previous:
+                previous = status
+                yield message_class(_HEALTH_RESPONSE)(status=status)
+            if is_last:
+                return
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._closing.wait(), _HEALTH_POLL_SECONDS)
 
     def _decode(self, raw: bytes) -> DecodedRequest:
         request = parse_message("inference.ModelInferRequest", raw)
         try:
             self._check_model(request.model_name, request.model_version)
-            return DecodedRequest(request.id, deque(to_http_body(request)))
+            parts = deque(to_http_body(request))
+            if sum(map(len, parts)) - len(parts[0]) > self._service.max_body:
+                raise payload_too_large(self._service.max_body)
         except RequestError as error:
-            # A copy is raised later. The original's traceback would keep the message alive.
-            return DecodedRequest(request.id, deque(), RequestError(error.status, error.message, error.reason))
+            return DecodedRequest(request.id, deque(), 0, error.detach())
+        rows = request.inputs[0].shape[0] if request.inputs and request.inputs[0].shape else 1
+        return DecodedRequest(request.id, parts, min(max(rows, 1), self._pipeline.max_rows))
 
-    async def _infer_in_stream(
-        self, request: DecodedRequest, client: ApiClient | None, trace: Mapping[str, str] | None
-    ) -> Any:
-        """Run one request of a stream. A failure is reported in the response, and the stream continues."""
-        try:
-            return _build_response("ModelStreamInfer", infer_response=await self.infer(request, client, trace))
-        except RequestError as error:
-            return _build_response("ModelStreamInfer", error_message=error.message)
-
-    def _get_health(self) -> Any:
-        status = "SERVING" if self._pipeline.health().ready else "NOT_SERVING"
-        return message_class("grpc.health.v1.HealthCheckResponse")(status=status)
+    def _get_health(self, service: str) -> str:
+        if service not in ("", INFERENCE_SERVICE, HEALTH_SERVICE, self._config.name):
+            return "SERVICE_UNKNOWN"
+        return "SERVING" if self._pipeline.health().ready and not self._closing.is_set() else "NOT_SERVING"
 
     def _get_model_ready(self, request: Any) -> Any:
-        self._check_model(request.name, request.version)
-        return _build_response("ModelReady", ready=self._pipeline.health().ready)
+        """Report an unknown model as not ready, as Triton does. Clients poll this method."""
+        is_known = request.name == self._config.name and request.version in ("", self._config.version)
+        return _build_response("ModelReady", ready=is_known and self._pipeline.health().ready)
 
     def _get_model_metadata(self, request: Any) -> Any:
         self._check_model(request.name, request.version)

@@ -8,18 +8,23 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from time import monotonic
 from typing import Any, cast
 
 from aiohttp import HttpVersion11, StreamReader, web
+from aiohttp.http_exceptions import LineTooLong
+from aiohttp.http_parser import RawRequestMessage
 
+from ensemble_runtime.gateway import limits
 from ensemble_runtime.gateway.errors import FailureReason, RequestError, internal_error, request_timeout
 from ensemble_runtime.gateway.http import tcp
-from ensemble_runtime.gateway.http.fastlane import HEADER_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
-from ensemble_runtime.gateway.http.headers import force_http_1_1, unsupported_version
+from ensemble_runtime.gateway.http.fastlane import FastLaneServer
+from ensemble_runtime.gateway.http.headers import MAX_HEADER_BYTES, force_http_1_1, unsupported_version
 from ensemble_runtime.gateway.response import Response, error_response
 
 _VERSION_ERRORS = ("Invalid HTTP version", "PRI/Upgrade")
 """Messages of aiohttp's parser for HTTP/1.2, HTTP/3.0 and the HTTP/2 preface."""
+_MAX_TARGET_BYTES = 8190
 
 logger = logging.getLogger(__name__)
 
@@ -27,13 +32,22 @@ logger = logging.getLogger(__name__)
 class AiohttpConnection(web.RequestHandler):
     """A connection that the fast lane has passed to aiohttp."""
 
-    __slots__ = ("_eof", "_in_headers", "_last_body", "_raw_transport", "_stalled", "_waited")
+    __slots__ = ("_eof", "_expires", "_in_headers", "_lane", "_last_body", "_raw_transport", "_stalled", "_waited")
 
     _raw_transport: asyncio.Transport
 
-    def __init__(self, manager: web.Server, *, loop: asyncio.AbstractEventLoop, **settings: Any) -> None:
-        """See `web.RequestHandler`."""
-        super().__init__(manager, loop=loop, **settings)
+    def __init__(self, manager: web.Server, lane: FastLaneServer, expires: float) -> None:
+        """From `expires`, on the monotonic clock, a response closes the connection."""
+        super().__init__(
+            manager,
+            loop=asyncio.get_running_loop(),
+            access_log=None,  # type: ignore[arg-type]  # None disables it
+            auto_decompress=False,  # see `http.body`
+            max_line_size=_MAX_TARGET_BYTES,
+            max_field_size=MAX_HEADER_BYTES,
+        )
+        self._lane = lane
+        self._expires = expires
         self._in_headers = True
         """Whether a header block is partly received. A connection arrives here with the start of one."""
         self._eof = False
@@ -44,9 +58,7 @@ class AiohttpConnection(web.RequestHandler):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Take over a connection from the fast lane."""
-        self._raw_transport = cast(
-            asyncio.Transport, transport
-        )  # aiohttp drops its reference before the close completes
+        self._raw_transport = cast(asyncio.Transport, transport)  # aiohttp drops its reference before it is closed
         super().connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
@@ -55,6 +67,10 @@ class AiohttpConnection(web.RequestHandler):
             self._in_headers, self._waited = True, 0
         super().data_received(data)
         if self._messages:
+            body = self._last_body
+            if body is not None and not body.is_eof() and not isinstance(self._messages[-1][0], RawRequestMessage):
+                # aiohttp queues a framing error as a new request, and would let the current one wait for its body.
+                body.set_exception(web.RequestPayloadError("invalid chunked encoding"))
             self._in_headers, self._last_body = False, self._messages[-1][1]
             if not self._stalled:
                 self._waited = 0
@@ -79,7 +95,10 @@ class AiohttpConnection(web.RequestHandler):
     async def finish_response(
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
-        """Send a response, and close a half-closed connection after its last one."""
+        """Send a response, and close the connection if it has expired, is draining, or has no more requests."""
+        if self._lane.closing.is_set() or monotonic() >= self._expires:
+            resp.headers["Connection"] = "close"
+            resp.force_close()
         if self._eof:
             self._close_after_last_request()
         return await super().finish_response(request, resp, start_time)
@@ -98,20 +117,20 @@ class AiohttpConnection(web.RequestHandler):
         self._stalled, self._waited = False, 0
         super().resume_writing()
 
-    def sweep(self, idle_seconds: float) -> None:
+    def sweep(self) -> None:
         """Enforce the header, write and idle timeouts. Call once a second; `read_body` times the body."""
         self._waited += 1
         if self._stalled or self._raw_transport.is_closing():
-            if self._waited > WRITE_TIMEOUT_SECONDS:
+            if self._waited > limits.WRITE_TIMEOUT_SECONDS:
                 self._raw_transport.abort()
         elif self._waiter is None:
             self._waited = 0
-        elif self._in_headers and self._waited > HEADER_TIMEOUT_SECONDS:
-            self._raw_transport.write(
-                error_response(request_timeout(HEADER_TIMEOUT_SECONDS)).serialize(keep_alive=False)
-            )
+        elif self._in_headers and self._waited > limits.HEADER_TIMEOUT_SECONDS:
+            error = request_timeout(limits.HEADER_TIMEOUT_SECONDS)
+            self._lane.service.counters.record_rejection("http", error)
+            self._raw_transport.write(error_response(error).serialize(keep_alive=False))
             self.force_close()
-        elif self._waited > idle_seconds:
+        elif self._waited > self._lane.idle_seconds:
             self.force_close()
 
     def log_exception(self, *args: Any, **details: Any) -> None:
@@ -136,8 +155,14 @@ class AiohttpConnection(web.RequestHandler):
             error = internal_error()
         elif any(text in reason for text in _VERSION_ERRORS):
             error = unsupported_version()
+        elif isinstance(exc, LineTooLong) and exc.args[1] == _MAX_TARGET_BYTES:
+            error = RequestError(414, f"the URL is longer than {_MAX_TARGET_BYTES} bytes", FailureReason.INVALID)
+        elif isinstance(exc, LineTooLong) or "Too many headers" in reason:
+            expected = f"expected at most {self.max_headers} headers of at most {MAX_HEADER_BYTES} bytes"
+            error = RequestError(431, f"the request headers are too large; {expected}", FailureReason.INVALID)
         else:
             error = RequestError(status, f"malformed HTTP: {reason}", FailureReason.INVALID)
+        self._lane.service.counters.record_rejection("http", error)
         response = to_aiohttp_response(error_response(error))
         response.force_close()
         return response

@@ -59,7 +59,7 @@ class BodyDecompressor:
             try:
                 piece = self._inflater.decompress(chunk, INLINE_BYTES)
             except zlib.error:
-                raise bad_request(f"the body cannot be read: it is not in {self._encoding}, or damaged") from None
+                raise bad_request(f"the body cannot be read: it is not valid {self._encoding} data") from None
             if piece:
                 yield piece
             chunk = self._inflater.unconsumed_tail or self._inflater.unused_data
@@ -71,7 +71,7 @@ class BodyDecompressor:
             RequestError: 400 if it is truncated.
         """
         if self._inflater is not None and not self._inflater.eof:
-            raise bad_request(f"the body cannot be read: its {self._encoding} is cut short")
+            raise bad_request(f"the body cannot be read: the {self._encoding} data is truncated")
 
     def _format(self, chunk: bytes) -> int:
         # Some clients omit the zlib header that RFC 9110, 8.4.1.2, requires for deflate.

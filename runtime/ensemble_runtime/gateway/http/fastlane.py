@@ -8,10 +8,13 @@ handles one request at a time, so responses to pipelined requests stay in order.
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Callable
 from contextlib import suppress
+from time import monotonic
 from typing import cast
 
+from ensemble_runtime.gateway import limits
 from ensemble_runtime.gateway.errors import FailureReason, RequestError, internal_error, request_timeout, unavailable
 from ensemble_runtime.gateway.http import tcp
 from ensemble_runtime.gateway.http.batched_writes import BatchedWriter
@@ -24,17 +27,10 @@ FIRST_READ_BYTES = 8_192
 """The size of a request's first read: a whole small request, but little to copy of a large one."""
 MAX_LINGERING = 32
 """Over-limit connections kept open so that they can read their 503. Each uses a spare file descriptor."""
-IDLE_SECONDS = 3600.0 + 30.0
-"""Longer than the hour for which load balancers keep connections, so that a close cannot race with a request."""
-BUSY_IDLE_SECONDS = 75.0
-"""The idle timeout while more than half of the allowed connections are open."""
 MAX_PIPELINED_BYTES = 65_536
 """Reading pauses when this many bytes are buffered behind the current request."""
 LINGER_SECONDS = 2.0
 """The body of a rejected request is discarded for this long, so that its client gets the response, not EPIPE."""
-HEADER_TIMEOUT_SECONDS = 10.0
-WRITE_TIMEOUT_SECONDS = 60.0
-"""A client that does not read its response for this long is disconnected."""
 _YIELD_BYTES = 1 << 20
 """Bytes of a buffered body to read from one connection before yielding to the event loop."""
 _HEADER_END = b"\r\n\r\n"
@@ -44,12 +40,12 @@ _HEADERS, _BODY, _INFERENCE, _WRITING, _LINGERING = range(5)
 
 
 class FastLaneServer:
-    """State shared by the fast lane's connections.
+    """State shared by the fast lane's connections on one port.
 
     Attributes:
         service: State shared by all requests.
         header_parser: Parses and caches header blocks.
-        create_fallback: Creates the aiohttp protocol for a connection that leaves the fast lane.
+        create_fallback: Creates the aiohttp protocol for a connection that leaves the fast lane, given its expiry.
         is_full: Returns whether the connection limit is reached.
         connections: The open connections.
         rejected: Lingering over-limit connections, oldest first.
@@ -58,6 +54,7 @@ class FastLaneServer:
         tick: A clock in seconds, advanced by `sweep`.
         idle_seconds: The current idle timeout.
         closing: Once set, each response closes its connection.
+        max_age_seconds: The mean age from which a response closes its connection.
         draining: Whether connections close as soon as they are idle.
         empty: Set when the last connection closes during a drain.
     """
@@ -66,9 +63,10 @@ class FastLaneServer:
         self,
         service: InferenceService,
         header_parser: HeaderParser,
-        create_fallback: Callable[[], asyncio.Protocol],
+        create_fallback: Callable[[float], asyncio.Protocol],
         is_full: Callable[[], bool],
         closing: asyncio.Event,
+        max_age_seconds: float,
     ) -> None:
         self.service = service
         self.header_parser = header_parser
@@ -81,8 +79,9 @@ class FastLaneServer:
         self.first_view = self.scratch_view[:FIRST_READ_BYTES]
         self.writes = BatchedWriter(asyncio.get_running_loop())
         self.tick = 0
-        self.idle_seconds = IDLE_SECONDS
+        self.idle_seconds = limits.IDLE_SECONDS
         self.closing = closing
+        self.max_age_seconds = max_age_seconds
         self.draining = False
         self.empty = asyncio.Event()
 
@@ -131,6 +130,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         "_call",
         "_direct",
         "_eof",
+        "_expires",
         "_fd",
         "_headers",
         "_lane",
@@ -160,6 +160,8 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         self._processing = False
         self._eof = False
         self._since = lane.tick
+        jitter = random.uniform(-limits.CONNECTION_AGE_JITTER, limits.CONNECTION_AGE_JITTER)
+        self._expires = monotonic() + lane.max_age_seconds * (1 + jitter)
 
     # Event loop callbacks.
 
@@ -169,7 +171,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         self._fd = self._lane.writes.get_fd(self._transport)
         if self._lane.is_full():
             self._lane.add_rejected(self)
-            self._fail(unavailable("too many connections"))
+            self._reject(unavailable("too many connections"))
         else:
             self._lane.connections.add(self)
 
@@ -238,16 +240,21 @@ class FastLaneConnection(asyncio.BufferedProtocol):
             limit = self._lane.service.receive_seconds
             if waited > limit:
                 self._call.cancel(FailureReason.INVALID)
-                self._fail(request_timeout(limit))
+                self._send_final(error_response(request_timeout(limit)))
         elif self._state == _HEADERS:
-            if self._pending and waited > HEADER_TIMEOUT_SECONDS:
-                self._fail(request_timeout(HEADER_TIMEOUT_SECONDS), sending=False)
-            elif waited > self._lane.idle_seconds:
+            if self._pending and waited > limits.HEADER_TIMEOUT_SECONDS:
+                self._reject(request_timeout(limits.HEADER_TIMEOUT_SECONDS))
                 self._transport.close()
-        elif self._state == _WRITING and waited > WRITE_TIMEOUT_SECONDS:
+            elif waited > (limits.FIRST_BYTE_TIMEOUT_SECONDS if self._is_unused() else self._lane.idle_seconds):
+                self._transport.close()
+        elif self._state == _WRITING and waited > limits.WRITE_TIMEOUT_SECONDS:
             self._transport.abort()
         elif self._state == _LINGERING and waited > LINGER_SECONDS:
             self._transport.close()
+
+    def _is_unused(self) -> bool:
+        """Return whether no request has arrived yet. A head connects to its shards in advance, so they wait."""
+        return not hasattr(self, "_headers") and not self._pending and self._lane.service.config.shard is None
 
     def drain(self) -> None:
         """Close the connection if it is idle."""
@@ -367,7 +374,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         transport = self._transport
         if transport.is_closing():
             return
-        keep_alive = self._headers.keep_alive and not self._lane.closing.is_set()
+        keep_alive = self._headers.keep_alive and not self._lane.closing.is_set() and monotonic() < self._expires
         if response.is_large:
             self._lane.writes.flush()
             transport.writelines(response.to_buffers(keep_alive))
@@ -410,7 +417,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         lane, transport = self._lane, self._transport
         lane.writes.flush()
         lane.remove(self)
-        protocol = lane.create_fallback()
+        protocol = lane.create_fallback(self._expires)
         # uvloop chooses between buffered and plain reading when reading starts.
         transport.pause_reading()
         transport.set_protocol(protocol)
@@ -421,8 +428,6 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         if self._eof and not protocol.eof_received():
             transport.close()
 
-    def _fail(self, error: RequestError, *, sending: bool = True) -> None:
-        """Send an error and close the connection, lingering if the client may still be `sending`."""
+    def _reject(self, error: RequestError) -> None:
+        self._lane.service.counters.record_rejection("http", error)
         self._send_final(error_response(error))
-        if not sending:
-            self._transport.close()

@@ -22,12 +22,12 @@ _HOST_PATTERN = re.compile(r"[\w.~%!$&'()*+,;=:\[\]-]*", re.ASCII)
 _VERSIONS = (HttpVersion10, HttpVersion11)
 _CONTINUE = "100-continue"
 MAX_HEADER_BYTES = 16_384
-"""The largest header block that the fast lane buffers. aiohttp rejects larger ones."""
+"""The largest header block that the fast lane buffers, and the largest single header that aiohttp accepts."""
 _TRACE_LINE = re.compile(rb"\r\n(" + "|".join(TRACE_HEADERS).encode() + rb"):([ -~\t]*)(?=\r\n[^ \t])", re.IGNORECASE)
 """Matches a trace header. Folded headers do not match and are left to the parser."""
 _REQUEST_LINE_PREFIX = b"POST /v2/"
 _ENCODINGS = ("gzip", "deflate")
-_FALLBACK_HEADERS = frozenset((b"transfer-encoding", b"content-encoding", b"expect", b"upgrade", b"trailer", b"te"))
+_FALLBACK_HEADERS = frozenset(b"transfer-encoding content-encoding expect upgrade trailer te origin".split())
 
 
 def validate_headers(request: web.BaseRequest) -> None:
@@ -40,7 +40,7 @@ def validate_headers(request: web.BaseRequest) -> None:
         force_http_1_1(request)
         raise unsupported_version()
     if request.version >= HttpVersion11 and request.headers.get("Expect", _CONTINUE).lower() != _CONTINUE:
-        raise RequestError(417, f"Expect: only {_CONTINUE} is understood", FailureReason.INVALID)
+        raise RequestError(417, f"Expect: only {_CONTINUE} is supported", FailureReason.INVALID)
     encoding = request.headers.get("Transfer-Encoding", "chunked").strip().lower()
     if encoding != "chunked":
         raise RequestError(501, f"Transfer-Encoding: expected chunked, got '{encoding[:80]}'", FailureReason.INVALID)
@@ -50,7 +50,7 @@ def validate_headers(request: web.BaseRequest) -> None:
 
 def unsupported_version() -> RequestError:
     """Return the 505 error for an unsupported HTTP version."""
-    return RequestError(505, "expected HTTP/1.1; HTTP/2 is spoken on the port for gRPC alone", FailureReason.INVALID)
+    return RequestError(505, "expected HTTP/1.1; for gRPC, connect to serving.grpcPort", FailureReason.INVALID)
 
 
 def force_http_1_1(request: web.BaseRequest) -> None:
@@ -103,8 +103,6 @@ class HeaderParser:
         max_body: int,
         authorization: bytes | None = None,
         clients: ApiKeyStore | None = None,
-        *,
-        accept_origin: bool = True,
     ) -> None:
         """Configure which requests the fast lane accepts.
 
@@ -113,11 +111,9 @@ class HeaderParser:
             max_body: The largest Content-Length.
             authorization: The required Authorization value on a shard, otherwise None.
             clients: The accepted API keys, or None if authentication is off.
-            accept_origin: Whether to accept requests with an Origin header, which CORS would have to handle.
         """
         self._authorization = authorization
         self._clients = clients
-        self._fallback_headers = _FALLBACK_HEADERS if accept_origin else _FALLBACK_HEADERS | {b"origin"}
         self._targets = frozenset(target.encode() for target in targets)
         self._max_body = max_body
         self._cache = ParseCache[RequestHeaders](max_entries=4096, max_key_bytes=2048)
@@ -153,11 +149,7 @@ class HeaderParser:
         hosts = fields.get_all(b"host")
         if len(hosts) != 1 or not _HOST_PATTERN.fullmatch(hosts[0].decode("latin-1")):  # see RFC 9112, 3.2
             return None
-        if (
-            parser.get_method() != b"POST"
-            or parser.get_http_version() != "1.1"
-            or fields.names & self._fallback_headers
-        ):
+        if parser.get_method() != b"POST" or parser.get_http_version() != "1.1" or fields.names & _FALLBACK_HEADERS:
             return None
         length = fields.get_single(b"content-length")
         if length is None or not length.isdigit() or not 1 <= int(length) <= self._max_body:

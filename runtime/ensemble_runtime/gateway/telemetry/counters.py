@@ -23,6 +23,7 @@ _REJECTION_REASONS = {
     **dict.fromkeys((413, 414, 431), "too_large"),
     **dict.fromkeys((400, 415, 417, 501, 505), "invalid"),
     **dict.fromkeys((429, 503), "unavailable"),
+    499: "aborted",
 }
 """The `reason` label of the rejection metric for each HTTP status."""
 

@@ -79,13 +79,15 @@ class OtlpExporter:
             try:
                 sent = self._exporter.export(self._spans.build(traces)) is SpanExportResult.SUCCESS
             except Exception:
-                logger.exception("spans could not be made")
+                logger.exception("cannot build spans")
                 sent = False
             if not sent:
                 self._dropped += len(traces)
                 break
         if self._dropped and time.monotonic() - self._last_warning >= _WARNING_INTERVAL_SECONDS:
-            logger.warning("the collector at %s did not take the spans of %d requests", self._url, self._dropped)
+            logger.warning(
+                "cannot export to the collector at %s; dropped the spans of %d requests", self._url, self._dropped
+            )
             self._dropped, self._last_warning = 0, time.monotonic()
 
 

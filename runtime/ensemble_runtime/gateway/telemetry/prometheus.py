@@ -45,33 +45,39 @@ class EnsembleCollector(Collector):
         yield from self._per_client()
         yield CounterMetricFamily(
             "ensemble_lost_wakeups",
-            "Timed waits that expired with work waiting and no wake-up sent; expected to stay 0.",
+            "Timed waits that expired with work queued and no wake-up sent; should stay 0.",
             value=health.lost_wakeups,
         )
 
     def _requests(self, health: Health) -> Iterator[Metric]:
         counters = self._counters
-        yield self._counter("request_success", "Requests answered with a prediction.", counters.succeeded)
-        yield self._counter("request_partial", "Answers without all members, by quorum.", counters.partial)
-        failure = self._family("request_failure", "Requests without a prediction.", "reason")
+        yield self._counter("request_success", "Successful inference requests.", counters.succeeded)
+        yield self._counter("request_partial", "Successful requests that lacked some members.", counters.partial)
+        failure = self._family("request_failure", "Failed inference requests.", "reason")
         for reason, count in counters.failed.items():
             failure.add_metric([*self._model.values(), reason.value], count)
         yield failure
+        rejected = CounterMetricFamily(
+            "ensemble_gateway_rejections",
+            "Requests and connections that were rejected before inference.",
+            labels=[*self._model, "protocol", "reason"],
+        )
+        for labels, count in counters.rejected.items():
+            rejected.add_metric([*self._model.values(), *labels], count)
+        yield rejected
         yield self._counter("count", "Rows of successful requests.", counters.rows)
         for name, text, value in (
-            ("request", "Time of successful requests, from head to answer.", counters.request_ns),
-            ("compute_input", "Their bodies' way into the arena.", counters.receive_ns),
-            ("compute_infer", "Their way through queues, members and combination.", counters.pipeline_ns),
-            ("compute_output", "Writing their answers.", counters.encode_ns),
-            ("failure", "Time of failed requests.", counters.failed_ns),
+            ("request", "Total time of successful requests, from headers to response.", counters.request_ns),
+            ("compute_input", "Time spent receiving request bodies.", counters.receive_ns),
+            ("compute_infer", "Time spent in queues, members and the combiner.", counters.pipeline_ns),
+            ("compute_output", "Time spent encoding responses.", counters.encode_ns),
+            ("failure", "Total time of failed requests.", counters.failed_ns),
         ):
             yield self._counter(f"{name}_duration_seconds", text, value / 1e9)
-            yield self._counter(f"{name}_duration_us", f"{text} In microseconds, as Triton has it.", value / 1e3)
+            yield self._counter(f"{name}_duration_us", f"{text} In microseconds, as in Triton.", value / 1e3)
         yield self._latency()
         for name in ("pending_requests", "pending_request_count"):  # the second name is Triton's
-            pending = GaugeMetricFamily(
-                f"ensemble_inference_{name}", "Requests that hold rows.", labels=list(self._model)
-            )
+            pending = GaugeMetricFamily(f"ensemble_inference_{name}", "Requests in flight.", labels=list(self._model))
             pending.add_metric(list(self._model.values()), health.in_flight)
             yield pending
 
@@ -89,23 +95,23 @@ class EnsembleCollector(Collector):
         for member, count in self._counters.missing.items():
             missing.add_metric([*self._model.values(), member], count)
         yield missing
-        waiting = GaugeMetricFamily("ensemble_member_queue_rows", "Rows that wait for a member.", labels=["member"])
+        waiting = GaugeMetricFamily("ensemble_member_queue_rows", "Rows queued for a member.", labels=["member"])
         for member, rows in health.queue_rows.items():
             waiting.add_metric([member], rows)
         yield waiting
 
     def _agreements(self, health: Health) -> Iterator[Metric]:
-        for kind, who, found in (("shadow", "a shadow", health.shadows), ("member", "a member", health.members)):
+        for kind, subject, found in (("shadow", "a shadow", health.shadows), ("member", "a member", health.members)):
             for name, text, counts in (
-                ("rows", f"Answered rows by which {who} was compared.", {a.name: a.rows for a in found}),
+                ("rows", f"Rows for which {subject} was compared with the ensemble.", {a.name: a.rows for a in found}),
                 (
                     "agreeing_rows",
-                    "Those for which it has the answer's class.",
+                    "Compared rows with the same class as the ensemble.",
                     {a.name: a.agreeing for a in found if a.agreeing is not None},
                 ),
                 (
                     "distance",
-                    "Mean distance of each of those rows' numbers from the answer's, added up.",
+                    "Sum over compared rows of the mean distance from the ensemble's output.",
                     {a.name: a.distance_sum for a in found if a.distance_sum is not None},
                 ),
             ):
@@ -120,20 +126,20 @@ class EnsembleCollector(Collector):
             return
         labels = list(self._model.values())
         stages = CounterMetricFamily(
-            "ensemble_cascade_stage_rows", "Rows that came to a stage.", labels=[*self._model, "stage"]
+            "ensemble_cascade_stage_rows", "Rows that reached a stage.", labels=[*self._model, "stage"]
         )
         for stage, rows in enumerate(cascade.reached, start=1):
             stages.add_metric([*labels, str(stage)], rows)
         yield stages
         for name, text, value in (
-            ("audited_rows", "Answered rows that all members have seen.", cascade.audited),
-            ("agreeing_rows", "Those whose answer had the class that all members give.", cascade.agreeing),
-            ("relaxed_requests", "Requests with rows that stopped early because others waited.", cascade.relaxed),
+            ("audited_rows", "Served rows that all members evaluated.", cascade.audited),
+            ("agreeing_rows", "Audited rows with the same class as the full ensemble.", cascade.agreeing),
+            ("relaxed_requests", "Requests with rows that exited early because of queueing.", cascade.relaxed),
         ):
             counter = CounterMetricFamily(f"ensemble_cascade_{name}", text, labels=list(self._model))
             counter.add_metric(labels, value)
             yield counter
-        text = "How far the thresholds have moved to where every class is certain, after a drift."
+        text = "How far drift has moved the thresholds toward the values at which every class is certain."
         widened = GaugeMetricFamily("ensemble_cascade_widened_ratio", text, labels=list(self._model))
         widened.add_metric(labels, cascade.widened)
         yield widened
@@ -153,14 +159,14 @@ class EnsembleCollector(Collector):
         yield counter("ensemble_cell_busy_seconds", "Seconds spent computing.", {c: c.busy_seconds for c in cells})
         yield counter("ensemble_cell_errors", "Batches that failed.", {c: c.errors for c in cells})
         yield counter("ensemble_cell_restarts", "Restarts of the cell's process.", {c: c.restarts for c in cells})
-        ready = GaugeMetricFamily("ensemble_cell_ready", "Whether the cell serves.", labels=labels)
-        size = GaugeMetricFamily("ensemble_cell_batch_size", "Most rows of one batch.", labels=labels)
+        ready = GaugeMetricFamily("ensemble_cell_ready", "Whether the cell is ready.", labels=labels)
+        size = GaugeMetricFamily("ensemble_cell_batch_size", "Maximum batch size.", labels=labels)
         for cell in cells:
             ready.add_metric([cell.member, cell.device], float(cell.state == "Ready"))
             size.add_metric([cell.member, cell.device], cell.batch_size)
         yield ready
         yield size
-        serving = GaugeMetricFamily("ensemble_ready", "Whether the ensemble serves.", labels=list(self._model))
+        serving = GaugeMetricFamily("ensemble_ready", "Whether the ensemble is ready.", labels=list(self._model))
         serving.add_metric(list(self._model.values()), float(health.ready))
         yield serving
 
@@ -173,7 +179,7 @@ class EnsembleCollector(Collector):
                 ("requests", "Batches sent to the shard."),
                 ("sent_bytes", "Bytes sent to the shard."),
                 ("received_bytes", "Bytes received from the shard."),
-                ("lost_connections", "Connections to the shard that ended."),
+                ("lost_connections", "Lost connections to the shard."),
             )
         ]
         for remote in health.remotes:
@@ -186,7 +192,7 @@ class EnsembleCollector(Collector):
     def _processes(self, health: Health) -> Iterator[Metric]:
         labels = ["role", "pid"]
         memory = GaugeMetricFamily("ensemble_process_resident_bytes", "Resident memory.", labels=labels)
-        cpu = CounterMetricFamily("ensemble_process_cpu_seconds", "User and system time.", labels=labels)
+        cpu = CounterMetricFamily("ensemble_process_cpu_seconds", "User and system CPU time.", labels=labels)
         roles: dict[int, list[str]] = {}
         for role, pid in health.processes.items():
             roles.setdefault(pid, []).append(role)
@@ -200,8 +206,8 @@ class EnsembleCollector(Collector):
         yield cpu
 
     def _per_client(self) -> Iterator[Metric]:
-        requests = CounterMetricFamily("ensemble_client_requests", "Requests of a client's key.", labels=["client"])
-        pending = GaugeMetricFamily("ensemble_client_pending_requests", "Those in flight.", labels=["client"])
+        requests = CounterMetricFamily("ensemble_client_requests", "Requests per API client.", labels=["client"])
+        pending = GaugeMetricFamily("ensemble_client_pending_requests", "Requests in flight.", labels=["client"])
         for client in self._clients:
             requests.add_metric([client.name], client.requests)
             pending.add_metric([client.name], client.in_flight)

@@ -1,0 +1,27 @@
+// Streams copies of a serialized ModelInferRequest with @grpc/grpc-js, and writes the length-prefixed responses to
+// stdout. Usage: node client.js ADDRESS REQUEST_FILE COUNT
+const { once } = require("node:events");
+const { readFileSync } = require("node:fs");
+const grpc = require("@grpc/grpc-js");
+
+const ID_TAG = 0x1a; // field 3 of ModelInferRequest
+const [address, file, count] = process.argv.slice(2);
+const request = readFileSync(file);
+const client = new grpc.Client(address, grpc.credentials.createInsecure(), { "grpc.keepalive_time_ms": 200 });
+const raw = (buffer) => buffer;
+const stream = client.makeBidiStreamRequest("/inference.GRPCInferenceService/ModelStreamInfer", raw, raw);
+
+stream.on("data", (response) => {
+  const length = Buffer.alloc(4);
+  length.writeUInt32BE(response.length);
+  process.stdout.write(Buffer.concat([length, response]));
+});
+stream.on("end", () => client.close());
+
+(async () => {
+  for (let i = 0; i < Number(count); i++) {
+    const id = Buffer.from(String(i));
+    if (!stream.write(Buffer.concat([request, Buffer.from([ID_TAG, id.length]), id]))) await once(stream, "drain");
+  }
+  stream.end();
+})();

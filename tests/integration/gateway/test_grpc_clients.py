@@ -1,0 +1,95 @@
+"""grpc-go and @grpc/grpc-js stream requests, directly and through HAProxy. Their sources are in `clients/`."""
+
+from __future__ import annotations
+
+import io
+import os
+import shutil
+import socket
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from tritonclient.grpc import service_pb2
+
+from support.testbed.processes import Program, free_ports
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+SOURCES = Path(__file__).parent / "clients"
+COUNT, COLUMNS = 1000, 16_384
+"""Each request and response has 64 KiB, which exceeds HTTP/2's default flow-control window."""
+HAPROXY_SETTINGS = """
+defaults
+  mode http
+  timeout connect 10s
+  timeout client 60s
+  timeout server 60s
+listen grpc
+  bind 127.0.0.1:{proxy} proto h2
+  server gateway 127.0.0.1:{gateway} proto h2
+"""
+
+
+def find_program(name: str, package: str) -> str:
+    program = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
+    if program is None and os.environ.get("CI") != "true":
+        pytest.skip(f"install {package}")
+    assert program, f"{name} is not installed"
+    return program
+
+
+@pytest.fixture(scope="module", params=["go", "node"])
+def client(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> list[str | Path]:
+    """Build a client and return its command."""
+    folder = shutil.copytree(SOURCES / request.param, tmp_path_factory.mktemp("client"), dirs_exist_ok=True)
+    if request.param == "go":
+        command = [find_program("go", "Go"), "build", "-trimpath", "-buildvcs=false", "-o", "client", "."]
+        subprocess.run(command, cwd=folder, env=os.environ | {"CGO_ENABLED": "0"}, check=True)
+        return [folder / "client"]
+    subprocess.run([find_program("npm", "Node.js"), "ci", "--ignore-scripts", "--no-audit"], cwd=folder, check=True)
+    return ["node", folder / "client.js"]
+
+
+@pytest.fixture(params=["direct", "haproxy"])
+def address(request: pytest.FixtureRequest, start: Callable[..., Any], tmp_path: Path) -> Iterator[str]:
+    """The address of a gateway whose connections get GOAWAY in the middle of the stream."""
+    gateway, proxy = free_ports(2)
+    tensors = [{"name": "x", "datatype": "FP32", "shape": [COLUMNS]}]
+    served = start(tensors=tensors, serving={"grpcPort": gateway, "maxConnectionAgeMs": 300})
+    assert served.get("/v2/health/live").status == 200  # gRPC starts before HTTP
+    if request.param == "direct":
+        yield f"127.0.0.1:{gateway}"
+        return
+    settings = tmp_path / "haproxy.cfg"
+    settings.write_text(HAPROXY_SETTINGS.format(proxy=proxy, gateway=gateway))
+    haproxy = Program("haproxy", [find_program("haproxy", "HAProxy"), "-db", "-f", settings], tmp_path / "log")
+
+    def is_listening() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", proxy)) == 0
+
+    haproxy.start()
+    try:
+        haproxy.wait_until(is_listening, "listening")
+        yield f"127.0.0.1:{proxy}"
+    finally:
+        haproxy.kill()
+
+
+def test_client_completes_a_stream_of_1000_requests(client: list[str | Path], address: str, tmp_path: Path) -> None:
+    row = np.arange(COLUMNS, dtype="<f4")
+    request = service_pb2.ModelInferRequest(model_name="digits", raw_input_contents=[row.tobytes()])
+    request.inputs.add(name="x", datatype="FP32", shape=[1, COLUMNS])
+    (tmp_path / "request").write_bytes(request.SerializeToString())
+    done = subprocess.run([*client, address, tmp_path / "request", str(COUNT)], capture_output=True, timeout=120)
+    assert done.returncode == 0, done.stderr.decode()
+    output, ids = io.BytesIO(done.stdout), []
+    while length := output.read(4):
+        response = service_pb2.ModelStreamInferResponse.FromString(output.read(int.from_bytes(length, "big")))
+        assert response.infer_response.raw_output_contents == [(row + 1).tobytes()], response.error_message
+        ids.append(int(response.infer_response.id))
+    assert ids == list(range(COUNT))
