@@ -14,18 +14,18 @@ FILES = ROOT / "charts" / "ensembles" / "files"
 METRIC = re.compile(r"\b(ensembles?_[a-z_]+[a-z])\b(?!\s*=)")
 
 
-def of_the_operator() -> set[str]:
+def list_operator_metrics() -> set[str]:
     families = [family for family in Metrics().registry.collect() if family.name.startswith("ensembles_")]
     return {family.name + ("_total" if family.type == "counter" else "") for family in families}
 
 
-def of_the_runtime() -> set[str]:
+def list_runtime_metrics() -> set[str]:
     """Return the runtime metrics in the docs, which another test compares with the code."""
     return set(re.findall(r"`(ensemble_\w+)`", (ROOT / "docs" / "reference/metrics.md").read_text()))
 
 
-def known() -> set[str]:
-    names = of_the_operator() | of_the_runtime()
+def list_known_metrics() -> set[str]:
+    names = list_operator_metrics() | list_runtime_metrics()
     return names | {f"{name}_{suffix}" for name in names if name.endswith("_seconds") for suffix in ("bucket", "count")}
 
 
@@ -44,19 +44,19 @@ def expressions() -> dict[str, str]:
 def test_queries_use_existing_metrics(place: str, expression: str) -> None:
     asked = set(METRIC.findall(expression))
     assert asked, place
-    assert asked <= known()
+    assert asked <= list_known_metrics()
 
 
 def test_autoscaler_uses_existing_metric() -> None:
     example = (ROOT / "examples" / "kubernetes" / "autoscaling.yaml").read_text()
     scaler = yaml.safe_load(example)
     names = {one["pods"]["metric"]["name"] for one in scaler["spec"]["metrics"]}
-    assert names <= of_the_runtime() and names <= set(METRIC.findall(example.partition("apiVersion")[0]))
+    assert names <= list_runtime_metrics() and names <= set(METRIC.findall(example.partition("apiVersion")[0]))
 
 
-def test_every_metric_of_the_operator_is_explained() -> None:
+def test_every_metric_list_operator_metrics_is_explained() -> None:
     page = (ROOT / "docs" / "reference/metrics.md").read_text()
-    assert of_the_operator() == set(re.findall(r"^\| `(ensembles_operator_\w+)`", page, flags=re.MULTILINE))
+    assert list_operator_metrics() == set(re.findall(r"^\| `(ensembles_operator_\w+)`", page, flags=re.MULTILINE))
 
 
 def test_every_alert_has_a_remedy() -> None:
@@ -68,7 +68,7 @@ def test_every_alert_has_a_remedy() -> None:
 
 def test_metric_names_follow_prometheus_conventions() -> None:
     """Names use base units, and no gauge looks like a histogram count. Triton's names have a conforming twin."""
-    names = of_the_operator() | of_the_runtime()
+    names = list_operator_metrics() | list_runtime_metrics()
     of_triton = {name for name in names if re.search(r"_(us|ms|mib|percent)(_total)?$|(?<!_seconds)_count$", name)}
     asked = {re.sub("_us_total$", "_seconds_total", name).replace("_request_count", "_requests") for name in of_triton}
     assert len(of_triton) > 5 and asked.isdisjoint(of_triton) and asked <= names

@@ -182,7 +182,7 @@ class Serving(Schema):
         taken: dict[int, str] = {}
         for name, port in self.ports.items():
             if port in taken:
-                yield ("serving", name), f"got {port}, expected a port that differs from {taken[port]}"
+                yield ("serving", name), f"got {port}, expected another port than that of {taken[port]}"
             taken[port] = name
         if (quorum := self.quorum) is None:
             return

@@ -136,9 +136,9 @@ def cut_short(body: bytes) -> bytes:
     [
         ("br", bytes, 415, "expected gzip or deflate, got 'br'"),
         ("zstd", bytes, 415, "expected gzip or deflate, got 'zstd'"),
-        ("gzip", bytes, 400, "it is not in gzip"),
-        ("x-gzip", bytes, 400, "it is not in gzip"),
-        ("deflate", gzip.compress, 400, "it is not in deflate"),
+        ("gzip", bytes, 400, "not valid gzip"),
+        ("x-gzip", bytes, 400, "not valid gzip"),
+        ("deflate", gzip.compress, 400, "not valid deflate"),
         ("gzip", cut_short, 400, "truncated"),
     ],
 )
