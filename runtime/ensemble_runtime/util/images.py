@@ -1,0 +1,141 @@
+"""Converts an image file to one row of an input. The CLI and the gateway share this code."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import IO, TYPE_CHECKING, Any
+
+from ensemble_runtime.util.tables import DataError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from numpy.typing import NDArray
+
+PIXEL_RANGES = ("0-255", "0-1", "imagenet")
+"""The value ranges that pixels can be converted to."""
+_IMAGENET_MEAN, _IMAGENET_STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
+_EXIF_ORIENTATION = 0x0112
+_ROTATED_ORIENTATIONS = (5, 6, 7, 8)
+"""The EXIF orientations that swap width and height."""
+
+Size = tuple[int, int]
+"""Width and height in pixels."""
+
+
+@dataclass(frozen=True, slots=True)
+class ImageLayout:
+    """The colour mode, size and axis order of an image input.
+
+    Attributes:
+        mode: Pillow's mode, RGB or L.
+        height: The height in pixels, or -1 if it is variable.
+        width: The width in pixels, or -1 if it is variable.
+        arrange: Converts Pillow's axis order to the input's.
+        max_side: The limit on a variable side.
+    """
+
+    mode: str
+    height: int
+    width: int
+    arrange: Callable[[NDArray[Any]], NDArray[Any]]
+    max_side: int | None
+
+    def fit_size(self, size: Size) -> Size:
+        """Return the size that an image must have. If both sides are variable, the aspect ratio is kept."""
+        wanted = (self.width, self.height)
+        longest = max((side for side, fixed in zip(size, wanted, strict=True) if fixed == -1), default=1)
+        scale = min(1.0, (self.max_side or longest) / longest)
+        width, height = (max(1, round(s * scale)) if w == -1 else w for s, w in zip(size, wanted, strict=True))
+        return width, height
+
+    def get_row_shape(self, size: Size) -> tuple[int, ...]:
+        """Return the shape of the row for an image of this size, after resizing."""
+        import numpy as np
+
+        width, height = self.fit_size(size)
+        return self.arrange(np.broadcast_to(np.uint8(0), (height, width, 3)[: 3 if self.mode == "RGB" else 2])).shape
+
+    def check_size(self, size: Size, source: str) -> None:
+        """Raise a `DataError` if an image of this size would need resizing."""
+        if self.fit_size(size) != size:
+            variable = f"at most {self.max_side}" if self.max_side else "any"
+            expected = " x ".join(variable if side == -1 else str(side) for side in (self.width, self.height))
+            remedy = "resize it or raise the input's `maxLength`" if self.width == self.height == -1 else "resize it"
+            raise DataError(f"{source}: got {size[0]} x {size[1]} pixels, expected {expected}; {remedy}", "--resize")
+
+    def convert(self, image: Any, pixels: str) -> NDArray[Any]:
+        """Convert an opened image to a row: apply its EXIF orientation, resize it, and scale it to `pixels`."""
+        import numpy as np
+        from PIL import Image, ImageOps
+
+        ImageOps.exif_transpose(image, in_place=True)
+        image = image if image.mode == self.mode else image.convert(self.mode)
+        if (size := self.fit_size(image.size)) != image.size:
+            if self.width == self.height == -1:  # the filter of Pillow's `thumbnail`
+                image = image.resize(size, Image.Resampling.BICUBIC, reducing_gap=2.0)
+            else:
+                image = image.resize(size, Image.Resampling.BILINEAR)
+        values: NDArray[Any] = np.asarray(image)
+        if pixels != "0-255":
+            values = values.astype(np.float32) / 255
+        if pixels == "imagenet":
+            if self.mode != "RGB":
+                raise DataError("pixels: imagenet requires an input with 3 colour channels")
+            values = (values - np.array(_IMAGENET_MEAN, np.float32)) / np.array(_IMAGENET_STD, np.float32)
+        return self.arrange(values)
+
+
+def infer_layout(shape: Sequence[int], max_side: int | None) -> ImageLayout | None:
+    """Infer the image layout from an input's shape, or return None if the input cannot hold an image."""
+    match shape:
+        case (3, height, width):
+            return ImageLayout("RGB", height, width, lambda x: x.transpose(2, 0, 1), max_side)
+        case (height, width, 3):
+            return ImageLayout("RGB", height, width, lambda x: x, max_side)
+        case (1, height, width):
+            return ImageLayout("L", height, width, lambda x: x[None], max_side)
+        case (height, width, 1):
+            return ImageLayout("L", height, width, lambda x: x[..., None], max_side)
+        case (height, width):
+            return ImageLayout("L", height, width, lambda x: x, max_side)
+        case (size,) if size > 0 and math.isqrt(size) ** 2 == size:
+            return ImageLayout("L", math.isqrt(size), math.isqrt(size), lambda x: x.reshape(-1), max_side)
+    return None
+
+
+@contextmanager
+def open_image(file: Path | IO[bytes], source: str, formats: tuple[str, ...] | None = None) -> Iterator[Any]:
+    """Open an image without decoding its pixels.
+
+    Args:
+        file: The image file.
+        source: The file's name in messages.
+        formats: The accepted formats, by Pillow's names; by default all.
+
+    Raises:
+        DataError: The image is corrupt, which may only show when the block decodes it, or is not an 8-bit image.
+    """
+    from PIL import Image
+
+    try:
+        with Image.open(file, formats=formats) as image:
+            if image.mode.startswith(("I", "F")):
+                raise DataError(f"{source}: got more than 8 bits per channel; save it with 8 bits, or as a .npy array")
+            yield image
+    except Image.UnidentifiedImageError as error:
+        raise DataError(f"{source}: cannot identify the image; it is corrupt or in an unsupported format") from error
+    except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
+        raise DataError(f"{source}: {error}") from error
+
+
+def get_upright_size(image: Any) -> Size:
+    """Return an opened image's size after its EXIF orientation is applied, without decoding its pixels."""
+    from PIL import Image
+
+    width, height = image.size
+    orientation = Image.Image.getexif(image).get(_EXIF_ORIENTATION)  # the PNG override would decode the pixels
+    return (height, width) if orientation in _ROTATED_ORIENTATIONS else (width, height)
