@@ -51,23 +51,23 @@ def not_found(message: str) -> RequestError:
 
 def unload_unsupported(model: str) -> RequestError:
     """Return the 400 error for an attempt to unload the model."""
-    return bad_request(f"'{model}' is all that this server serves, until it is stopped")
+    return bad_request(f"cannot unload '{model}': this server hosts a single model")
 
 
 def load_parameters_unsupported(model: str) -> RequestError:
     """Return the 400 error for an attempt to load the model with another configuration or other files."""
-    return bad_request(f"'{model}' is served as it was started; load it without `parameters`")
+    return bad_request(f"cannot reconfigure '{model}' while it is served; remove `parameters` from the request")
 
 
 def unauthorized(has_key: bool) -> RequestError:
     """Return the 401 error for a missing or unknown API key."""
-    expected = "expected the header `Authorization: Bearer KEY`, with a key of this server"
-    return RequestError(401, f"{'the key is unknown' if has_key else 'no key'}; {expected}", FailureReason.INVALID)
+    message = f"{'unknown' if has_key else 'missing'} API key; send a valid key as `Authorization: Bearer KEY`"
+    return RequestError(401, message, FailureReason.INVALID)
 
 
 def too_many_requests(client: str, limit: int) -> RequestError:
     """Return the 429 error, with Retry-After, for a client at its concurrency limit."""
-    message = f"client '{client}' has {limit} requests in flight, the most that it may (serving.apiKeys.maxRequests)"
+    message = f"client '{client}' has reached its limit of {limit} requests in flight (serving.apiKeys.maxRequests)"
     return RequestError(429, message, FailureReason.REJECTED, 1.0)
 
 
@@ -78,21 +78,21 @@ def request_timeout(seconds: float) -> RequestError:
 
 def payload_too_large(limit: int) -> RequestError:
     """Return the 413 error for a body above `limit` bytes."""
-    message = f"the body is larger than {limit} bytes (serving.maxBodyMib), also after decompression; send fewer rows"
+    message = f"the uncompressed body is larger than {limit} bytes (serving.maxBodyMib); send fewer rows"
     return RequestError(413, message, FailureReason.INVALID)
 
 
 def geometric_mean_undefined(output: str) -> RequestError:
     """Return the 500 error for a geometric mean over negative member outputs."""
-    message = f"'{output}': a member gave a number below 0, and such have no GeometricMean; choose another rule"
+    message = f"output '{output}': GeometricMean requires non-negative values, but a member returned a negative one"
     return RequestError(500, message, FailureReason.MEMBER_FAILED)
 
 
 def non_finite_output(output: str, row: int) -> RequestError:
     """Return the 400 error for a NaN or infinite output, which JSON cannot encode."""
     return bad_request(
-        f"inputs: row {row} lacks numbers, and so does its answer '{output}', which JSON cannot say; fill them in, or "
-        "ask for this output in binary"
+        f"output '{output}' is NaN for row {row} because the input has missing values; fill them in or request binary "
+        "output"
     )
 
 
@@ -103,4 +103,4 @@ def unavailable(message: str, retry_after: float = 1.0) -> RequestError:
 
 def internal_error() -> RequestError:
     """Return a 500 error without details; the caller logs them."""
-    return RequestError(500, "internal error; the server's log tells more", FailureReason.INTERNAL)
+    return RequestError(500, "internal error; see the server log", FailureReason.INTERNAL)

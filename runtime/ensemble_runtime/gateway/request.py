@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from time import monotonic_ns, perf_counter_ns
@@ -40,12 +41,14 @@ from ensemble_runtime.gateway.errors import (
     unavailable,
 )
 from ensemble_runtime.gateway.protocol.encoder import ResponseEncoder, ResponseTemplate
+from ensemble_runtime.gateway.protocol.images import is_image
 from ensemble_runtime.gateway.protocol.json_tensors import CHUNK_BYTES, count_commas
 from ensemble_runtime.gateway.protocol.parser import InferRequest, ParseCache, RequestParser, is_gzip, undeclared_gzip
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
-from ensemble_runtime.gateway.protocol.staging import StagedInputs
+from ensemble_runtime.gateway.protocol.staging import INLINE_COPY_BYTES, InfinityCheck, StagedInputs
 from ensemble_runtime.gateway.response import Response, error_response
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
+from ensemble_runtime.gateway.telemetry.history import RequestHistory
 from ensemble_runtime.gateway.telemetry.recent_errors import RecentError, RecentErrors
 from ensemble_runtime.gateway.telemetry.tracing import Tracer
 from ensemble_runtime.shm.gateway_tables import GatewayTables, SharedCounters
@@ -63,6 +66,8 @@ BUDGET_BODIES = 4
 
 _MAX_LOGGED_HINTS = 100
 """The number of distinct client hints to log."""
+_FILE_THREADS = 2
+"""The number of images and tables that a gateway decodes at a time, which bounds the memory of decoding."""
 
 logger = logging.getLogger(__name__)
 
@@ -80,12 +85,15 @@ class InferenceService:
         self.counters = RequestCounters(
             (member.name for member in config.members), SharedCounters(tables.requests, gateway)
         )
+        self.history = RequestHistory(self.counters)
         self.regions = SharedMemoryRegistry(config.serving.shared_memory, tables.regions)
         self.encoder = ResponseEncoder(config, self.regions)
         self.max_body = config.serving.max_body_mib << 20
         self.receive_seconds = config.serving.timeout_ms / 1e3
         self.body_budget = BodyMemoryBudget(self.max_body * BUDGET_BODIES)
         self.bool_inputs = tuple(i for i, spec in enumerate(config.inputs) if spec.datatype is Datatype.BOOL)
+        self.infinity = InfinityCheck(config.inputs if config.shard is None else ())  # a shard's head has checked
+        self.file_executor = ThreadPoolExecutor(_FILE_THREADS, "decode")
         self.parser = RequestParser(config, pipeline.max_rows)
         self.authorization: bytes | None = None
         """On a shard, the Authorization value that its head must send. Otherwise None."""
@@ -102,15 +110,16 @@ class InferenceService:
         self._recent_errors = RecentErrors(tables.troubles, gateway)
 
     def record_heartbeat(self) -> None:
-        """Record for the supervisor that the event loop is running."""
-        self._heartbeat[0] = monotonic_ns()
+        """Record for the supervisor that the event loop is running, and sample the counters. Call once a second."""
+        self._heartbeat[0] = now = monotonic_ns()
+        self.history.sample(now / 1e9)
 
     def check_model(self, name: str, version: str | None = None) -> None:
         """Raise a 404 error unless the name and version are the ensemble's."""
         if name != self.config.name:
-            raise not_found(f"unknown model '{name}'; this server serves '{self.config.name}'")
+            raise not_found(f"unknown model '{name[:80]}'; this server serves '{self.config.name}'")
         if version is not None and version != self.config.version:
-            raise not_found(f"unknown version '{version}' of model '{name}'; it has version '{self.config.version}'")
+            raise not_found(f"unknown version '{version[:80]}' of model '{name}'; expected '{self.config.version}'")
 
     def parse_request(self, json: bytes) -> tuple[InferRequest, ResponseTemplate | None]:
         """Parse the JSON header of a binary request, using the cache."""
@@ -139,7 +148,7 @@ class InferenceService:
         """Log each distinct client hint once."""
         if request.hint is not None and request.hint not in self._hints and len(self._hints) < _MAX_LOGGED_HINTS:
             self._hints.add(request.hint)
-            logger.warning("a client asks for something unknown: %s", request.hint)
+            logger.warning("hint returned to a client: %r", request.hint)
 
     def try_lease(self, request: InferRequest) -> Lease | None:
         """Lease arena rows for a request, or return None if the arena is full.
@@ -170,7 +179,7 @@ class InferenceService:
         except RequestError as error:
             return error
         except Exception:
-            logger.exception("an answer could not be written")
+            logger.exception("cannot encode a response")
             return internal_error()
 
     def overload_error(self) -> RequestError:
@@ -206,11 +215,13 @@ class InferenceCall:
         "_error",
         "_is_staging",
         "_is_streamed",
+        "_is_v1",
         "_json_bytes",
         "_lease",
         "_length",
         "_offset",
         "_pending",
+        "_query",
         "_request",
         "_service",
         "_staged",
@@ -234,6 +245,8 @@ class InferenceCall:
         json_bytes: int | None,
         client: ApiClient | None = None,
         trace_headers: Mapping[str, str] | None = None,
+        query: Mapping[str, str] | None = None,
+        is_v1: bool = False,
     ) -> None:
         """Start a request.
 
@@ -243,7 +256,11 @@ class InferenceCall:
             json_bytes: Inference-Header-Content-Length: None if absent, and -1 if malformed.
             client: The authenticated client, if API keys are configured.
             trace_headers: The request's trace headers, if it has any.
+            query: The URL's query parameters, which only apply to an image.
+            is_v1: Whether the request uses the V1 protocol.
         """
+        self._query = query
+        self._is_v1 = is_v1
         self._service = service
         self._length = length
         self._json_bytes = json_bytes
@@ -272,7 +289,7 @@ class InferenceCall:
                 self._fail(too_many_requests(client.name, client.in_flight - 1))
         if json_bytes is not None and (json_bytes < 0 or (length is not None and json_bytes > length)):
             self._fail(
-                bad_request("Inference-Header-Content-Length: expected the JSON's bytes, at most the body's length")
+                bad_request("Inference-Header-Content-Length: expected the size of the JSON, at most Content-Length")
             )
 
     @property
@@ -312,7 +329,7 @@ class InferenceCall:
         except RequestError as error:
             self._fail(error)
         except Exception:
-            logger.exception("a request's body could not be taken")
+            logger.exception("cannot process a request body")
             self._fail(internal_error())
 
     @property
@@ -353,7 +370,8 @@ class InferenceCall:
         if self._request is not None or not self._needs_decode_thread():
             self._submit(done)
             return
-        decoding = asyncio.get_running_loop().run_in_executor(None, self._decode)
+        executor = self._service.file_executor if self._has_image() else None
+        decoding = asyncio.get_running_loop().run_in_executor(executor, self._decode)
         decoding.add_done_callback(lambda _: None if self._ended else self._submit(done))
 
     def cancel(self, reason: FailureReason = FailureReason.CANCELED) -> None:
@@ -415,8 +433,14 @@ class InferenceCall:
 
     def _accept_lease(self, request: InferRequest, lease: Lease) -> None:
         self._lease, get_buffer, service = lease, lease.input, self._service
-        if request.arrays or request.encoded_sizes or request.shared_inputs or service.bool_inputs:
-            self._staged = StagedInputs(service.config.inputs, request, lease, service.regions)
+        if (
+            not 0 < request.binary_bytes <= INLINE_COPY_BYTES
+            or request.arrays
+            or request.encoded_sizes
+            or request.shared_inputs
+            or service.bool_inputs
+        ):
+            self._staged = StagedInputs(service.config.inputs, request, lease, service.regions, service.infinity)
             get_buffer = self._staged.get_buffer
         if len(request.binary) == 1:
             self._view = get_buffer(request.binary[0])
@@ -432,7 +456,7 @@ class InferenceCall:
         while data:
             buffer = self.get_buffer()
             if buffer is None:
-                raise bad_request("the body has more bytes than its inputs' binary_data_size add up to")
+                raise bad_request("the body has more bytes than the sum of its inputs' binary_data_size")
             count = min(len(buffer), len(data))
             buffer[:count] = data[:count]
             data = data[count:]
@@ -442,7 +466,7 @@ class InferenceCall:
         size = len(self._body) + len(data)
         if size > self._service.max_body:
             raise payload_too_large(self._service.max_body)
-        if size > INLINE_BYTES and self._json_bytes is None:
+        if size > INLINE_BYTES and self._json_bytes is None and not is_image(view_body(self._body) or data):
             self._commas += count_commas(data)
             self._service.parser.check_commas(self._commas)
         if self._service.body_budget.try_reserve(self, len(data), is_small=size <= INLINE_BYTES):
@@ -464,13 +488,14 @@ class InferenceCall:
     def _validate_body(self) -> None:
         if self._lease is None and not self.is_waiting:
             if self._is_streamed:
-                raise bad_request("the body ends before its JSON, by Inference-Header-Content-Length, does")
+                raise bad_request("the body is shorter than Inference-Header-Content-Length")
             if self._request is None:
                 self._decode()
             if self._error is not None:
                 return
             assert self._request is not None
-            self._service.log_hint(self._request)
+            if self._request.image is None:
+                self._service.log_hint(self._request)
             rest = view_body(self._body)[self._json_end() :]
             self._request.check_size(len(rest))
             self._request_lease(self._request)
@@ -478,25 +503,31 @@ class InferenceCall:
         if self.is_waiting or self._error is not None:
             return
         if self.get_buffer() is not None:
-            raise bad_request("the body has fewer bytes than its inputs' binary_data_size add up to")
+            raise bad_request("the body has fewer bytes than the sum of its inputs' binary_data_size")
 
     def _needs_decode_thread(self) -> bool:
         """Return whether decoding the body would block the event loop."""
         is_unparsed = self._request is None and self._error is None and not self.is_waiting
-        return is_unparsed and len(self._body) > INLINE_BYTES
+        return is_unparsed and (len(self._body) > INLINE_BYTES or self._has_image())
+
+    def _has_image(self) -> bool:
+        return self._json_bytes is None and is_image(view_body(self._body))
 
     def _decode(self) -> None:
         """Parse a buffered body. This only modifies the call itself, so it may run in a thread."""
         body, parser = view_body(self._body), self._service.parser
         try:
-            self._request = (
-                parser.parse_raw(len(body)) if self._json_bytes == 0 else parser.parse(body[: self._json_end()])
-            )
+            if self._json_bytes == 0:
+                self._request = parser.parse_raw(len(body))
+            elif self._json_bytes is None and is_image(body):
+                self._request = parser.parse_image(body, self._query or {}, is_v1=self._is_v1)
+            else:
+                self._request = parser.parse_v1(body) if self._is_v1 else parser.parse(body[: self._json_end()])
         except RequestError as error:
             is_undeclared = self._json_bytes == 0 and is_gzip(body)
             self._error = (undeclared_gzip() if is_undeclared else error).detach()
         except Exception:
-            logger.exception("a request's body could not be decoded")
+            logger.exception("cannot decode a request body")
             self._error = internal_error()
 
     def _json_end(self) -> int:
@@ -522,7 +553,7 @@ class InferenceCall:
             self._service.pipeline.cancel(lease)
             self._service.queue.admit()
 
-    def _submit(self, done: Callable[[Response], None]) -> None:
+    def _submit(self, done: Callable[[Response], None], is_checked: bool = False) -> None:
         """Send the complete request to the pipeline. `done` receives the response, possibly at once."""
         try:
             if self._error is None:
@@ -537,6 +568,8 @@ class InferenceCall:
                     return
                 self._staged.write()
                 self._staged = None
+            elif not is_checked and self._lease is not None and self._request is not None:
+                self._service.infinity.check(self._request, self._lease)
             self._done = done
             if self._error is None and self._lease is not None and self._request is not None:
                 if self._body:
@@ -552,7 +585,7 @@ class InferenceCall:
         except RequestError as error:
             self._fail(error)
         except Exception:
-            logger.exception("a request could not be submitted")
+            logger.exception("cannot submit a request")
             self._fail(internal_error())
         self._done = done
         self._respond_with_error()
@@ -568,13 +601,22 @@ class InferenceCall:
                 return
             if error is not None:
                 if not isinstance(error, RequestError):
-                    logger.error("a request's inputs could not be written", exc_info=error)
+                    logger.error("cannot write a request's inputs", exc_info=error)
                     error = internal_error()
                 self._fail(error)
-            self._submit(done)
+            self._submit(done, is_checked=True)
+
+        def write() -> None:
+            # Images queue for few threads, so skip the work for requests that can no longer succeed.
+            if is_queued and perf_counter_ns() - self._started > self._service.receive_seconds * 1e9:
+                raise unavailable("too many images are waiting to be decoded")
+            if not self._ended:
+                staged.write()
 
         self._is_staging = True
-        asyncio.get_running_loop().run_in_executor(None, staged.write).add_done_callback(resume)
+        is_queued = self._request is not None and self._request.image is not None
+        executor = self._service.file_executor if is_queued else None
+        asyncio.get_running_loop().run_in_executor(executor, write).add_done_callback(resume)
 
     def _on_outcome(self, outcome: Outcome) -> None:
         finished = perf_counter_ns()

@@ -189,7 +189,7 @@ def error_response(error: RequestError) -> Response:
 def outcome_error(outcome: Outcome) -> RequestError:
     """Return the error for a failed outcome, naming the missing members and their reasons."""
     if outcome.verdict is Verdict.INTERRUPTED:
-        return unavailable("the combination process is being restarted; try again")
+        return unavailable("the combiner is restarting; retry the request")
     members = "; ".join(f"{member}: {reason}" for member, reason in outcome.missing.items())
     if outcome.verdict is Verdict.TIMED_OUT:
         return RequestError(504, f"timed out; missing members: {members}", FailureReason.TIMED_OUT)

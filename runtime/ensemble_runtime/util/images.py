@@ -119,14 +119,14 @@ def open_image(file: Path | IO[bytes], source: str, formats: tuple[str, ...] | N
     Raises:
         DataError: The image is corrupt, which may only show when the block decodes it, or is not an 8-bit image.
     """
-    from PIL import Image
+    from PIL import Image, UnidentifiedImageError
 
     try:
         with Image.open(file, formats=formats) as image:
             if image.mode.startswith(("I", "F")):
                 raise DataError(f"{source}: got more than 8 bits per channel; save it with 8 bits, or as a .npy array")
             yield image
-    except Image.UnidentifiedImageError as error:
+    except UnidentifiedImageError as error:
         raise DataError(f"{source}: cannot identify the image; it is corrupt or in an unsupported format") from error
     except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
         raise DataError(f"{source}: {error}") from error

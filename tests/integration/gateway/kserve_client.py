@@ -42,7 +42,17 @@ async def over_http(url: str) -> None:
         assert error.response.status_code == 400
         assert "expected one of x" in error.response.json()["error"]
     else:
-        raise AssertionError("an unknown input was taken")
+        raise AssertionError("an unknown input was accepted")
+    await over_v1(url)
+
+
+async def over_v1(url: str) -> None:
+    """Check inference and health with the client's default protocol."""
+    async with InferenceRESTClient() as client:
+        response = await client.infer(url, {"instances": VALUES.tolist()}, model_name="digits")
+        assert response == {"predictions": (VALUES + 1).tolist()}
+        assert await client.is_server_live(url)
+        assert await client.is_model_ready(url, "digits")
 
 
 async def over_grpc(address: str) -> None:

@@ -76,9 +76,10 @@ def test_inference_on_unknown_model_returns_404(served: Any, path: str) -> None:
     assert response.status == 404 and "unknown" in response.json["error"]
 
 
-@pytest.mark.parametrize("path", ["/v1/models/digits", "/v2/model", "/v2/models/digits/infer/more", "/favicon.ico"])
+@pytest.mark.parametrize("path", ["/v3/models/digits", "/v2/model", "/v2/models/digits/infer/more", "/favicon.ico"])
 def test_unknown_path_returns_404(served: Any, path: str) -> None:
-    assert (served.get(path).status, served.get(path).json) == (404, {"error": "Not Found"})
+    response = served.get(path)
+    assert response.status == 404 and served.path in response.json["error"]
 
 
 @pytest.mark.parametrize(

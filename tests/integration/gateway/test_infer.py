@@ -191,7 +191,7 @@ def test_nan_in_json_output_reports_the_row(served: Any, lane: str) -> None:
     for data, status in (([1, 2, 3, 4, 5, None, 7, 8], 400), ([1, 2, 3, 4, 5, 6, 7, 8], 200)):
         response = served.post_json({"id": "null", "inputs": [X | {"shape": [2, 4], "data": data}]}, lane)
         assert response.status == status
-        assert status == 200 or "row 1 lacks numbers, and so does its answer 'y'" in response.json["error"]
+        assert status == 200 or "'y' is NaN for row 1" in response.json["error"]
 
 
 def test_member_failure_names_the_member(served: Any, lane: str) -> None:
@@ -229,7 +229,7 @@ def test_too_many_rows_return_400(served: Any, lane: str) -> None:
     response = served.post_json({"inputs": [X | {"shape": [65, 4], "data": [0] * 260}]}, lane)
     assert (response.status, response.json) == (
         400,
-        {"error": "inputs[0].shape: at most 64 rows a request, got 65; send several requests"},
+        {"error": "inputs[0].shape: expected at most 64 rows, got 65; send several requests"},
     )
 
 
@@ -237,9 +237,9 @@ BINARY_FAULTS = [
     (32, 31, None, "add up to 32 bytes, but 31 follow the JSON"),
     (32, 33, None, "add up to 32 bytes, but 33 follow the JSON"),
     (31, 31, None, "binary_data_size: expected 32 bytes"),
-    (32, 32, "seven", "Inference-Header-Content-Length: expected the JSON's bytes"),
-    (32, 32, -1, "Inference-Header-Content-Length: expected the JSON's bytes"),
-    (32, 32, 100_000, "Inference-Header-Content-Length: expected the JSON's bytes"),
+    (32, 32, "seven", "Inference-Header-Content-Length: expected"),
+    (32, 32, -1, "Inference-Header-Content-Length: expected"),
+    (32, 32, 100_000, "Inference-Header-Content-Length: expected"),
     (32, 32, 3, "not valid JSON"),
     (32, 32, 0, "expected one row of input 'x'"),
 ]
@@ -418,4 +418,4 @@ def test_undefined_geometric_mean_returns_500(start: Any, lane: str, binary: boo
         tensor = X | {"shape": [1, 4], "data": [1.0, value, 1.0, 1.0]}
         response = served.post_json({"inputs": [tensor], "parameters": {"binary_data_output": binary}}, lane)
         assert response.status == status
-    assert "a number below 0" in response.json["error"]
+    assert "non-negative" in response.json["error"]

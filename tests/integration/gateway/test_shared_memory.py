@@ -72,7 +72,7 @@ def test_output_larger_than_its_slice_is_rejected(triton_client: tuple[ModuleTyp
     x, y = triton.InferInput("x", [2, 4], "FP32"), triton.InferRequestedOutput("y")
     x.set_data_from_numpy(ROWS)
     y.set_shared_memory("ours", 16)
-    with pytest.raises(InferenceServerException, match="16 bytes are too few for an output of 32"):
+    with pytest.raises(InferenceServerException, match=r"16 bytes.* needs 32"):
         client.infer("digits", [x], outputs=[y])
 
 
@@ -88,9 +88,9 @@ def test_truncated_region_raises_request_error(region: Any) -> None:
     regions = SharedMemoryRegistry(enabled=True)
     regions.register("ours", KEY, 0, 128)
     os.truncate(f"/dev/shm{KEY}", 16)
-    with pytest.raises(RequestError, match="has become smaller"):
+    with pytest.raises(RequestError, match="truncated"):
         regions.read(RegionSlice("ours", 0, 32), memoryview(bytearray(32)))
-    with pytest.raises(RequestError, match="has become smaller"):
+    with pytest.raises(RequestError, match="truncated"):
         regions.write(RegionSlice("ours", 0, 32), memoryview(bytes(32)))
     regions.unregister()
 

@@ -145,4 +145,4 @@ def test_classification_of_text_output_returns_400(start: Start) -> None:
     served = start(tensors=[{"name": "x", "datatype": "BYTES", "shape": [1]}], members=["a"])
     tensor = {"name": "x", "datatype": "BYTES", "shape": [1, 1], "data": ["a"]}
     response = served.post_json({"inputs": [tensor], "outputs": [{"name": "y", "parameters": {"classification": 2}}]})
-    assert response.status == 400 and "'y' is text already" in response.json["error"]
+    assert response.status == 400 and "classification: 'y'" in response.json["error"]

@@ -140,5 +140,5 @@ def test_too_many_classes_are_rejected(start: Any) -> None:
         requested = [triton.InferRequestedOutput("y", class_count=5)]
         assert client.infer("digits", [tensor(rows, True)], outputs=requested).as_numpy("y").shape == (64, 5)
         requested = [triton.InferRequestedOutput("y", class_count=2000)]
-        with pytest.raises(InferenceServerException, match="ask for fewer of them, or send fewer rows"):
+        with pytest.raises(InferenceServerException, match="too many classes"):
             client.infer("digits", [tensor(rows, True)], outputs=requested)

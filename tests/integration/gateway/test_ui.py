@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import re
+import threading
+import urllib.request
 from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +16,16 @@ import pytest
 from PIL import Image
 
 from ensemble_runtime.dispatch.port import CascadeStatus
+from ensemble_runtime.gateway.telemetry.counters import RequestCounters
+from ensemble_runtime.gateway.telemetry.history import RequestHistory
 from ensemble_runtime.gateway.ui import load_page
 from support.browser import Browser
 
 Start = Callable[..., Any]
 HTML = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
+TABLE = "/v2/ensemble/table"
+IRIS = [{"name": "x", "datatype": "FP32", "shape": [4], "columns": ["a", "b", "c", "d"]}]
+PLAIN_OUTPUT = [{"name": "y", "datatype": "FP32", "shape": [4]}]
 
 
 def url(served: Any) -> str:
@@ -24,17 +33,25 @@ def url(served: Any) -> str:
     return f"http://{host}:{port}/"
 
 
+def predict(browser: Browser, text: str, *expected: str) -> str:
+    """Type `text` into the form, submit it, and return the result once it contains `expected`."""
+    browser.shows("✓ ready")
+    browser.run(f"document.getElementById('input0').value = {json.dumps(text)}")
+    browser.run("document.getElementById('answer').replaceChildren(); document.querySelector('button.main').click()")
+    return browser.shows(*expected or ("Response time",), where="#answer")
+
+
 @pytest.mark.browser
 def test_ui_shows_placement_and_member_outputs(browser: Browser, served: Any) -> None:
     browser.open(url(served))
-    shown = browser.shows("✓ ready", "batches of 8", "FP32, 4")
-    assert all(word in shown for word in ("digits", "cpu-0", "a\t", "rows waiting"))
+    shown = browser.shows("✓ ready", "batch size 8", "FP32, 4")
+    assert all(word in shown for word in ("digits", "cpu-0", "a\t", "Queued rows"))
     browser.run("document.getElementById('input0').value = '1.5, 2, 3, 4e0'")
     browser.run("document.querySelector('button.main').click()")
-    response = browser.shows("ensemble", "answered in", "disagreement", where="#answer")
+    response = browser.shows("ensemble", "Response time", "disagreement", where="#answer")
     lines = {line.split()[0]: line.split()[1:] for line in response.splitlines() if line}
     assert lines["a"] == ["1.5", "2", "3", "4"] and lines["ensemble"] == ["2.5", "3", "4", "5"]
-    browser.shows("1 so far")
+    browser.shows("1 in total")
 
 
 @pytest.mark.browser
@@ -44,7 +61,7 @@ def test_ui_shows_member_logits_as_probabilities(browser: Browser, start: Start)
     browser.shows("✓ ready")
     browser.run("document.getElementById('input0').value = '-0.9, -0.1'")  # the members add 0, 1 and 2
     browser.run("document.querySelector('button.main').click()")
-    lines = browser.shows("answered in", where="#answer").split()
+    lines = browser.shows("Response time", where="#answer").split()
     assert [lines[lines.index(name) + 1 :][:2] for name in ("ensemble", "a", "c")] == [
         ["0.1", "0.9"],
         ["0.31", "0.69"],
@@ -58,7 +75,7 @@ def test_ui_shows_cascade_members_per_row(browser: Browser, start: Start) -> Non
     served = start(combination={"rule": "SoftVote", "cascade": cascade})
     served.pipeline.cascade = CascadeStatus((("a", "b"), ("c",)), (100, 30), None, 0, 0, 0.0, 0)
     browser.open(url(served))
-    browser.shows("members asked for a row", "2.3", "of 3, planned 2.5")
+    browser.shows("Members per row", "2.3", "of 3, planned 2.5")
 
 
 @pytest.mark.browser
@@ -69,7 +86,7 @@ def test_ui_shows_unready_and_unreachable_server(browser: Browser, served: Any) 
     served.pipeline.reason = ""
     browser.shows("✓ ready")
     served.stop()
-    browser.shows("✗ no answer")
+    browser.shows("✗ server unreachable")
 
 
 @pytest.mark.browser
@@ -79,7 +96,7 @@ def test_ui_shows_server_errors_but_not_client_input(browser: Browser, served: A
     assert served.post_json(row).status == 500
     assert served.post_json({"inputs": [{"name": "a secret"}]}).status == 400
     browser.open(url(served))
-    shown = browser.shows("500 · members failed: b: <b>broken</b>", "The server's log says more", "invalid 1")
+    shown = browser.shows("500 · members failed: b: <b>broken</b>", "See the server log", "invalid 1")
     assert "secret" not in shown
 
 
@@ -100,7 +117,7 @@ def test_ui_accepts_and_escapes_text(browser: Browser, start: Start, tmp_path: P
     browser.shows("✓ ready", "x: BYTES, 1")
     browser.run("document.getElementById('input0').value = '3 <b>cats</b>, \\n1 dog'")
     browser.run("document.querySelector('button.main').click()")
-    shown = browser.shows("answered in", where="#answer")
+    shown = browser.shows("Response time", where="#answer")
     assert shown.count("3 <b>cats</b>, ") == 2
     (tmp_path / "review.txt").write_text("from a file")
     browser.choose("#file", tmp_path / "review.txt")
@@ -134,7 +151,7 @@ def test_ui_scales_image_to_max_length(browser: Browser, start: Start, tmp_path:
     browser.run(f"new Promise(done => setInterval(() => {value}.startsWith('255, 0, 51') && done(), 20))")
     assert len(browser.run(value).split(",")) == 10 * 30 * 3
     browser.run("document.querySelector('button.main').click()")
-    browser.shows("answered in", where="#answer")
+    browser.shows("Response time", where="#answer")
 
 
 @pytest.mark.browser
@@ -147,11 +164,142 @@ def test_ui_converts_csv_line_to_row(browser: Browser, served: Any, tmp_path: Pa
     assert browser.run(f"new Promise(done => setInterval(() => {value} === '1, 2, 3, 4.5' && done(true), 20))")
 
 
+@pytest.mark.parametrize(
+    ("table", "row"),
+    [
+        ("x1,x2,x3,x4,species\n5.1,3.5,1.4,0.2,setosa\n", [5.1, 3.5, 1.4, 0.2]),
+        ("0,1,2,3\n5.1,3.5,1.4,0.2\n", [5.1, 3.5, 1.4, 0.2]),
+        (",a,b,c,d\n0,5.1,,1.4,0.2\n", [5.1, None, 1.4, 0.2]),
+        ("a;b;c;d\r\n\u22125,1;3,5;1,4;0,2\r\n9;9;9;9\r\n", [-5.1, 3.5, 1.4, 0.2]),
+    ],
+)
+def test_table_endpoint_returns_first_row(served: Any, table: str, row: list[float | None]) -> None:
+    response = served.post(table.encode(), path=TABLE).json
+    assert response["inputs"] == {"x": row}
+    assert response["warnings"]  # about ignored columns, or columns taken by position
+
+
+def test_table_endpoint_matches_names_and_has_a_limit(start: Start) -> None:
+    served = start(tensors=IRIS, outputs=PLAIN_OUTPUT)
+    assert served.post(b"id,d,c,b,a\n7,4,3,2,1\n", path=TABLE).json["inputs"] == {"x": [1, 2, 3, 4]}
+    response = served.post(b"a,b,d\n1,2,4\n", path=TABLE)
+    assert response.status == 400 and "missing columns: c" in response.json["error"]
+    assert served.post(b"a,b,c,d\n" + b"1,2,3,4\n" * 9000, path=TABLE).status == 413
+
+
+@pytest.mark.browser
+def test_ui_reads_files_and_pasted_tables_by_column_name(browser: Browser, start: Start, tmp_path: Path) -> None:
+    browser.open(url(start(tensors=IRIS, outputs=PLAIN_OUTPUT, members=["m"])))
+    browser.shows("✓ ready", "(a, b, c, d)")
+    tensor = {"name": "x", "datatype": "FP32", "shape": [2, 4], "data": [1, 2, 3, 4, 9, 9, 9, 9]}
+    files = {
+        "long.csv": ("id,d,c,b,a\n7,4,3,2,1\n" + "8,9,9,9,9\n" * 9000).encode("utf-16"),
+        "request.json": json.dumps({"inputs": [tensor]}).encode(),
+        "records.json": json.dumps([{"d": 4, "c": 3, "b": 2, "a": 1, "id": "x"}]).encode(),
+        "rows.json": b"[[1, 2, 3, 4], [9, 9, 9, 9]]",
+    }
+    for name, content in files.items():
+        (tmp_path / name).write_bytes(content)
+        browser.run("document.getElementById('random').click()")
+        browser.choose("#file", tmp_path / name)
+        browser.shows("Loaded the first row", where="#notes")
+        assert browser.run("document.getElementById('input0').value") == "1, 2, 3, 4", name
+    assert "ensemble\t1\t2\t3\t4" in predict(browser, "d\tc\tb\ta\n4\t3\t2\t1")
+    assert "ensemble\t-5\t2\t3\t4" in predict(browser, "\u22125 2 3 4")
+    predict(browser, "x1,x2,x3,x4", "value 1 is 'x1'")
+    predict(browser, "0,5.1,,1.4,0.2", "got 5 values, expected 4")
+    predict(browser, "a,b,d\n1,2,4", "missing columns: c")
+
+
+@pytest.mark.browser
+@pytest.mark.parametrize("prefix", ["/iris/", "/iris"])
+def test_ui_works_behind_a_path_prefix(browser: Browser, served: Any, prefix: str) -> None:
+    class Proxy(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            if not self.path.startswith("/iris"):
+                return self.send_error(404)
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0))) or None
+            headers = {name: value for name, value in self.headers.items() if name not in ("Host", "Accept-Encoding")}
+            target = url(served) + self.path.removeprefix("/iris").lstrip("/")
+            with urllib.request.urlopen(urllib.request.Request(target, body, headers), timeout=20) as response:
+                self.send_response(200)
+                self.send_header("Content-Type", response.headers["Content-Type"])
+                self.end_headers()
+                self.wfile.write(response.read())
+            return None
+
+        def do_POST(self) -> None:
+            self.do_GET()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as proxy:
+        threading.Thread(target=proxy.serve_forever, args=(0.05,)).start()
+        try:
+            browser.open(f"http://127.0.0.1:{proxy.server_port}{prefix}")
+            assert "ensemble\t2\t3\t4\t5" in predict(browser, "a,b,c,d\n1,2,3,4")
+        finally:
+            proxy.shutdown()
+
+
+@pytest.mark.browser
+@pytest.mark.parametrize(
+    ("output", "values", "expected", "marked"),
+    [
+        ({"shape": [3], "kind": "MultiClass", "classes": ["a", "b", "c"]}, ".2 .7 .1", "y: b (0.7)", ["0.7"]),
+        ({"shape": [3]}, ".2 .1 .7", "y: class 2 (0.7)", ["0.7"]),
+        ({"shape": [1], "kind": "Binary", "classes": ["no", "yes"]}, ".25", "y: no (0.75)", ["0.75"]),
+        ({"shape": [3], "kind": "MultiLabel", "classes": ["a", "b", "c"]}, ".9 .2 .6", "a (0.9), c", ["0.9", "0.6"]),
+        ({"shape": [2], "kind": "Regression"}, ".25 .75", "ensemble\t0.25\t0.75", []),
+        ({"shape": [2], "kind": "MeanVariance", "spread": "StdDev"}, "3 2", "mean\tstandard deviation", []),
+        ({"shape": [2], "kind": "Quantiles", "quantiles": [0.1, 0.9]}, "3 4", "quantile 0.1\tquantile 0.9", []),
+        ({"shape": [10], "kind": "Embedding"}, "1 " * 10, "cannot visualize", []),
+        ({"shape": [2, 2, 2], "kind": "Segmentation", "classes": ["air", "bone"]}, "1 0 0 0 0 1 1 1", "bone\t75%", []),
+        ({"shape": [2, 6], "kind": "Detection", "classes": ["cat"]}, "1 2 3 4 .5" + " 0" * 7, "y: 1 box\n", []),
+    ],
+    ids=lambda value: value.get("kind", "undeclared") if isinstance(value, dict) else "",
+)
+def test_ui_shows_each_output_kind(
+    browser: Browser, start: Start, output: dict[str, Any], values: str, expected: str, marked: list[str]
+) -> None:
+    tensor = {"name": "x", "datatype": "FP32", "shape": output["shape"]}
+    changes = {"outputs": [tensor | output | {"name": "y"}], "combination": {"predictions": "Probabilities"}}
+    browser.open(url(start(tensors=[tensor], members=["m"], **changes)))
+    assert expected in predict(browser, values)
+    assert browser.run("[...document.querySelectorAll('tbody tr:first-child mark')].map(x => x.textContent)") == marked
+
+
+def test_history_keeps_five_minutes_of_intervals() -> None:
+    counters = RequestCounters(["a"])
+    history = RequestHistory(counters)
+    for second in range(401):
+        counters.record_success(2, 0, 0, 0)
+        history.sample(second)
+    intervals = history.get_intervals(402)
+    assert [interval["age"] for interval in intervals] == list(range(297, 0, -5))
+    assert {(x["seconds"], x["rows"], sum(count for _, count in x["latency"])) for x in intervals} == {(5, 10, 5)}
+
+
+@pytest.mark.browser
+def test_ui_charts_traffic_from_before_it_was_opened(
+    browser: Browser, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ensemble_runtime.gateway.telemetry.history.SAMPLE_SECONDS", 1)
+    served = start()
+    served.pipeline.delays = {"a": 0.11}
+    while not any(interval["rows"] for interval in served.get("/v2/ensemble/status").json["history"]):
+        served.post_json({"instances": [[1, 2, 3, 4]]}, path="/v1/models/digits:predict")
+    browser.open(url(served))
+    browser.shows("✓ ready", "5 min")
+    for chart, least in (("throughput", 1), ("latency", 100)):
+        label = browser.run(f"document.getElementById('{chart}').getAttribute('aria-label')")
+        assert float(re.findall(r"peak of ([\d.,]+)", label)[0].replace(",", "")) >= least
+        assert browser.run(f"document.querySelector('#{chart} path').getAttribute('d')").startswith("M")
+
+
 @pytest.mark.parametrize("width", [360, 1600])
 @pytest.mark.browser
 def test_ui_fits_the_window(browser: Browser, served: Any, width: int) -> None:
     browser.open(url(served), width)
-    browser.shows("✓ ready", "batches of 8")
+    browser.shows("✓ ready", "batch size 8")
     assert browser.run("document.documentElement.scrollWidth") <= width
 
 
@@ -164,20 +312,22 @@ def test_ui_fits_twelve_members_and_pins_device_column(browser: Browser, start: 
     assert browser.run(f"{region}.scrollWidth <= {region}.clientWidth")
     browser.open(url(served), 360)
     browser.shows("✓ ready", "resnet-11")
+    browser.shows("Scroll the table sideways")
     device = f"{region}.querySelector('tbody th').getBoundingClientRect().left"
     assert browser.run(f"{region}.scrollLeft = 500, {region}.scrollLeft") == 500
     assert browser.run(device) == browser.run(f"{region}.getBoundingClientRect().left")
 
 
 def test_root_returns_server_metadata_to_non_browsers(served: Any) -> None:
-    assert served.get("/").json == served.get("/v2").json
+    assert served.get("/").json == served.get("/v2").json | {"status": "alive"}
 
 
 def test_ui_can_be_disabled(start: Start) -> None:
     served = start(serving={"page": False})
     head = f"GET / HTTP/1.1\r\nHost: h\r\nAccept: {HTML['Accept']}\r\n\r\n"
-    assert served.exchange(head.encode()).json == served.get("/v2").json
+    assert served.exchange(head.encode()).json == served.get("/").json
     assert served.get("/v2/ensemble/status").status == 404
+    assert served.post(b"a,b,c,d\n1,2,3,4\n", path=TABLE).status == 404
 
 
 def test_ui_is_small_and_has_enough_contrast() -> None:

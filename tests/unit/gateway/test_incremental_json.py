@@ -87,12 +87,12 @@ def test_rectangular_arrays_of_any_depth_are_accepted() -> None:
     [
         (b'{"data": [' + b"[]," * (1 << 21) + b"[]]}", "elements"),
         (b'{"data": [' + b"0," * (1 << 22) + b"0]}", "got more"),
-        (b'{"data": [' + b'"",' * (1 << 20) + b'""]}', "not the numbers"),
-        (b'{"data": [0.' + b"1" * (20 << 20) + b"]}", "none of them as long"),
-        (b'{"id": "' + b"x" * (20 << 20) + b'"}', "not the numbers"),
-        (json.dumps({"parameters": dict.fromkeys(map(str, range(200_000)), 0)}).encode(), "not the numbers"),
+        (b'{"data": [' + b'"",' * (1 << 20) + b'""]}', "outside numeric arrays"),
+        (b'{"data": [0.' + b"1" * (20 << 20) + b"]}", "too long"),
+        (b'{"id": "' + b"x" * (20 << 20) + b'"}', "outside numeric arrays"),
+        (json.dumps({"parameters": dict.fromkeys(map(str, range(200_000)), 0)}).encode(), "outside numeric arrays"),
         (b'{"inputs": [' + b'{"data":[]},' * (1 << 21) + b"{}]}", "1000 inputs"),
-        (b'{"data":[' * (1 << 21), "not the numbers"),
+        (b'{"data":[' * (1 << 21), "outside numeric arrays"),
     ],
     ids=[
         "empty arrays",

@@ -71,12 +71,12 @@ def test_integers_are_range_checked(datatype: Datatype) -> None:
         ([70000], "FP16", "expected FP16 values, at most 65504 in magnitude"),
         ("abc", "FP32", "expected an array of elements"),
         (1.0, "FP32", "expected an array of elements"),
-        ({"0": 1.0}, "FP32", "got an object; Array.from makes one of a typed array"),
+        ({"0": 1.0}, "FP32", "Array.from"),
         ([[1], 2], "FP32", "expected nested arrays of equal length"),
         ([1, [2]], "FP32", "expected numbers for FP32, found an array"),
         ([[1, 2], [3]], "FP32", "expected nested arrays of equal length"),
-        ([1, 2], "FP32", "expected 1 elements, as the shape says, got 2"),
-        ([], "FP32", "expected 1 elements, as the shape says, got 0"),
+        ([1, 2], "FP32", "expected 1 elements for the shape, got 2"),
+        ([], "FP32", "expected 1 elements for the shape, got 0"),
     ],
 )
 def test_implicit_casts_are_rejected(values: object, datatype: str, expected: str) -> None:

@@ -60,8 +60,8 @@ def test_default_request_selects_all_outputs(parser: RequestParser) -> None:
         ({"shape": [True, 2]}, "inputs[0].shape: expected an array of positive integers"),
         ({"shape": [1.0, 2]}, "inputs[0].shape: expected an array of positive integers"),
         ({"shape": "1,2"}, "inputs[0].shape: expected an array of positive integers"),
-        ({"shape": [9, 2]}, "inputs[0].shape: at most 8 rows a request, got 9"),
-        ({"data": [1]}, "inputs[0].data: expected 2 elements, as the shape says, got 1"),
+        ({"shape": [9, 2]}, "inputs[0].shape: expected at most 8 rows, got 9"),
+        ({"data": [1]}, "inputs[0].data: expected 2 elements for the shape, got 1"),
         ({"data": ["a", "b"]}, "inputs[0].data: expected numbers for FP32, found a string"),
         ({"parameters": {"binary_data_size": 7}, "data": None}, "binary_data_size: expected 8 bytes"),
         ({"parameters": {"binary_data_size": -8}}, "binary_data_size: expected 8 bytes"),
@@ -189,7 +189,7 @@ def test_inputs_may_come_in_any_order(configure: Configure) -> None:
     request = parse(parser, {"inputs": [mask, image]})
     assert (request.shapes, request.binary, request.binary_bytes) == (((5, 2), (3,)), (1, 0), 26)
     assert "inputs: missing mask" in parse_error(parser, {"inputs": [image]})
-    assert "expected 2 rows as in the inputs before, got 1" in parse_error(
+    assert "expected 2 rows like the previous inputs, got 1" in parse_error(
         parser, {"inputs": [mask, image | {"shape": [1, 5, 2]}]}
     )
     assert "for input 'image', got [2, 6, 2]; `maxLength` in the manifest is the upper bound" in parse_error(
@@ -250,7 +250,7 @@ def test_too_many_outputs_are_rejected(parser: RequestParser) -> None:
     everything = [{"name": "y0"}, *requested, *signals]
     assert len(parse(parser, {"inputs": [X], "outputs": everything}).outputs) == len(everything)
     said = parse_error(parser, {"inputs": [X], "outputs": [*everything, {"name": "y0"}]})
-    assert said.startswith(f"outputs: there are {len(everything)} at most")
+    assert said.startswith(f"outputs: expected at most {len(everything)}")
 
 
 def test_typo_check_is_bounded(parser: RequestParser) -> None:

@@ -1,23 +1,18 @@
-"""The aiohttp application: all endpoints, authentication, CORS, and inference that the fast lane does not serve."""
+"""The aiohttp application: all endpoints, including inference that the fast lane does not serve."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Awaitable, Callable, Collection
 from hmac import compare_digest
-from typing import Any, TypeAlias
+from typing import Any
 
 import orjson
 from aiohttp import web
-from aiohttp.typedefs import Middleware
 
-from ensemble_runtime.gateway.auth import ApiClient, ApiKeyStore
 from ensemble_runtime.gateway.errors import (
     FailureReason,
     RequestError,
     bad_request,
-    internal_error,
     load_parameters_unsupported,
     not_found,
     payload_too_large,
@@ -28,103 +23,57 @@ from ensemble_runtime.gateway.http.aiohttp_connection import to_aiohttp_response
 from ensemble_runtime.gateway.http.body import BodyDecompressor, read_body
 from ensemble_runtime.gateway.http.headers import (
     defer_continue,
-    expects_continue,
     extract_trace_headers,
     negotiate_encoding,
     parse_length,
-    validate_headers,
 )
+from ensemble_runtime.gateway.http.middleware import CLIENT, Handler, build_middlewares
 from ensemble_runtime.gateway.protocol import metadata
 from ensemble_runtime.gateway.protocol.metadata import openapi_document
 from ensemble_runtime.gateway.request import INLINE_BYTES, InferenceCall, InferenceService
 from ensemble_runtime.gateway.response import Response, error_response
 from ensemble_runtime.gateway.telemetry.prometheus import CONTENT_TYPE, render_metrics
-from ensemble_runtime.gateway.ui import build_status, load_page
+from ensemble_runtime.gateway.ui import build_status, load_page, read_first_row
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
-
-Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
-CLIENT = web.RequestKey("client", ApiClient)
-"""The request key under which the authenticated client is stored."""
 
 _PUBLIC_ROUTES = frozenset(
     (
-        "/",
         "/v2/health/live",
         "/v2/health/ready",
         "/v2/models/{model}/ready",
         "/v2/models/{model}/versions/{version}/ready",
+        "/v1/models/{model}",
+        "/v1/models/{model}/versions/{version}",
     )
 )
-"""Routes that need no API key: probes have none, and the web UI prompts for one."""
+"""The health checks, which need no API key because probes have none."""
 
-_REQUEST_HEADERS = "Authorization, Content-Type, Content-Encoding, Inference-Header-Content-Length"
-_RESPONSE_HEADERS = "Inference-Header-Content-Length, Retry-After"
-_PREFLIGHT_MAX_AGE_SECONDS = 600
 MAX_CONTROL_BODY_BYTES = 4096
-"""The body limit of all requests other than inference."""
+"""The body limit of requests other than inference and the web UI's tables."""
 _REGIONS = "/v2/systemsharedmemory"
-
-logger = logging.getLogger(__name__)
-
-
-def api_key_middleware(clients: ApiKeyStore) -> Middleware:
-    """Return a middleware that rejects requests without a valid API key."""
-
-    @web.middleware
-    async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
-        resource = request.match_info.route.resource
-        if resource is None or resource.canonical not in _PUBLIC_ROUTES:
-            header = request.headers.get("Authorization")
-            request[CLIENT] = clients.authenticate(None if header is None else header.encode("utf-8", "replace"))
-        return await handler(request)
-
-    return check
-
-
-def cors_middleware(origins: Collection[str]) -> Middleware:
-    """Return a middleware that allows cross-origin requests from `origins`, where `*` allows all."""
-
-    @web.middleware
-    async def add_cors_headers(request: web.Request, handler: Handler) -> web.StreamResponse:
-        origin = request.headers.get("Origin", "")
-        if not origin or not (origin in origins or "*" in origins):
-            return await handler(request)
-        is_preflight = request.method == "OPTIONS" and "Access-Control-Request-Method" in request.headers
-        response = web.Response(status=204) if is_preflight else await handler(request)
-        response.headers["Access-Control-Allow-Origin"] = origin
-        response.headers["Vary"] = ", ".join(filter(None, (response.headers.get("Vary"), "Origin")))
-        if is_preflight:
-            response.headers["Access-Control-Allow-Methods"] = "GET, HEAD, POST"
-            response.headers["Access-Control-Allow-Headers"] = _REQUEST_HEADERS
-            response.headers["Access-Control-Max-Age"] = str(_PREFLIGHT_MAX_AGE_SECONDS)
-        else:
-            response.headers["Access-Control-Expose-Headers"] = _RESPONSE_HEADERS
-        return response
-
-    return add_cors_headers
+_V1_MODELS = ("/v1/models/{model:[^/:]+}", "/v1/models/{model:[^/:]+}/versions/{version:[^/:]+}")
 
 
 def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Application:
     """Build the application for the main port, or for `serving.pagePort` if `ui_port` is set."""
     serving = service.config.serving
     endpoints = Endpoints(service, page=serving.page and ui_port is (serving.page_port is not None))
-    shard, origins = service.config.shard is not None, serving.allowed_origins
-    auth = [] if service.clients is None else [api_key_middleware(service.clients)]
-    app = web.Application(middlewares=[*([cors_middleware(origins)] if origins else []), json_error_middleware, *auth])
+    shard = service.config.shard is not None
+    app = web.Application(middlewares=build_middlewares(service, _PUBLIC_ROUTES))
     _add_routes(
         app,
         (_model_paths("/infer"), "POST", endpoints.reject_on_shard if shard else endpoints.infer),
+        (tuple(f"{x}:predict" for x in _V1_MODELS), "POST", endpoints.reject_on_shard if shard else endpoints.predict),
         ((SHARD_INFER_PATH,) if shard else (), "POST", endpoints.infer_for_head),
         (("/",), "GET", endpoints.page),
         (("/v2", "/v2/"), "GET", endpoints.server),
         (("/openapi.json",), "GET", endpoints.openapi),
         (("/v2/health/live",), "GET", endpoints.live),
         (("/v2/health/ready",), "GET", endpoints.ready),
-        (("/v2/models",), "GET", endpoints.models),
+        (("/v2/models", "/v1/models"), "GET", endpoints.models),
         (("/v2/models/stats", *_model_paths("/stats")), "GET", endpoints.statistics),
         (_model_paths(""), "GET", endpoints.model_metadata),
-        (_model_paths("/ready"), "GET", endpoints.model_ready),
+        ((*_model_paths("/ready"), *_V1_MODELS), "GET", endpoints.model_ready),
         (_model_paths("/config"), "GET", endpoints.config),
         (("/v2/repository/index",), "POST", endpoints.index),
         (("/v2/repository/models/{model}/load",), "POST", endpoints.load),
@@ -134,6 +83,7 @@ def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Applic
         ((f"{_REGIONS}/unregister", f"{_REGIONS}/region/{{region}}/unregister"), "POST", endpoints.unregister),
         (("/v2/ensemble/devices",), "GET", endpoints.devices),
         (("/v2/ensemble/status",), "GET", endpoints.status),
+        (("/v2/ensemble/table",), "POST", endpoints.table),
         (("/metrics",), "GET", endpoints.metrics if serving.metrics_port is None else endpoints.metrics_moved),
     )
     return app
@@ -142,7 +92,7 @@ def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Applic
 def build_metrics_app(service: InferenceService) -> web.Application:
     """Build the application for `serving.metricsPort`, which Prometheus, probes and the operator use."""
     endpoints = Endpoints(service, page=False)
-    app = web.Application(middlewares=[json_error_middleware])
+    app = web.Application(middlewares=build_middlewares(service, None))
     _add_routes(
         app,
         (("/metrics",), "GET", endpoints.metrics),
@@ -173,17 +123,28 @@ class Endpoints:
     async def page(self, request: web.Request) -> web.Response:
         """Return the web UI to browsers, and the server metadata to other clients."""
         if not self._page or "text/html" not in request.headers.get("Accept", ""):
-            return await self.server(request)
+            # The V1 protocol checks liveness here.
+            return _json_response(metadata.server_metadata(self._config) | {"status": "alive"})
         body, policy = load_page()
         headers = {"Content-Security-Policy": policy, "X-Content-Type-Options": "nosniff", "Vary": "Accept"}
         return web.Response(body=body, content_type="text/html", charset="utf-8", headers=headers)
 
     async def status(self, request: web.Request) -> web.Response:
         """Return the data that the web UI displays."""
+        self._check_ui()
+        return _json_response(build_status(self._service, self._pipeline.health()))
+
+    async def table(self, request: web.Request) -> web.Response:
+        """Return the first row of a CSV or TSV file for the web UI's form."""
+        self._check_ui()
+        raw, loop = await self._read_small_body(request, INLINE_BYTES), asyncio.get_running_loop()
+        row = await loop.run_in_executor(self._service.file_executor, read_first_row, raw, self._config.inputs)
+        return _json_response(row)
+
+    def _check_ui(self) -> None:
         if not self._page:
             port = self._config.serving.page_port if self._config.serving.page else None
-            raise not_found(f"the page is {'switched off (serving.page)' if port is None else f'on port {port}'}")
-        return _json_response(build_status(self._service, self._pipeline.health()))
+            raise not_found(f"the web UI is {'disabled (serving.page)' if port is None else f'on port {port}'}")
 
     async def server(self, request: web.Request) -> web.Response:
         """Return the server metadata."""
@@ -249,7 +210,7 @@ class Endpoints:
         document = await self._read_json(request)
         key, offset, size = (document.get(name, 0) for name in ("key", "offset", "byte_size"))
         if not isinstance(key, str) or type(offset) is not int or type(size) is not int or offset < 0 or size < 1:
-            raise bad_request("expected a JSON object with `key`, `byte_size` and perhaps `offset`")
+            raise bad_request("expected a JSON object with `key`, `byte_size` and optionally `offset`")
         self._service.regions.register(request.match_info["region"], key, offset, size)
         return web.Response()
 
@@ -258,18 +219,23 @@ class Endpoints:
         self._service.regions.unregister(request.match_info.get("region", ""))
         return web.Response()
 
-    async def _read_json(self, request: web.Request) -> dict[str, Any]:
-        """Read the body as a small JSON object. An empty body yields an empty object."""
+    async def _read_small_body(self, request: web.Request, limit: int) -> bytes:
+        """Read a body of at most `limit` bytes, which is too small to count against the memory budget."""
         raw = bytearray()
 
         def consume(chunk: bytes) -> bool:
             raw.extend(chunk)
-            return len(raw) <= MAX_CONTROL_BODY_BYTES
+            return len(raw) <= limit
 
-        if (request.content_length or 0) <= MAX_CONTROL_BODY_BYTES:
+        if (request.content_length or 0) <= limit:
             await read_body(request, self._service.receive_seconds, consume)
-        if max(request.content_length or 0, len(raw)) > MAX_CONTROL_BODY_BYTES:
-            raise RequestError(413, f"the body is larger than {MAX_CONTROL_BODY_BYTES} bytes", FailureReason.INVALID)
+        if max(request.content_length or 0, len(raw)) > limit:
+            raise RequestError(413, f"the body is larger than {limit} bytes", FailureReason.INVALID)
+        return bytes(raw)
+
+    async def _read_json(self, request: web.Request) -> dict[str, Any]:
+        """Read the body as a small JSON object. An empty body yields an empty object."""
+        raw = await self._read_small_body(request, MAX_CONTROL_BODY_BYTES)
         try:
             document = orjson.loads(raw) if raw.strip() else {}
         except orjson.JSONDecodeError as error:
@@ -310,25 +276,32 @@ class Endpoints:
         self._check_model(request)
         return await self._infer(request)
 
+    async def predict(self, request: web.Request) -> web.Response:
+        """Run inference with the V1 protocol."""
+        self._check_model(request)
+        return await self._infer(request, is_v1=True)
+
     async def infer_for_head(self, request: web.Request) -> web.Response:
         """Run inference on a shard for its head, which authenticates with the ensemble's token."""
         header = request.headers.get("Authorization", "").encode("utf-8", "replace")
         if not compare_digest(header, self._service.authorization or b""):
-            raise RequestError(403, "a shard answers only to its ensemble; the token is wrong", FailureReason.INVALID)
+            raise RequestError(403, "invalid token; a shard only accepts requests from its head", FailureReason.INVALID)
         return await self._infer(request)
 
     async def reject_on_shard(self, request: web.Request) -> web.Response:
         """Reject a client's inference request on a shard."""
-        raise RequestError(403, f"this is a shard of '{self._config.name}'; ask its head", FailureReason.INVALID)
+        message = f"this is a shard of '{self._config.name}'; send requests to its head"
+        raise RequestError(403, message, FailureReason.INVALID)
 
-    async def _infer(self, request: web.Request) -> web.Response:
+    async def _infer(self, request: web.Request, *, is_v1: bool = False) -> web.Response:
         service = self._service
         length = request.content_length if BodyDecompressor.for_request(request) is None else None
         if length is not None and length > service.max_body:
             raise payload_too_large(service.max_body)
         json_bytes = request.headers.getall("Inference-Header-Content-Length", ())
-        size = parse_length(",".join(json_bytes).strip()) if json_bytes else None
-        call = InferenceCall(service, length, size, request.get(CLIENT), extract_trace_headers(request.headers))
+        size = parse_length(",".join(json_bytes).strip()) if json_bytes and not is_v1 else None
+        trace_headers = extract_trace_headers(request.headers)
+        call = InferenceCall(service, length, size, request.get(CLIENT), trace_headers, request.query, is_v1)
         try:
             result = await self._run(call, request)
         finally:
@@ -352,29 +325,10 @@ class Endpoints:
         return await call.get_response()
 
     def _check_model(self, request: web.Request) -> None:
-        self._service.check_model(request.match_info["model"], request.match_info.get("version"))
-
-
-@web.middleware
-async def json_error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Validate the headers, and convert every failure to `{"error": ...}`."""
-    try:
-        validate_headers(request)
-        return await handler(request)
-    except RequestError as error:
-        response = to_aiohttp_response(error_response(error))
-        # the next bytes could be the body or a new request
-        if expects_continue(request) and not request.content.is_eof():
-            response.force_close()
-        return response
-    except web.HTTPException as error:
-        response = _json_response({"error": error.reason}, error.status)
-        if allowed := error.headers.get("Allow"):
-            response.headers["Allow"] = allowed
-        return response
-    except Exception:
-        logger.exception("%s %s failed", request.method, request.path)
-        return to_aiohttp_response(error_response(internal_error()))
+        try:
+            self._service.check_model(request.match_info["model"], request.match_info.get("version"))
+        except RequestError as error:
+            raise not_found(f"{error}; send inference requests to POST /v2/models/{self._config.name}/infer") from None
 
 
 async def _encode_body(response: Response, request: web.Request) -> Response:

@@ -10,11 +10,12 @@ import numpy as np
 import orjson
 from numpy.typing import NDArray
 
-from ensemble_runtime.config import Predictions, RuntimeConfig
+from ensemble_runtime.config import Datatype, OutputKind, Predictions, RuntimeConfig
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, Verdict
 from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
 from ensemble_runtime.gateway.errors import bad_request, geometric_mean_undefined, non_finite_output
+from ensemble_runtime.gateway.protocol import v1
 from ensemble_runtime.gateway.protocol.metadata import encode_class_names
 from ensemble_runtime.gateway.protocol.parser import InferRequest, RequestedOutput
 from ensemble_runtime.gateway.protocol.shared_memory import RegionSlice, SharedMemoryRegistry
@@ -22,13 +23,22 @@ from ensemble_runtime.gateway.response import (
     CHUNK_ELEMENTS,
     ChunkedArrayWriter,
     Response,
+    join_buffers,
     outcome_error,
     serialize_headers,
 )
-from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encode_elements, encode_texts, to_json_elements
+from ensemble_runtime.util.wire_elements import (
+    ENCODED_TYPES,
+    encode_elements,
+    encode_texts,
+    round_to_bf16,
+    to_json_elements,
+)
 
 _MAX_CLASSIFIED_VALUES, _MAX_CLASS_LABELS = 2**20, 2**16
 """Per-response limits of the classification extension. More would delay other requests."""
+_MAX_INLINE_OBJECTS = 512
+"""Serializing this many rows of a V1 response one at a time takes about a millisecond."""
 _FLOAT32 = np.dtype("<f4")
 
 
@@ -39,7 +49,7 @@ def top_classes(values: NDArray[Any], top_k: int, names: Sequence[str] = ()) -> 
         RequestError: The result would exceed the limits.
     """
     if values.size > _MAX_CLASSIFIED_VALUES or len(values) * min(top_k, values[0].size) > _MAX_CLASS_LABELS:
-        raise bad_request("classification: too many classes for one answer; ask for fewer of them, or send fewer rows")
+        raise bad_request("classification: too many classes for one response; request fewer classes or send fewer rows")
     rows = values.reshape(len(values), -1).astype(np.float64)
     indices = np.argsort(-rows, axis=1, kind="stable")[:, :top_k]
     return [
@@ -86,9 +96,14 @@ class ResponseEncoder:
         self._classes = tuple(encode_class_names(spec) for spec in config.outputs)
         self._types = tuple(np.dtype(spec.numpy) for spec in config.outputs)
         self._members = tuple(member.name for member in config.members if not member.shadow)
-        rule, plain = config.combination.rule, config.combination.predictions is Predictions.VALUES
-        numbers = [(i, x.rule or rule) for i, x in enumerate(config.outputs) if plain and not x.text]
-        self._non_negative = {i for i, own in numbers if rule_traits(own).needs_non_negative}
+        rules = [config.combination.of(spec, config.outputs) for spec in config.outputs]
+        self._non_negative = {
+            i
+            for i, (spec, own) in enumerate(zip(config.outputs, rules, strict=True))
+            if own.predictions is Predictions.VALUES
+            and rule_traits(own.rule).needs_non_negative
+            and not (spec.text or spec.has_probabilities)
+        }
         """Indices of the outputs whose rule is undefined for negative values."""
 
     def template(self, request: InferRequest) -> ResponseTemplate | None:
@@ -139,6 +154,8 @@ class ResponseEncoder:
         """
         if not outcome.answered:
             raise outcome_error(outcome)
+        if request.v1_key is not None:
+            return self._encode_v1(request.v1_key, request, outcome, lease)
         return self._encode_outputs(request, outcome, lease)
 
     def needs_thread(self, request: InferRequest, lease: Lease) -> bool:
@@ -147,7 +164,20 @@ class ResponseEncoder:
         read = [choice for choice in request.outputs if choice.top_k or not choice.binary]
         numbers = sum(request.rows if choice.signal else outputs[choice.index].size for choice in read)
         size = sum(outputs[choice.index].nbytes for choice in request.outputs if not choice.signal)
-        return numbers > CHUNK_ELEMENTS or size > LARGE_BODY_BYTES
+        has_many_objects = request.v1_key is not None and request.rows * (len(read) - 1) > _MAX_INLINE_OBJECTS
+        return numbers > CHUNK_ELEMENTS or size > LARGE_BODY_BYTES or has_many_objects
+
+    def _encode_v1(self, key: str, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
+        choices = [choice for choice in request.outputs if choice.member not in outcome.missing]
+        self._check_finite(choices, lease)
+        outputs = {choice.name: self._read_output(choice, lease) for choice in choices}
+        for choice in choices:
+            if choice.signal is None and self._specs[choice.index].datatype is Datatype.BF16:
+                outputs[choice.name] = round_to_bf16(outputs[choice.name])
+        parameters = _hint_parameters(request) | self._parameters(outcome)
+        parts = v1.encode_predictions(key, outputs, {"parameters": parameters} if parameters else {})
+        is_large = sum(map(len, parts)) > LARGE_BODY_BYTES
+        return Response(200, (join_buffers(parts) if is_large else b"".join(parts),))
 
     def _encode_outputs(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
         entries: list[dict[str, Any]] = []
@@ -213,7 +243,8 @@ class ResponseEncoder:
         return entry
 
     def _classify(self, choice: RequestedOutput, values: NDArray[Any]) -> tuple[dict[str, Any], bytes]:
-        names = self._specs[choice.index].classes or ()
+        spec = self._specs[choice.index]
+        names = () if spec.kind is OutputKind.DETECTION else spec.classes
         texts = top_classes(values, choice.top_k, names if values[0].size == len(names) else ())
         entry = {"name": choice.name, "shape": (len(texts), len(texts[0])), "datatype": "BYTES"}
         if not choice.binary:

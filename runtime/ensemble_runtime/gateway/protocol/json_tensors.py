@@ -9,11 +9,11 @@ JSON has no NaN, so null stands for a missing value and becomes NaN in float ten
 
 from __future__ import annotations
 
-import contextlib
 import json
 import re
 from collections.abc import Callable, Iterator
-from itertools import chain
+from contextlib import suppress
+from itertools import chain, pairwise
 from secrets import token_hex
 from typing import Any
 
@@ -31,13 +31,16 @@ _MAX_ELEMENT_BYTES = 65_536
 """The longest number, including adjacent brackets."""
 _OVERLAP_BYTES = 256
 """Search windows overlap, because a key and the whitespace before its colon may span two chunks."""
+_MAX_DEPTH = 32
 MAX_METADATA_BYTES = 1 << 20
 """The limit on a request's JSON, excluding its numeric arrays."""
 MAX_ARRAYS = 1000
-"""More than any model has inputs."""
+"""The default limit on the numeric arrays of a large document, which is more than any model has inputs."""
 
 _DATA_KEY = re.compile(rb'"data"\s*:\s*(?=\[)')
 """In valid JSON this only matches a key, since quotes inside a string are escaped."""
+_ANY_KEY = re.compile(rb'"\w[^"\\]{0,127}"\s*:\s*(?=\[)')
+"""Matches any key of an array. In valid JSON, a closing quote is never followed by a word character."""
 _NON_NUMERIC = re.compile(rb'["{}]')
 """Characters that cannot occur in a numeric array."""
 _PLACEHOLDER = f"numbers {token_hex(16)} "
@@ -55,6 +58,15 @@ class DeferredArray:
         """`text` includes the outer brackets."""
         self._text = text
 
+    def inspect(self) -> tuple[list[int], object]:
+        """Return the shape that the first inner arrays imply, and False if the elements are booleans, otherwise 0."""
+        chunks = (bytes(self._text[at : at + CHUNK_BYTES]) for at in range(0, len(self._text), CHUNK_BYTES))
+        structure = b"".join(chunk.translate(None, _NOT_STRUCTURE) for chunk in chunks)
+        depth = len(head := structure[:_MAX_DEPTH]) - len(head.lstrip(b"["))
+        sizes = [structure.count(b",", 0, structure.find(b"]" * level)) + 1 for level in range(depth, 0, -1)]
+        is_boolean = bytes(self._text[:_OVERLAP_BYTES]).lstrip(b"[ \t\r\n").startswith((b"t", b"f"))
+        return [outer // inner for outer, inner in pairwise([*sizes, 1])], False if is_boolean else 0
+
     def convert(self, dtype: str, count: int, check: Callable[[list[Any]], NDArray[Any]]) -> NDArray[Any]:
         """Parse the text into a flat array.
 
@@ -70,17 +82,17 @@ class DeferredArray:
         for chunk in _split_at_commas(self._text):
             try:
                 # Python's `json` writes NaN. The chunk has no strings that the replacement could alter.
-                values = orjson.loads(b"[%b]" % chunk.translate(_BRACKETS_TO_SPACES).replace(b"NaN", b"null"))
+                values = _loads(b"[%b]" % chunk.translate(_BRACKETS_TO_SPACES).replace(b"NaN", b"null"))
             except orjson.JSONDecodeError:
                 raise ValueError("expected an array of elements, flat or nested") from None
             if filled + len(values) > count:
-                raise ValueError(f"expected {count} elements, as the shape says, got more")
+                raise ValueError(f"expected {count} elements for the shape, got more")
             if values:
                 numbers[filled : filled + len(values)] = check(values)
             filled += len(values)
             nesting.feed(chunk.translate(None, _NOT_STRUCTURE))
         if filled != count:
-            raise ValueError(f"expected {count} elements, as the shape says, got {filled}")
+            raise ValueError(f"expected {count} elements for the shape, got {filled}")
         nesting.end(count)
         return numbers
 
@@ -128,7 +140,7 @@ class _NestingValidator:
     def _check_boundary(self, depth: int) -> None:
         """Check that `depth` arrays may end before the current element."""
         if depth >= self._depth:
-            raise ValueError("expected one array of elements, flat or nested")
+            raise ValueError("expected a single flat or nested array")
         for level in range(depth):
             if level == len(self._sizes):
                 self._sizes.append(self._index)
@@ -149,31 +161,38 @@ def count_commas(text: bytes | memoryview) -> int:
     return int(np.count_nonzero(np.frombuffer(text, np.uint8) == ord(",")))
 
 
-def load_json(raw: bytes | bytearray | memoryview) -> Any:
-    """Parse JSON. In large documents, numeric arrays under the key `data` become `DeferredArray` objects.
+def load_json(raw: bytes | bytearray | memoryview, max_arrays: int | None = MAX_ARRAYS) -> Any:
+    """Parse JSON. In large documents, numeric arrays become `DeferredArray` objects.
+
+    Args:
+        raw: The document.
+        max_arrays: The limit on the arrays under the key `data`. None defers the arrays under any key instead.
 
     Raises:
         orjson.JSONDecodeError: The JSON is invalid.
-        ValueError: The JSON exceeds `MAX_METADATA_BYTES` or `MAX_ARRAYS`.
+        ValueError: The JSON exceeds `MAX_METADATA_BYTES` or `max_arrays`.
     """
     if len(raw) <= CHUNK_BYTES:
         return _loads(raw)
-    parts, arrays = _extract_arrays(memoryview(raw))
+    parts, arrays = _extract_arrays(memoryview(raw), max_arrays)
     return _restore_arrays(_loads(b"".join(parts)), arrays)
 
 
 def _loads(text: bytes | bytearray | memoryview) -> Any:
-    """Parse small JSON, accepting the NaN literal that Python's `json` and many clients write."""
+    """Parse small JSON, accepting the literals NaN and Infinity that Python's `json` and many clients write.
+
+    Infinite values are rejected later, when their row and column are known.
+    """
     try:
         return orjson.loads(text)
-    except orjson.JSONDecodeError:
-        if (copy := bytes(text)).find(b"NaN") >= 0:
-            with contextlib.suppress(ValueError, RecursionError):
+    except orjson.JSONDecodeError as error:
+        if b"NaN" in (copy := bytes(text)) or b"Infinity" in copy or "infinity" in error.msg:
+            with suppress(ValueError, RecursionError):
                 return json.loads(copy)
         raise
 
 
-def _extract_arrays(view: memoryview) -> tuple[list[bytes | memoryview], list[DeferredArray]]:
+def _extract_arrays(view: memoryview, max_arrays: int | None) -> tuple[list[bytes | memoryview], list[DeferredArray]]:
     """Return the parts of the JSON with placeholders for its numeric arrays, and those arrays."""
     parts: list[bytes | memoryview] = []
     arrays: list[DeferredArray] = []
@@ -181,14 +200,14 @@ def _extract_arrays(view: memoryview) -> tuple[list[bytes | memoryview], list[De
     while True:
         if metadata_bytes + min(at, len(view)) - kept > MAX_METADATA_BYTES:
             raise ValueError(
-                f"more than {MAX_METADATA_BYTES} bytes of it are not the numbers of an input; send long texts as "
-                "binary tensors, or in several requests"
+                f"expected at most {MAX_METADATA_BYTES} bytes of JSON outside numeric arrays; send long texts as "
+                "binary tensors, or send several requests"
             )
-        if len(arrays) > MAX_ARRAYS:
-            raise ValueError(f"expected the numbers of {MAX_ARRAYS} inputs at the most")
+        if max_arrays is not None and len(arrays) > max_arrays:
+            raise ValueError(f"expected at most {max_arrays} inputs")
         if at >= len(view):
             return [*parts, view[kept:]], arrays
-        found = _DATA_KEY.search(view, at, at + CHUNK_BYTES + _OVERLAP_BYTES)
+        found = (_ANY_KEY if max_arrays is None else _DATA_KEY).search(view, at, at + CHUNK_BYTES + _OVERLAP_BYTES)
         if found is None:
             at += CHUNK_BYTES
             continue
@@ -241,7 +260,7 @@ def _split_at_commas(text: memoryview) -> Iterator[bytes]:
                 break
             end += len(window)
             if end < len(text) and end - at > _MAX_ELEMENT_BYTES:
-                raise ValueError("expected an array of elements, flat or nested, none of them as long as this")
+                raise ValueError("expected an array of elements, got an element that is too long")
         yield bytes(text[at:end])
         at = end + 1
 
@@ -263,9 +282,13 @@ def decode_tensor(data: object, datatype: Datatype, count: int, max_bytes: int =
     """
     if isinstance(data, DeferredArray):
         return data.convert(datatype.numpy, count, lambda values: _convert_values(values, datatype, max_bytes))
+    if type(data) is list and data and type(data[0]) is DeferredArray:  # one array for each V1 instance
+        if len({tuple(row.inspect()[0]) if type(row) is DeferredArray else None for row in data}) != 1:
+            raise ValueError("expected nested arrays of equal length")
+        return np.concatenate([decode_tensor(row, datatype, count // len(data), max_bytes) for row in data])
     values = _flatten(data)
     if len(values) != count:
-        raise ValueError(f"expected {count} elements, as the shape says, got {len(values)}")
+        raise ValueError(f"expected {count} elements for the shape, got {len(values)}")
     return _convert_values(values, datatype, max_bytes)
 
 
@@ -284,7 +307,7 @@ def _convert_values(values: list[Any], datatype: Datatype, max_bytes: int) -> ND
 
 def _flatten(data: object) -> list[Any]:
     if isinstance(data, dict):  # JavaScript serializes typed arrays as objects
-        raise ValueError("expected an array of elements, got an object; Array.from makes one of a typed array")
+        raise ValueError("expected an array, got an object; convert a typed array with Array.from")
     if not isinstance(data, list):
         raise ValueError("expected an array of elements, flat or nested")
     while data and type(data[0]) is list:
@@ -307,6 +330,7 @@ def _check_types(values: list[Any], datatype: Datatype) -> None:
     found = set(map(type, values))
     if wrong := found - allowed:
         names = {"NoneType": "null", "str": "a string", "dict": "an object", "bool": "a boolean", "list": "an array"}
+        names["DeferredArray"] = names["list"]
         listed = ", ".join(sorted(names.get(kind.__name__, f"a {kind.__name__}") for kind in wrong))
         raise ValueError(f"expected {expected} for {datatype}, found {listed}")
 

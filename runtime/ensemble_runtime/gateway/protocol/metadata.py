@@ -10,7 +10,9 @@ import orjson
 
 from ensemble_runtime.config import Datatype, DeviceKind, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.combination import members_per_row
+from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.dispatch.port import Health
+from ensemble_runtime.gateway.protocol.parser import SIGNALS
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 
 EXTENSIONS = ("binary_tensor_data", "classification", "model_configuration", "model_repository", "statistics")
@@ -18,15 +20,17 @@ EXTENSIONS = ("binary_tensor_data", "classification", "model_configuration", "mo
 _INSTANCE_KINDS = {DeviceKind.GPU: "KIND_GPU", DeviceKind.CPU: "KIND_CPU", DeviceKind.SIMULATED: "KIND_CPU"}
 Document = dict[str, Any]
 _GET_ENDPOINTS: dict[str, tuple[str, str]] = {
-    "/v2": ("Server", "name, version and extensions of the server"),
-    "/v2/health/live": ("Health", "whether the server runs"),
-    "/v2/health/ready": ("Health", "whether every member can answer"),
+    "/v2": ("Server", "the server's name, version and extensions"),
+    "/v2/health/live": ("Health", "liveness"),
+    "/v2/health/ready": ("Health", "readiness"),
     "/v2/models": ("Ensemble", "the ensemble's name"),
-    "/v2/models/{model}": ("Ensemble", "inputs and outputs"),
-    "/v2/models/{model}/ready": ("Health", "whether the ensemble can answer"),
-    "/v2/models/{model}/config": ("Ensemble", "the configuration in Triton's terms"),
-    "/v2/models/{model}/stats": ("Ensemble", "statistics in Triton's format"),
+    "/v2/models/{model}": ("Ensemble", "the inputs and outputs"),
+    "/v2/models/{model}/ready": ("Health", "the ensemble's readiness"),
+    "/v2/models/{model}/config": ("Ensemble", "the model configuration in Triton's format"),
+    "/v2/models/{model}/stats": ("Ensemble", "the statistics in Triton's format"),
     "/v2/ensemble/devices": ("Ensemble", "the devices that members run on"),
+    "/v1/models": ("V1", "the ensemble's name"),
+    "/v1/models/{model}": ("V1", "the ensemble's readiness"),
 }
 _MAX_EXAMPLE_VALUES = 64
 """The OpenAPI example is omitted if an input has more elements per row."""
@@ -79,6 +83,13 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
         f"examples.{spec.name}": orjson.dumps(spec.examples).decode() for spec in config.inputs if spec.examples
     }
     parameters |= {f"classes.{spec.name}": encode_class_names(spec) for spec in config.outputs if spec.classes}
+    parameters |= {f"columns.{x.name}": orjson.dumps(x.columns).decode() for x in config.inputs if x.columns}
+    parameters |= {
+        f"output.{spec.name}": spec.model_dump_json(by_alias=True, exclude_defaults=True, exclude={"classes"})
+        for spec in config.combined_outputs
+    }
+    if compared_output(config.outputs) is None:
+        parameters["disagreement"] = "false"
     if config.predicted_rows_per_second is not None:  # lets benchmarks compare against the plan
         parameters["predicted_rows_per_second"] = f"{config.predicted_rows_per_second:.9g}"
     if (cascade := config.combination.cascade) is not None and cascade.reached:
@@ -86,6 +97,7 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
     return {
         "name": config.name,
         "platform": "ensemble",
+        "ensemble_scheduling": {"step": []},  # perf_analyzer reads the steps of this platform without a check
         "max_batch_size": max_rows,
         "input": [_config_tensor(spec) for spec in config.inputs],
         "output": [_config_tensor(spec) for spec in config.combined_outputs],
@@ -108,15 +120,15 @@ def model_statistics(config: RuntimeConfig, counters: RequestCounters, health: H
     """Return Triton's statistics document for `GET /v2/models/stats`.
 
     For the ensemble, an execution is a request. `compute_input` is the time to receive the body, `compute_infer` the
-    time in the pipeline including its queues, and `compute_output` the time to encode the response. `queue` is always
-    0, because queues are only measured per member, in `/metrics`. For each entry of `cells`, an execution is a batch. A
-    cascade adds `stages`, with the rows that reached each stage.
+    time in the pipeline including its queues, and `compute_output` the time to encode the response. `queue` counts the
+    requests but no time, because queues are only measured per member, in `/metrics`. For each entry of `cells`, an
+    execution is a batch. A cascade adds `stages`, with the rows that reached each stage.
     """
     count = counters.succeeded
     stats = {
         "success": _duration(count, counters.request_ns),
         "fail": _duration(sum(counters.failed.values()), counters.failed_ns),
-        "queue": _duration(0, 0),
+        "queue": _duration(count, 0),
         "compute_input": _duration(count, counters.receive_ns),
         "compute_infer": _duration(count, counters.pipeline_ns),
         "compute_output": _duration(count, counters.encode_ns),
@@ -178,12 +190,15 @@ def _duration(count: int, nanoseconds: int) -> dict[str, int]:
 def openapi_document(config: RuntimeConfig) -> Document:
     """Return the OpenAPI 3.1 document with this ensemble's tensors."""
     paths: Document = {
-        path.format(model=config.name): {"get": _operation(tag, f"Tells {summary}.")}
+        path.format(model=config.name): {"get": _operation(tag, f"Returns {summary}.")}
         for path, (tag, summary) in _GET_ENDPOINTS.items()
     }
-    infer = _operation("Inference", "Predicts some rows.") | {"requestBody": _request_body(config)}
+    infer = _operation("Inference", "Runs inference.") | {"requestBody": _request_body(config)}
     infer["responses"]["200"] = _response_object("The prediction.", {"$ref": "#/components/schemas/Answer"})
     paths[f"/v2/models/{config.name}/infer"] = {"post": infer}
+    instances = {"type": "object", "required": ["instances"], "properties": {"instances": {"type": "array"}}}
+    body = {"required": True, "content": {"application/json": {"schema": instances}}}
+    paths[f"/v1/models/{config.name}:predict"] = {"post": _operation("V1", "Runs inference.") | {"requestBody": body}}
     document: Document = {
         "openapi": "3.1.0",
         "info": {"title": config.name, "version": config.version, "summary": f"ensemblectl {version('ensemblectl')}"},
@@ -197,11 +212,11 @@ def openapi_document(config: RuntimeConfig) -> Document:
 
 
 def _operation(tag: str, summary: str) -> Document:
-    error = _response_object("What is wrong.", {"$ref": "#/components/schemas/Error"})
+    error = _response_object("The error.", {"$ref": "#/components/schemas/Error"})
     return {
         "tags": [tag],
         "summary": summary,
-        "responses": {"200": _response_object("The answer.", {}), "default": error},
+        "responses": {"200": _response_object("Success.", {}), "default": error},
     }
 
 
@@ -237,10 +252,13 @@ def _schemas(config: RuntimeConfig) -> Document:
         "minItems": len(config.inputs),
         "items": {"oneOf": [_tensor_schema(i) for i in config.inputs]},
     }
+    suffixes = ("", *(f"@{member.name}" for member in config.members if not member.shadow))
+    output_names = [spec.name + suffix for spec in config.outputs for suffix in suffixes]
+    output_names += [f"disagreement.{signal}" for signal in SIGNALS]
     requested = {
         "type": "object",
         "required": ["name"],
-        "properties": {"name": {"type": "string"}, "parameters": parameters},
+        "properties": {"name": {"enum": output_names}, "parameters": parameters},
     }
     return {
         "Request": {

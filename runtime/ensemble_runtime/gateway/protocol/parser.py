@@ -2,7 +2,8 @@
 
 Implements the Open Inference Protocol v2 with Triton's binary tensor data extension and its parameters `priority` and
 `timeout` (microseconds). This server adds the parameters `min_members`, `deadline` (milliseconds), `return_members`,
-`disagreement`, `classes` and `cascade`, and the outputs `<output>@<member>` and `disagreement.<signal>`.
+`disagreement`, `classes` and `cascade`, and the outputs `<output>@<member>` and `disagreement.<signal>`. Tables,
+images and V1 requests are converted to the same `InferRequest`.
 """
 
 from __future__ import annotations
@@ -17,11 +18,15 @@ from typing import Any, Generic, TypeVar
 import orjson
 from numpy.typing import NDArray
 
-from ensemble_runtime.config import RuntimeConfig, TensorSpec
+from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
+from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.dispatch.port import RequestOptions
 from ensemble_runtime.gateway.errors import RequestError, bad_request, payload_too_large
-from ensemble_runtime.gateway.protocol.json_tensors import MAX_METADATA_BYTES, decode_tensor, load_json
+from ensemble_runtime.gateway.protocol import v1
+from ensemble_runtime.gateway.protocol.columns import Field, InputPart, map_fields
+from ensemble_runtime.gateway.protocol.images import PIXELS_PER_MIB, EncodedImage, read_image_header
+from ensemble_runtime.gateway.protocol.json_tensors import MAX_ARRAYS, MAX_METADATA_BYTES, decode_tensor, load_json
 from ensemble_runtime.gateway.protocol.shared_memory import RegionSlice
 from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encoded_size_bounds
 
@@ -145,6 +150,12 @@ class InferRequest:
     """The index and wire size of each input whose wire format differs from its arena format."""
     is_raw_text: bool = False
     """Whether the body is a single string without a length prefix."""
+    parts: tuple[InputPart, ...] = ()
+    """The columns and tensors that are cast into the inputs. Their staging buffers are indexed after the inputs."""
+    image: EncodedImage | None = None
+    """The image to decode into the only input."""
+    v1_key: str | None = None
+    """The key of the tensors in the response to a V1 request."""
 
     def check_size(self, rest: int) -> None:
         """Reject the request unless `rest`, the number of bytes after the JSON, matches its binary inputs."""
@@ -163,11 +174,13 @@ class RequestParser:
 
     def __init__(self, config: RuntimeConfig, max_rows: int) -> None:
         self._inputs = {spec.name: i for i, spec in enumerate(config.inputs)}
+        self._name = config.name
         self._specs = config.inputs
         self._outputs = {spec.name: i for i, spec in enumerate(config.outputs)}
         self._texts = frozenset(spec.name for spec in config.outputs if spec.text)
         self._classes = frozenset(i for i, spec in enumerate(config.outputs) if spec.classes)
         self._members = tuple(member.name for member in config.members if not member.shadow)
+        self._has_disagreement = compared_output(config.outputs) is not None
         self._quorum = config.serving.quorum
         self._rule = config.combination.rule
         self._needs_all_members = rule_traits(self._rule).needs_all_members
@@ -175,13 +188,15 @@ class RequestParser:
         self._max_rows = max_rows
         self._max_bytes = config.serving.max_body_mib << 20
         self._max_elements = max_rows * sum(spec.row_bytes // spec.itemsize for spec in config.inputs)
+        self._max_pixels = config.serving.max_body_mib * PIXELS_PER_MIB
+        self._column_count = sum(len(spec.columns or ()) for spec in config.inputs)
 
     def check_commas(self, found: int) -> None:
         """Reject a partly received JSON body that already has more commas than any valid request."""
         if found > self._max_elements + MAX_METADATA_BYTES:
             raise bad_request(
-                f"inputs: more than the {self._max_elements} numbers that {self._max_rows} rows have; a request may "
-                "have so many, send several requests"
+                f"inputs: got more than {self._max_elements} values, expected at most {self._max_rows} rows per "
+                "request; send several requests"
             )
 
     def parse(self, raw: bytes | bytearray | memoryview) -> InferRequest:
@@ -190,19 +205,62 @@ class RequestParser:
         Raises:
             RequestError: 400 with the field, the expected value and the remedy.
         """
-        document = _require_object(read_json(raw), "the request")
+        document = _require_object(read_json(raw, MAX_ARRAYS + self._column_count), "the request")
+        try:
+            request = self._parse_inputs(document)
+        except RequestError:
+            if not self._is_table(document):
+                raise
+            request = self._map_fields(self._read_columns(document["inputs"]))
+        return self._add_parameters(request, document)
+
+    def parse_v1(self, raw: memoryview) -> InferRequest:
+        """Parse a request of the V1 protocol. It may have the same `parameters` as a V2 request.
+
+        Raises:
+            RequestError: 400 with the field, the expected value and the remedy.
+        """
+        document = _require_object(read_json(raw, None), "the request")
+        request = self._map_fields(v1.read_fields(document, self._specs, self._max_rows))
+        key = "predictions" if "instances" in document else "outputs"
+        return self._complete_v1(request, document.get("parameters"), key)
+
+    def parse_image(self, body: memoryview, query: Mapping[str, str], *, is_v1: bool = False) -> InferRequest:
+        """Build the request for a JPEG or PNG body, whose parameters are in the URL's query. Call this in a thread.
+
+        Raises:
+            RequestError: 413 if the image has too many pixels, and 400 for any other problem.
+        """
+        parameters = {name: _parse_query_value(value) for name, value in query.items()}
+        image = read_image_header(body, self._specs, parameters, self._max_pixels)
+        request = InferRequest(None, 1, (image.shape,), (), (), 0, RequestOptions(), (), image.hint, image=image)
+        if is_v1:
+            return self._complete_v1(request, parameters, "predictions")
+        top_k = {"classification": parameters.pop("classification", None)}
+        outputs = [{"name": name, "parameters": {} if name in self._texts else top_k} for name in self._outputs]
+        return self._add_parameters(request, {"parameters": parameters, "outputs": outputs})
+
+    def _complete_v1(self, request: InferRequest, parameters: object, key: str) -> InferRequest:
+        request = self._add_parameters(request, {"parameters": parameters})
+        return replace(request, outputs=tuple(replace(x, binary=False) for x in request.outputs), v1_key=key)
+
+    def _add_parameters(self, request: InferRequest, document: dict[str, Any]) -> InferRequest:
+        """Complete a request that has only its inputs with the document's ID, outputs and parameters."""
         parameters = _get_parameters(document, "parameters")
         request_id = document.get("id")
         if request_id is not None and not isinstance(request_id, str):
             raise bad_request(f"id: expected a string, got {_describe_type(request_id)}")
-        request = self._parse_inputs(document)
         outputs = self._parse_outputs(document, parameters)
         options = self._parse_options(parameters)
         if any(choice.signal for choice in outputs):
+            if not self._has_disagreement:
+                raise bad_request("disagreement: not defined for detections; use return_members to compare members")
             options = replace(options, disagreement=True)
         if any(choice.member for choice in outputs):
             options = replace(options, individually=True)
         hint = suggest_parameters(parameters, document.get("outputs") or ())
+        if request.hint is not None:
+            hint = request.hint if hint is None else f"{request.hint}; {hint}"
         return replace(request, id=request_id, options=options, outputs=outputs, hint=hint)
 
     def parse_raw(self, size: int) -> InferRequest:
@@ -213,14 +271,14 @@ class RequestParser:
         """
         if len(self._specs) != 1:
             raise bad_request(
-                f"Inference-Header-Content-Length: 0 needs a model with one input, this has {len(self._specs)}"
+                f"Inference-Header-Content-Length: 0 requires a model with one input, but it has {len(self._specs)}"
             )
         spec = self._specs[0]
         outputs = tuple(RequestedOutput(name, True, i) for name, i in self._outputs.items())
         encoded_sizes = ((0, size),) if spec.datatype in self.encoded_types else ()
         if spec.text:
             if not all(dim in (1, -1) for dim in spec.shape):
-                raise bad_request("Inference-Header-Content-Length: 0 needs an input of one text a row")
+                raise bad_request("Inference-Header-Content-Length: 0 requires an input with one string per row")
             shape = (1,) * len(spec.shape)
             return InferRequest(
                 None,
@@ -248,7 +306,13 @@ class RequestParser:
     def _parse_inputs(self, document: dict[str, Any]) -> InferRequest:
         tensors = document.get("inputs")
         if not isinstance(tensors, list):
-            raise bad_request(f"inputs: expected an array of tensors, got {_describe_type(tensors)}")
+            spec = self._specs[0]
+            shape = (1, *(1 if dim == -1 else dim for dim in spec.shape))
+            example = f'{{"name": "{spec.name}", "datatype": "{spec.datatype}", "shape": {list(shape)}, "data": [...]}}'
+            raise bad_request(
+                f"inputs: expected an array of tensors, got {_describe_type(tensors)}; for example "
+                f'{{"inputs": [{example}]}}. Send `instances` to /v1/models/{self._name}:predict'
+            )
         rows = 0
         shapes: dict[int, tuple[int, ...]] = {}
         arrays: list[tuple[int, NDArray[Any]]] = []
@@ -265,7 +329,7 @@ class RequestParser:
             spec = self._specs[index]
             shape = self._shape(tensor, spec, path)
             if shapes and shape[0] != rows:
-                raise bad_request(f"{path}.shape: expected {rows} rows as in the inputs before, got {shape[0]}")
+                raise bad_request(f"{path}.shape: expected {rows} rows like the previous inputs, got {shape[0]}")
             rows, shapes[index] = shape[0], shape[1:]
             parameters = _get_parameters(tensor, f"{path}.parameters")
             if (region_slice := _parse_region_slice(parameters, f"{path}.parameters")) is not None:
@@ -292,6 +356,43 @@ class RequestParser:
             else found
         )
 
+    def _is_table(self, document: dict[str, Any]) -> bool:
+        """Return whether a request that does not match the inputs has one tensor per column."""
+        tensors, parameters = document.get("inputs"), document.get("parameters")
+        if not isinstance(tensors, list) or not all(
+            isinstance(x, dict) and type(x.get("name")) is str for x in tensors
+        ):
+            return False
+        if isinstance(parameters, dict) and parameters.get("content_type") == "pd":
+            return bool(tensors)
+        shapes = [tensor.get("shape") for tensor in tensors if tensor["name"] not in self._inputs]
+        has_column = any(isinstance(shape, list) and shape[1:] in ([], [1]) for shape in shapes)
+        return has_column and (len(tensors) > 1 or self._column_count > 0)
+
+    def _read_columns(self, tensors: list[dict[str, Any]]) -> dict[str, Field]:
+        fields: dict[str, Field] = {}
+        for position, tensor in enumerate(tensors):
+            path, name, datatype = f"inputs[{position}]", tensor["name"], tensor.get("datatype")
+            parameters = _get_parameters(tensor, f"{path}.parameters")
+            if name in fields:
+                raise bad_request(f"{path}.name: column {_format_value(name)} is given twice")
+            if not isinstance(datatype, str) or datatype not in Datatype.__members__:
+                raise bad_request(f"{path}.datatype: expected a datatype such as FP64, got {_format_value(datatype)}")
+            size = _get_integer(parameters, "binary_data_size", 1, self._max_bytes, f"{path}.parameters")
+            if (size is None) == ("data" not in tensor):
+                raise bad_request(f"{path}: expected either `data` or `parameters.binary_data_size` for a column")
+            fields[name] = Field(_parse_shape(tensor, path), Datatype(datatype), tensor.get("data"), size)
+            if parameters.get("content_type") == "pd_json":  # MLServer encodes each object of such a column as JSON
+                problem = f"{path}: column {_format_value(name)} mixes types; convert it to a single type"
+                fields[name] = replace(fields[name], problem=problem)
+        return fields
+
+    def _map_fields(self, fields: Mapping[str, Field]) -> InferRequest:
+        found = map_fields(self._specs, fields, self._max_rows)
+        binary, size = tuple(index for index, _ in found.binary), sum(size for _, size in found.binary)
+        request = InferRequest(None, found.rows, found.shapes, (), binary, size, RequestOptions(), (), found.hint)
+        return replace(request, parts=found.parts, encoded_sizes=found.binary)
+
     def _binary_size(
         self, size: object, spec: TensorSpec, shape: tuple[int, ...], tensor: dict[str, Any], path: str, name: str
     ) -> int:
@@ -316,24 +417,20 @@ class RequestParser:
             raise bad_request(
                 f"{path}.datatype: expected {spec.datatype} for input '{spec.name}', got {_format_value(datatype)}"
             )
-        shape = tensor.get("shape")
-        if not isinstance(shape, list) or any(type(dim) is not int or dim < 1 for dim in shape):
-            raise bad_request(
-                f"{path}.shape: expected an array of positive integers, the batch first, got {_format_value(shape)}"
-            )
+        shape = _parse_shape(tensor, path)
         if len(shape) != len(spec.shape) + 1 or any(
             got > spec.max_length if dim == -1 else got != dim for got, dim in zip(shape[1:], spec.shape, strict=True)
         ):
             expected = ", ".join(["batch", *(f"1..{spec.max_length}" if dim == -1 else str(dim) for dim in spec.shape)])
             bound = "" if spec.fixed else "; `maxLength` in the manifest is the upper bound"
             raise bad_request(
-                f"{path}.shape: expected [{expected}] for input '{spec.name}', got {_format_value(shape)}{bound}"
+                f"{path}.shape: expected [{expected}] for input '{spec.name}', got {_format_value(list(shape))}{bound}"
             )
         if shape[0] > self._max_rows:
             raise bad_request(
-                f"{path}.shape: at most {self._max_rows} rows a request, got {shape[0]}; send several requests"
+                f"{path}.shape: expected at most {self._max_rows} rows, got {shape[0]}; send several requests"
             )
-        return tuple(shape)
+        return shape
 
     def _parse_outputs(self, document: dict[str, Any], parameters: dict[str, Any]) -> tuple[RequestedOutput, ...]:
         all_binary = _get_flag(parameters, "binary_data_output")
@@ -341,7 +438,7 @@ class RequestParser:
         if requested is not None and not isinstance(requested, list):
             raise bad_request(f"outputs: expected an array of outputs, got {_describe_type(requested)}")
         if requested and len(requested) > (maximum := len(self._outputs) * (1 + len(self._members)) + len(SIGNALS)):
-            raise bad_request(f"outputs: there are {maximum} at most, members' own included, got {len(requested)}")
+            raise bad_request(f"outputs: expected at most {maximum}, including member outputs, got {len(requested)}")
         if requested:
             choices = [self._output(item, all_binary, f"outputs[{i}]") for i, item in enumerate(requested)]
         else:
@@ -369,9 +466,9 @@ class RequestParser:
         if not isinstance(name, str):
             raise bad_request(f"{path}.name: expected the name of an output, got {_format_value(name)}")
         if top_k and name.partition("@")[0] in self._texts:
-            raise bad_request(f"{path}.parameters.classification: '{name}' is text already; leave it out")
+            raise bad_request(f"{path}.parameters.classification: '{name}' is a text output; remove the parameter")
         if region_slice and top_k:
-            raise bad_request(f"{path}.parameters.classification: classes do not go into shared memory")
+            raise bad_request(f"{path}.parameters.classification: cannot be combined with shared memory")
         if name in self._outputs:
             return RequestedOutput(name, binary, self._outputs[name], region_slice=region_slice, top_k=top_k)
         output, _, member = name.rpartition("@")
@@ -393,7 +490,7 @@ class RequestParser:
         deadline = _get_number(parameters, "deadline", "milliseconds", _HOUR_US / 1e3)
         members = _get_integer(parameters, "min_members", 1, len(self._members))
         if self._needs_all_members and (members or deadline):
-            raise bad_request(f"parameters: rule {self._rule} needs every member; leave out min_members and deadline")
+            raise bad_request(f"parameters: rule {self._rule} needs every member; remove min_members and deadline")
         if self._quorum is None and (members is None) != (deadline is None):
             absent = "deadline (milliseconds)" if deadline is None else "min_members"
             raise bad_request(f"parameters: a quorum needs min_members and deadline; add {absent}")
@@ -415,23 +512,40 @@ def is_gzip(raw: bytes | bytearray | memoryview) -> bool:
 
 def undeclared_gzip() -> RequestError:
     """Return the 400 error for a gzip body without a Content-Encoding header."""
-    return bad_request("the request is in gzip; say so in the header `Content-Encoding: gzip`")
+    return bad_request("the body is gzip-compressed; add the header `Content-Encoding: gzip`")
 
 
-def read_json(raw: bytes | bytearray | memoryview) -> object:
-    """Parse a request body as JSON.
+def read_json(raw: bytes | bytearray | memoryview, max_arrays: int | None = MAX_ARRAYS) -> object:
+    """Parse a request body as JSON; see `load_json`.
 
     Raises:
         RequestError: 400 if it is invalid.
     """
     try:
-        return load_json(raw)
+        return load_json(raw, max_arrays)
     except orjson.JSONDecodeError as error:
         if is_gzip(raw):
             raise undeclared_gzip() from None
         raise bad_request(f"the request is not valid JSON: {error}") from None
     except ValueError as error:
         raise bad_request(f"the request: {error}") from None
+
+
+def _parse_shape(tensor: dict[str, Any], path: str) -> tuple[int, ...]:
+    shape = tensor.get("shape")
+    if not isinstance(shape, list) or not shape or any(type(dim) is not int or dim < 1 for dim in shape):
+        raise bad_request(
+            f"{path}.shape: expected an array of positive integers, the batch first, got {_format_value(shape)}"
+        )
+    return tuple(shape)
+
+
+def _parse_query_value(text: str) -> object:
+    """Parse a query parameter as a JSON value, or else keep it as text."""
+    try:
+        return orjson.loads(text.lower())
+    except orjson.JSONDecodeError:
+        return text
 
 
 def _parse_data(tensor: dict[str, Any], spec: TensorSpec, count: int, path: str) -> NDArray[Any]:

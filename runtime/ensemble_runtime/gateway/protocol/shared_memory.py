@@ -63,7 +63,7 @@ class SharedMemoryRegistry:
         """`table` shares the registrations between gateways. It is None if there is only one."""
         self._enabled = enabled
         self._table = table
-        self._edition = 0
+        self._version = 0
         self._regions: dict[str, _Region] = {}
         self._files: dict[str, _OpenFile] = {}
         """The regions that this gateway has opened."""
@@ -75,15 +75,15 @@ class SharedMemoryRegistry:
             RequestError: The object is missing or too small, or the name is in use.
         """
         if not self._enabled:
-            raise bad_request("shared memory is switched off: serving.sharedMemory in the manifest")
+            raise bad_request("shared memory is disabled; set serving.sharedMemory in the manifest")
         with self._transaction():
             self._add(name, key, offset, byte_size)
 
     def _add(self, name: str, key: str, offset: int, byte_size: int) -> None:
         if name in self._regions:
-            raise bad_request(f"region '{name}' is registered already; unregister it first")
+            raise bad_request(f"region '{name}' is already registered; unregister it first")
         if len(self._regions) >= _MAX_REGIONS:
-            raise bad_request(f"{_MAX_REGIONS} regions are registered, the most that may be")
+            raise bad_request(f"the limit of {_MAX_REGIONS} regions is reached; unregister some")
         if not _KEY_PATTERN.fullmatch(key):
             raise bad_request(f"key: expected the name of a shared memory object, got '{key[:80]}'")
         file = _open_object(key)
@@ -118,7 +118,7 @@ class SharedMemoryRegistry:
         """
         file, at = self._locate(location)
         if os.preadv(file.fd, [into], at) != len(into):
-            raise bad_request(f"region '{location.region}' has become smaller")
+            raise bad_request(f"region '{location.region}' was truncated after its registration")
 
     def write(self, location: RegionSlice, data: memoryview) -> None:
         """Copy a tensor into its region.
@@ -129,10 +129,10 @@ class SharedMemoryRegistry:
         file, at = self._locate(location)
         if len(data) > location.size:
             raise bad_request(
-                f"region '{location.region}': {location.size} bytes are too few for an output of {len(data)}"
+                f"region '{location.region}': got {location.size} bytes, but the output needs {len(data)}"
             )
         if os.fstat(file.fd).st_size < at + len(data):  # a write would extend the file
-            raise bad_request(f"region '{location.region}' has become smaller")
+            raise bad_request(f"region '{location.region}' was truncated after its registration")
         os.pwrite(file.fd, data, at)
 
     def _get_region(self, name: str) -> _Region:
@@ -146,7 +146,8 @@ class SharedMemoryRegistry:
         region = self._get_region(location.region)
         if location.offset + location.size > region.byte_size:
             raise bad_request(
-                f"region '{location.region}' has {region.byte_size} bytes, asked for {location.offset + location.size}"
+                f"region '{location.region}' has {region.byte_size} bytes, but the tensor ends at "
+                f"{location.offset + location.size}"
             )
         return self._get_file(region), region.offset + location.offset
 
@@ -154,9 +155,7 @@ class SharedMemoryRegistry:
         if (file := self._files.get(region.name)) is None:
             file = _open_object(region.key)
             if os.fstat(file.fd).st_ino != region.inode:
-                raise bad_request(
-                    f"region '{region.name}': '{region.key[:80]}' is another object now; register it again"
-                )
+                raise bad_request(f"region '{region.name}': '{region.key[:80]}' was replaced; register it again")
             self._files[region.name] = file
         return file
 
@@ -179,18 +178,18 @@ class SharedMemoryRegistry:
                 for name in self._regions.keys() - before.keys():
                     self._files.pop(name, None)
                 self._regions = before
-                raise bad_request("the names of all registered regions are too long together; unregister some")
+                raise bad_request("the total length of the region names exceeds the limit; unregister some")
             self._table.write(document)
-            self._edition = self._table.version
+            self._version = self._table.version
 
     def _sync(self) -> None:
         """Load the changes that other gateways have made."""
-        if self._table is not None and self._table.version != self._edition:
+        if self._table is not None and self._table.version != self._version:
             with self._table.lock:
                 self._reload(self._table)
 
     def _reload(self, table: RegionRegistry) -> None:
-        if table.version == self._edition:
+        if table.version == self._version:
             return
         known, version = self._regions, table.version
         found = (_Region(**fields) for fields in orjson.loads(table.read() or b"[]"))
@@ -198,7 +197,7 @@ class SharedMemoryRegistry:
         for name, region in known.items():
             if self._regions.get(name) != region:
                 self._files.pop(name, None)
-        self._edition = version  # set last, because other threads also look up regions
+        self._version = version  # set last, because other threads also look up regions
 
 
 def _open_object(key: str) -> _OpenFile:

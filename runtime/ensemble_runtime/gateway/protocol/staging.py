@@ -1,44 +1,115 @@
-"""Inputs that cannot stream into the arena and are written once the body is complete.
+"""Inputs that cannot stream into the arena and are written once the body is complete, and checks of input values.
 
-These are JSON data, tensors in shared memory, and the datatypes that need decoding: BYTES and BF16. BOOL inputs are
-validated at the same point.
+These inputs are JSON data, columns, images, tensors in shared memory, and the datatypes that need decoding: BYTES and
+BF16.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
+from functools import cache
 
 import numpy as np
 
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.dispatch.port import Lease
 from ensemble_runtime.gateway.errors import bad_request
+from ensemble_runtime.gateway.protocol.columns import DISCARDED
 from ensemble_runtime.gateway.protocol.json_tensors import CHUNK_BYTES
 from ensemble_runtime.gateway.protocol.parser import InferRequest
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
 from ensemble_runtime.util.wire_elements import decode_texts_into, from_bf16, validate_texts
 
-_INLINE_COPY_BYTES = 1 << 22
+INLINE_COPY_BYTES = 1 << 22
 """Copying this many bytes takes about a millisecond."""
+_MAX_INLINE_PARTS = 256
+"""Casting this many columns takes about two milliseconds."""
+_MAX_SCAN_BYTES = 1024
+"""Up to this size, searching the bytes is faster than calling numpy."""
+_INFINITY_BYTES = {2: rb"\x00[\x7c\xfc]", 4: rb"\x80[\x7f\xff]", 8: rb"\xf0[\x7f\xff]"}
+"""The last two bytes of an infinity, by element size."""
+
+
+class InfinityCheck:
+    """Rejects infinite values in an ensemble's float inputs. NaN is allowed, since it denotes a missing value."""
+
+    def __init__(self, specs: Sequence[TensorSpec]) -> None:
+        self.inputs = tuple(
+            (index, spec, re.compile(_INFINITY_BYTES[spec.itemsize]).search)
+            for index, spec in enumerate(specs)
+            if spec.datatype.fractions
+        )
+        """The index, spec and byte search of each float input."""
+
+    def check(self, request: InferRequest, lease: Lease) -> None:
+        """Check the inputs in the arena.
+
+        Raises:
+            RequestError: 400 with the row and column of the first infinite value.
+        """
+        for index, spec, search in self.inputs:
+            raw = lease.input(index)
+            if len(raw) <= _MAX_SCAN_BYTES and search(raw) is None:
+                continue
+            if (is_infinite := np.isinf(np.frombuffer(raw, spec.numpy))).any():
+                row, *position = map(
+                    int, np.unravel_index(is_infinite.argmax(), (request.rows, *request.shapes[index]))
+                )
+                raise bad_request(
+                    f"inputs: '{spec.name}' is infinite in row {row}, {_describe_position(spec, request, position)}; "
+                    "expected a finite number, or NaN (null in JSON) for a missing value"
+                )
+
+
+def _describe_position(spec: TensorSpec, request: InferRequest, position: list[int]) -> str:
+    """Describe an element of a row by its column name, or else by its index."""
+    column = position[-1] if position else 0
+    names = spec.columns or [part.name for part in request.parts if len(request.shapes) == 1 and part.width == 1]
+    if len(position) > 1:
+        return f"element {position}" + (f", column '{spec.columns[column]}'" if spec.columns else "")
+    return f"column '{names[column]}'" if names else f"column {column}"
+
+
+@cache
+def _get_discard_buffer(bits: int) -> memoryview:
+    """Return a write-only buffer of 2**bits bytes, which all requests share, so ignored columns use no memory."""
+    return np.empty(1 << bits, np.uint8).data
 
 
 class StagedInputs:
     """The staged inputs of one request, and the lease that receives them."""
 
     def __init__(
-        self, specs: Sequence[TensorSpec], request: InferRequest, lease: Lease, regions: SharedMemoryRegistry
+        self,
+        specs: Sequence[TensorSpec],
+        request: InferRequest,
+        lease: Lease,
+        regions: SharedMemoryRegistry,
+        infinity: InfinityCheck,
     ) -> None:
         self._specs, self._request, self._lease, self._regions = specs, request, lease, regions
-        self._encoded: Mapping[int, bytearray] = {index: bytearray(size) for index, size in request.encoded_sizes}
+        self._infinity = infinity
+        sizes = request.encoded_sizes
+        self._encoded: Mapping[int, bytearray] = {index: bytearray(size) for index, size in sizes if index != DISCARDED}
+        self._discarded = [size for index, size in reversed(sizes) if index == DISCARDED] if request.parts else []
 
     @property
     def is_large(self) -> bool:
         """Whether `write` would block the event loop for more than a millisecond or two."""
+        if self._request.image is not None or len(self._request.parts) > _MAX_INLINE_PARTS:
+            return True
         encoded, rows = self._encoded.values(), map(self._lease.input, range(len(self._specs)))
-        return sum(map(len, encoded)) > CHUNK_BYTES or sum(map(len, rows)) > _INLINE_COPY_BYTES
+        return sum(map(len, encoded)) > CHUNK_BYTES or sum(map(len, rows)) > INLINE_COPY_BYTES
 
     def get_buffer(self, index: int) -> memoryview:
-        """Return the destination of an input's bytes: a staging buffer if it needs decoding, otherwise the arena."""
+        """Return the destination of a tensor's bytes: a staging buffer if it needs decoding, otherwise the arena.
+
+        Each call with `DISCARDED` returns the buffer for the next ignored column.
+        """
+        if index == DISCARDED:
+            size = self._discarded.pop()
+            return _get_discard_buffer(size.bit_length())[:size]
         return memoryview(self._encoded[index]) if index in self._encoded else self._lease.input(index)
 
     def write(self) -> None:
@@ -51,7 +122,13 @@ class StagedInputs:
             self.get_buffer(index)[:] = array.data.cast("B")
         for index, region_slice in self._request.shared_inputs:
             self._regions.read(region_slice, self.get_buffer(index))
-        for index, raw in self._encoded.items():
+        if (image := self._request.image) is not None:
+            np.frombuffer(self._lease.input(0), self._specs[0].numpy).reshape(image.shape)[:] = image.decode()
+        for part in self._request.parts:
+            spec = self._specs[part.index]
+            rows = np.frombuffer(self._lease.input(part.index), spec.numpy).reshape(self._request.rows, -1)
+            part.write(spec, rows, self._encoded)
+        for index, raw in () if self._request.parts else self._encoded.items():
             try:
                 self._convert(index, raw)
             except ValueError as error:
@@ -59,6 +136,7 @@ class StagedInputs:
         for index, spec in enumerate(self._specs):
             if spec.datatype is Datatype.BOOL and self._max_byte(index) > 1:
                 raise bad_request(f"inputs: the bytes of BOOL input '{spec.name}' must be 0 or 1")
+        self._infinity.check(self._request, self._lease)
 
     def _convert(self, index: int, raw: bytearray) -> None:
         spec = self._specs[index]

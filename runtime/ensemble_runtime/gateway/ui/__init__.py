@@ -1,17 +1,23 @@
-"""The web UI: a static page, and the status document that it polls every two seconds."""
+"""The web UI: a static page, the status document that it polls every two seconds, and its table reader."""
 
 from __future__ import annotations
 
 import re
 from base64 import b64encode
+from collections.abc import Sequence
 from functools import cache
 from hashlib import sha256
 from importlib.resources import files
+from time import monotonic
 from typing import Any
 
+from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.dispatch.port import CascadeStatus, Health
+from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.request import InferenceService
 from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS
+from ensemble_runtime.util.columns import map_columns, text_columns_for
+from ensemble_runtime.util.tables import DataError, decode_text, read_table
 
 
 @cache
@@ -31,6 +37,21 @@ def _csp_hash(text: str) -> str:
     return b64encode(sha256(text.encode()).digest()).decode()
 
 
+def read_first_row(raw: bytes, inputs: Sequence[TensorSpec]) -> dict[str, Any]:
+    """Read a table as `ensemblectl predict` does, and return its first row's values by input, and any warnings.
+
+    Raises:
+        RequestError: 400 if the table is malformed or does not match the inputs.
+    """
+    warnings: list[str] = []
+    try:
+        columns = read_table(decode_text(raw, "table"), "table", is_text=text_columns_for(inputs), warn=warnings.append)
+        arrays = map_columns(inputs, columns, warn=warnings.append)
+    except DataError as error:
+        raise bad_request(error.message) from None
+    return {"inputs": {name: array[:1].ravel().tolist() for name, array in arrays.items()}, "warnings": warnings}
+
+
 def build_status(service: InferenceService, health: Health) -> dict[str, Any]:
     """Return a compact document with the counters, the state of each cell, and recent errors."""
     counters, config = service.counters, service.config
@@ -44,6 +65,8 @@ def build_status(service: InferenceService, health: Health) -> dict[str, Any]:
         "partial": counters.partial,
         "failed": {reason.value: count for reason, count in counters.failed.items() if count},
         "latency": [[bound, count] for bound, count in zip(bounds, counters.buckets, strict=True) if count],
+        "latency_bounds": LATENCY_BOUNDS_SECONDS,
+        "history": service.history.get_intervals(monotonic()),
         "members": {
             member.name: [
                 member.rows,

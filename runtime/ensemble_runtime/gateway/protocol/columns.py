@@ -1,0 +1,197 @@
+"""Requests whose tensors are matched to the inputs by name and cast to their datatypes.
+
+These are requests with one tensor per column, as MLServer's pandas codec sends them, and all V1 requests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from math import prod
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.gateway.errors import bad_request
+from ensemble_runtime.gateway.protocol.json_tensors import decode_tensor
+from ensemble_runtime.util.columns import select_columns
+from ensemble_runtime.util.tables import DataError
+from ensemble_runtime.util.wire_elements import decode_texts_into, encoded_size_bounds, from_bf16, round_to_bf16
+
+DISCARDED = -1
+"""The buffer index of binary columns that no input reads."""
+
+
+@dataclass(frozen=True, slots=True)
+class Field:
+    """A column or a whole input, as the client sent it.
+
+    Attributes:
+        shape: The shape, with the batch dimension.
+        datatype: The declared datatype, or None for JSON numbers without one.
+        data: The parsed JSON values. Unused for a binary tensor.
+        size: The size of a binary tensor in bytes, or None for JSON.
+        problem: The error message if an input reads this field, such as for a key that some V1 instances lack.
+    """
+
+    shape: tuple[int, ...]
+    datatype: Datatype | None
+    data: object = None
+    size: int | None = None
+    problem: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class InputPart:
+    """A field and its place in an input.
+
+    Attributes:
+        name: The field's name.
+        index: The index of the input.
+        start: The field's first position within the flattened row.
+        width: The field's number of elements per row.
+        datatype: The datatype of `source`.
+        source: The decoded JSON values, or the index of the staging buffer that receives the binary tensor.
+    """
+
+    name: str
+    index: int
+    start: int
+    width: int
+    datatype: Datatype
+    source: NDArray[Any] | int
+
+    def write(self, spec: TensorSpec, rows: NDArray[Any], buffers: Mapping[int, bytearray]) -> None:
+        """Cast the values and write them into `rows`, the input as a matrix.
+
+        Raises:
+            RequestError: 400 if a value cannot be represented in the input's datatype.
+        """
+        raw = memoryview(buffers[self.source]) if isinstance(self.source, int) else self.source.data.cast("B")
+        values: NDArray[Any]
+        try:
+            if spec.text:
+                decode_texts_into(raw, values := np.empty(len(rows) * self.width, spec.numpy))
+            else:
+                values = from_bf16(raw) if self.datatype is Datatype.BF16 else np.frombuffer(raw, self.datatype.numpy)
+                values = _cast(values, spec.datatype, self.width)
+        except ValueError as error:
+            raise bad_request(f"inputs: '{self.name}': {error}") from None
+        rows[:, self.start : self.start + self.width] = values.reshape(len(rows), self.width)
+
+
+@dataclass(frozen=True, slots=True)
+class FieldMapping:
+    """The result of matching fields to inputs. The attributes correspond to those of `InferRequest`."""
+
+    rows: int
+    shapes: tuple[tuple[int, ...], ...]
+    parts: tuple[InputPart, ...]
+    binary: tuple[tuple[int, int], ...]
+    """The staging buffer and size of each binary field, in the order in which they follow the JSON."""
+    hint: str | None
+
+
+def map_fields(specs: Sequence[TensorSpec], fields: Mapping[str, Field], max_rows: int) -> FieldMapping:
+    """Match fields to inputs by the rules of `ensemblectl predict`. Fields that no input reads are not decoded.
+
+    Raises:
+        RequestError: 400 if columns are missing, or if a field has the wrong shape or values.
+    """
+    hints: list[str] = []
+    try:
+        if len(specs) == 1 and fields.keys() == {specs[0].name}:
+            selected = {specs[0].name: [specs[0].name]}
+        else:
+            selected = select_columns(specs, {name: _make_sample(x) for name, x in fields.items()}, warn=hints.append)
+    except DataError as error:
+        raise bad_request(f"inputs: {error.message.removeprefix('data: ')}"[:1000]) from None
+    used = dict.fromkeys(name for names in selected.values() for name in names)
+    for name in used:
+        if problem := fields[name].problem:
+            raise bad_request(problem)
+    first = next(iter(used))
+    rows = fields[first].shape[0]
+    if not 1 <= rows <= max_rows:
+        raise bad_request(f"inputs: got {rows} rows, expected 1 to {max_rows} per request")
+    if other := next((name for name in used if fields[name].shape[0] != rows), None):
+        raise bad_request(f"inputs: '{other}': got {fields[other].shape[0]} rows, expected {rows} as in '{first}'")
+    buffers = {name: len(specs) + position for position, name in enumerate(used)}
+    shapes, parts = [], []
+    for index, spec in enumerate(specs):
+        names = selected[spec.name]
+        shapes.append(_resolve_shape(spec, {name: fields[name].shape[1:] for name in names}))
+        for position, name in enumerate(names):
+            datatype, source = _read_field(name, fields[name], spec, buffers[name])
+            parts.append(InputPart(name, index, position, prod(fields[name].shape[1:]), datatype, source))
+    binary = tuple((buffers.get(name, DISCARDED), x.size) for name, x in fields.items() if x.size)
+    return FieldMapping(rows, tuple(shapes), tuple(parts), binary, "; ".join(hints)[:1000] or None)
+
+
+def _make_sample(field: Field) -> NDArray[Any]:
+    """Return an array with what `select_columns` inspects: whether a field is text, and whether it is a column."""
+    return np.full((1,) if prod(field.shape[1:]) == 1 else (1, 1), "text" if field.datatype is Datatype.BYTES else 0)
+
+
+def _resolve_shape(spec: TensorSpec, shapes: Mapping[str, tuple[int, ...]]) -> tuple[int, ...]:
+    """Return the row shape of an input that is read from fields of these row shapes."""
+    if all(prod(shape) == 1 for shape in shapes.values()):
+        found = tuple(len(shapes) if dim == -1 else dim for dim in spec.shape)
+        found = found if prod(found) == len(shapes) else (len(shapes),)
+    elif len(shapes) == 1:
+        (found,) = shapes.values()
+    else:
+        name = next(name for name, shape in shapes.items() if prod(shape) != 1)
+        raise bad_request(f"inputs: column '{name}': got {prod(shapes[name])} values per row, expected one")
+    if len(found) != len(spec.shape) or not all(
+        1 <= got <= spec.max_length if dim == -1 else got == dim for got, dim in zip(found, spec.shape, strict=True)
+    ):
+        expected = ", ".join(f"1..{spec.max_length}" if dim == -1 else str(dim) for dim in spec.shape)
+        raise bad_request(
+            f"inputs: '{spec.name}': got rows of shape {list(found)}, expected [{expected}]; the outermost array lists "
+            "the rows"
+        )
+    return found
+
+
+def _read_field(name: str, field: Field, spec: TensorSpec, buffer: int) -> tuple[Datatype, NDArray[Any] | int]:
+    """Decode a JSON field, or check the size of a binary one. Return the `datatype` and `source` of its part."""
+    count, datatype = prod(field.shape), field.datatype
+    if spec.text != (datatype is Datatype.BYTES):
+        found, expected = ("numbers", "text") if spec.text else ("text", "numbers")
+        raise bad_request(f"inputs: '{name}': got {found}, expected {expected}")
+    if field.size is not None and datatype is not None:
+        size = count * (2 if datatype is Datatype.BF16 else datatype.itemsize)
+        minimum, maximum = encoded_size_bounds(spec, count) if spec.text else (size, size)
+        if not minimum <= field.size <= maximum:
+            expected = f"{minimum} to {maximum}" if spec.text else str(size)
+            raise bad_request(f"inputs: '{name}': got {field.size} bytes of binary data, expected {expected}")
+        return datatype, buffer
+    if datatype is None and not spec.datatype.fractions:
+        with suppress(ValueError):  # integers above 2**53 would lose digits as FP64
+            return spec.datatype, decode_tensor(field.data, spec.datatype, count)
+    if datatype is None or datatype.fractions:
+        datatype = Datatype.FP64
+    try:
+        return datatype, decode_tensor(field.data, datatype, count, spec.itemsize)
+    except ValueError as error:
+        raise bad_request(f"inputs: '{name}': {error}") from None
+
+
+def _cast(values: NDArray[Any], datatype: Datatype, width: int) -> NDArray[Any]:
+    """Cast values to `datatype`. Floats may be rounded, while integers must stay exact.
+
+    Raises:
+        ValueError: A value cannot be represented.
+    """
+    with np.errstate(all="ignore"):
+        cast: NDArray[Any] = (values.view(np.uint8) != 0 if values.dtype.kind == "b" else values).astype(datatype.numpy)
+        cast = round_to_bf16(cast) if datatype is Datatype.BF16 else cast
+        is_wrong = np.isinf(cast) & ~np.isinf(values) if datatype.fractions else cast != values
+    if is_wrong.any():
+        at = int(is_wrong.argmax())
+        raise ValueError(f"got {values[at]} in row {at // width}, expected a value that {datatype} can represent")
+    return cast

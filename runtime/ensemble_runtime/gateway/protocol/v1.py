@@ -1,0 +1,126 @@
+"""The JSON formats of KServe's V1 protocol, which is TensorFlow Serving's predict API.
+
+The row format has `instances` and is answered with `predictions`. The columnar format has `inputs` and is answered with
+`outputs`. Neither declares datatypes or shapes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import prod
+from typing import Any
+
+import numpy as np
+import orjson
+from numpy.typing import NDArray
+
+from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.gateway.errors import bad_request
+from ensemble_runtime.gateway.protocol.columns import Field
+from ensemble_runtime.gateway.protocol.json_tensors import DeferredArray
+from ensemble_runtime.gateway.response import CHUNK_ELEMENTS
+
+
+def read_fields(document: Mapping[str, Any], specs: Sequence[TensorSpec], max_rows: int) -> dict[str, Field]:
+    """Return the tensors of a request by name.
+
+    Raises:
+        RequestError: 400 if the request is in neither format.
+    """
+    if ("instances" in document) == ("inputs" in document):
+        raise bad_request('instances: expected {"instances": [ROW, ...]}, or else {"inputs": {NAME: TENSOR, ...}}')
+    key = "instances" if "instances" in document else "inputs"
+    value = document[key]
+    if isinstance(value, dict) and key == "inputs":
+        return {name: _describe_field(data) for name, data in value.items()}
+    if not isinstance(value, (list, DeferredArray)) or value == []:
+        raise bad_request(f"{key}: expected an array with at least one row")
+    if isinstance(value, list) and isinstance(value[0], dict):
+        if key == "inputs":
+            raise bad_request("inputs: got objects; send V2 tensors to /v2/models/NAME/infer, or rows as `instances`")
+        return _transpose_instances(value, max_rows)
+    if len(specs) > 1:
+        raise bad_request(f"{key}: expected objects with the keys {', '.join(spec.name for spec in specs)}")
+    return {specs[0].name: _describe_field(value)}
+
+
+def _transpose_instances(instances: list[Any], max_rows: int) -> dict[str, Field]:
+    """Collect each key's values. A key that some instances lack is an error only if an input reads it."""
+    if len(instances) > max_rows:
+        raise bad_request(f"instances: got {len(instances)} rows, expected at most {max_rows}; send several requests")
+    columns: dict[str, list[Any]] = {}
+    for row, instance in enumerate(instances):
+        if not isinstance(instance, dict):
+            raise bad_request(f"instances[{row}]: expected an object, like the first instance")
+        for name, value in instance.items():
+            columns.setdefault(name, []).append(value)
+    fields = {}
+    for name, values in columns.items():
+        problem = None
+        if len(values) < len(instances):
+            row = next(row for row, instance in enumerate(instances) if name not in instance)
+            problem = f"instances[{row}]: missing column '{name[:80]}'; use null for a missing value"
+        fields[name] = _describe_field(values, problem)
+    return fields
+
+
+def _describe_field(data: object, problem: str | None = None) -> Field:
+    """Infer a tensor's shape and type from its first elements. Decoding checks the others."""
+    shape, first = [], data
+    while isinstance(first, list):
+        shape.append(len(first))
+        first = next((value for value in first if value is not None), None)
+    if isinstance(first, DeferredArray):
+        inner, first = first.inspect()
+        shape += inner
+    datatype = Datatype.BYTES if isinstance(first, str) else Datatype.BOOL if isinstance(first, bool) else None
+    return Field(tuple(shape or (1,)), datatype, data if shape else [data], problem=problem)
+
+
+def encode_predictions(key: str, outputs: Mapping[str, NDArray[Any]], extra: Mapping[str, Any]) -> list[bytes]:
+    """Serialize a response in parts. A single output is returned without its name, as in TensorFlow Serving.
+
+    Args:
+        key: `predictions` for the row format, or `outputs` for the columnar one.
+        outputs: The tensors by name.
+        extra: Further members of the response object.
+    """
+    parts = [b'{"%b":' % key.encode()]
+    if len(outputs) == 1:
+        _append_array(parts, *outputs.values())
+    elif key == "outputs":
+        _append_object(parts, outputs)
+    else:
+        for row in range(len(next(iter(outputs.values())))):
+            parts.append(b"," if row else b"[")
+            _append_object(parts, {name: array[row, ...] for name, array in outputs.items()})
+        parts.append(b"]")
+    return [*parts, b"," + orjson.dumps(extra)[1:] if extra else b"}"]
+
+
+def _append_object(parts: list[bytes], arrays: Mapping[str, NDArray[Any]]) -> None:
+    for position, (name, array) in enumerate(arrays.items()):
+        parts.append(b"%b%b:" % (b"," if position else b"{", orjson.dumps(name)))
+        _append_array(parts, array)
+    parts.append(b"}")
+
+
+def _append_array(parts: list[bytes], array: NDArray[Any]) -> None:
+    """Serialize a nested array in chunks, each of which holds the GIL for a millisecond or two."""
+    if array.size <= CHUNK_ELEMENTS:
+        parts.append(_dump(array) if array.ndim else _dump(array[None])[1:-1])
+        return
+    step = CHUNK_ELEMENTS // prod(array.shape[1:])
+    for at in range(0, len(array), step or 1):
+        parts.append(b"," if at else b"[")
+        if step:
+            parts.append(_dump(array[at : at + step])[1:-1])
+        else:
+            _append_array(parts, array[at])
+    parts.append(b"]")
+
+
+def _dump(array: NDArray[Any]) -> bytes:
+    if array.dtype.kind == "S":
+        return orjson.dumps(array.tolist(), default=bytes.decode)
+    return orjson.dumps(np.ascontiguousarray(array), option=orjson.OPT_SERIALIZE_NUMPY)
