@@ -43,7 +43,7 @@ spec:
                 oldSelf.precision && has(self.partition) == has(oldSelf.partition) && (!has(self.partition) || self.partition
                 == oldSelf.partition) && has(self.rowBytes) == has(oldSelf.rowBytes) && (!has(self.rowBytes) || self.rowBytes
                 == oldSelf.rowBytes)
-              message: 'what was measured, and on what, cannot change: it would be another measurement; make another ModelProfile'
+              message: the model, device type and settings of a measurement cannot change; create another ModelProfile
               reason: FieldValueInvalid
             properties:
               model:

@@ -48,29 +48,30 @@ spec:
               message: all weights are 0; the rule needs a positive one on a member that is combined
               reason: FieldValueInvalid
               fieldPath: .members
-            - rule: '!(self.combination.rule in [''Stacking'']) || self.outputs.size() == 1'
-              message: Stacking gives one output, expected no more
+            - rule: '!(self.combination.rule in [''Stacking'']) || self.outputs.filter(o, !has(o.of)).size() == 1'
+              message: Stacking gives one output, apart from derived labels
               reason: FieldValueInvalid
               fieldPath: .combination.rule
             - rule: '!(self.combination.rule in [''Stacking'']) || self.outputs.all(o, (o.shape.size() == 0 ? 1 : o.shape[o.shape.size()
                 - 1]) != -1)'
-              message: rule Stacking puts the members' values side by side along the last dimension; expected one that is
-                not variable
+              message: rule Stacking concatenates the members' values along the last dimension; expected a fixed size
               reason: FieldValueInvalid
               fieldPath: .outputs
             - rule: 'self.combination.predictions == ''Values'' || (self.combination.predictions == ''Probabilities'' && !(self.combination.rule
-                in [''HardVote'', ''Median'', ''TrimmedMean'', ''GeometricMean'', ''Maximum''])) || self.outputs.all(o, has(o.rule)
-                || !o.datatype.startsWith(''FP'') || (o.shape.size() == 0 ? 1 : o.shape[o.shape.size() - 1]) != 1)'
+                in [''HardVote'', ''Median'', ''TrimmedMean'', ''GeometricMean'', ''Maximum'', ''Minimum''])) || self.outputs.all(o,
+                has(o.rule) || has(o.kind) || !o.datatype.startsWith(''FP'') || (o.shape.size() == 0 ? 1 : o.shape[o.shape.size()
+                - 1]) != 1)'
               message: 'the rule works along the classes; expected a last dimension of 2 or more. For plain numbers set combination.predictions:
                 Values'
               reason: FieldValueInvalid
               fieldPath: .outputs
             - rule: '!has(self.serving.quorum) || self.serving.quorum.minMembers <= self.members.filter(m, !m.shadow).size()'
-              message: expected at most as many as there are members that are combined
+              message: expected at most the number of members that are not shadows
               reason: FieldValueInvalid
               fieldPath: .serving.quorum.minMembers
-            - rule: '!has(self.serving.quorum) || !(self.combination.rule in [''Stacking''])'
-              message: rule Stacking needs the values of every member; remove the quorum, or choose another rule
+            - rule: '!has(self.serving.quorum) || !(self.combination.rule in [''Stacking'', ''Concatenate''])'
+              message: rule Stacking or Concatenate needs the values of every member; remove the quorum, or choose another
+                rule
               reason: FieldValueInvalid
               fieldPath: .serving.quorum
             - rule: 'self.members.all(m, m.deviceKinds.exists(k, k in (has(self.devices.kinds) ? self.devices.kinds : self.devices.simulated.size()
@@ -79,17 +80,17 @@ spec:
               reason: FieldValueInvalid
               fieldPath: .members
             - rule: self.inputs.all(t, t.shape.all(d, d > 0)) || self.members.all(m, !has(m.partition))
-              message: '`partition`: no member can be split whose inputs have variable dimensions; remove it, or fix the shapes'
+              message: '`partition`: a member with variable input dimensions cannot be split; remove it, or fix the shapes'
               reason: FieldValueInvalid
               fieldPath: .members
             - rule: self.inputs.map(t, t.name) == oldSelf.inputs.map(t, t.name) && self.inputs.all(t, oldSelf.inputs.exists(o,
                 o.name == t.name && o.datatype == t.datatype && o.shape == t.shape))
-              message: 'names, datatypes and shapes cannot change: clients of the endpoint would break; make another ensemble'
+              message: 'names, datatypes and shapes cannot change: clients of the endpoint would break; create another ensemble'
               reason: FieldValueInvalid
               fieldPath: .inputs
             - rule: self.outputs.map(t, t.name) == oldSelf.outputs.map(t, t.name) && self.outputs.all(t, oldSelf.outputs.exists(o,
                 o.name == t.name && o.datatype == t.datatype && o.shape == t.shape))
-              message: 'names, datatypes and shapes cannot change: clients of the endpoint would break; make another ensemble'
+              message: 'names, datatypes and shapes cannot change: clients of the endpoint would break; create another ensemble'
               reason: FieldValueInvalid
               fieldPath: .outputs
             properties:
@@ -110,7 +111,7 @@ spec:
                     reason: FieldValueInvalid
                     fieldPath: .partition
                   - rule: self.model.format != 'Tokenizer'
-                    message: a tokenizer predicts nothing; it belongs into `prepare`
+                    message: a tokenizer is not a model; move it to `prepare`
                     reason: FieldValueInvalid
                     fieldPath: .model.format
                   - rule: '!has(self.prepare) || self.prepare.format in [''ONNX'', ''Tokenizer'']'
@@ -127,7 +128,7 @@ spec:
                     fieldPath: .partition
                   - rule: '!has(self.prepare) || !has(self.prepare.secretName) || !has(self.model.secretName) || self.prepare.secretName
                       == self.model.secretName'
-                    message: expected that of `model`; one Secret can hold the keys of both
+                    message: expected the same as `model.secretName`; one Secret can hold the keys of both
                     reason: FieldValueInvalid
                     fieldPath: .prepare.secretName
                   properties:
@@ -240,7 +241,7 @@ spec:
                       maxProperties: 64
                       type: object
                     predictions:
-                      description: This member's kind of output, if it differs from `combination.predictions`.
+                      description: Whether this member returns Logits or Probabilities, if it differs from the others.
                       enum:
                       - Probabilities
                       - Logits
@@ -258,6 +259,62 @@ spec:
                     rowsInteract:
                       default: false
                       description: Allow batching even if a row's output depends on other rows in the batch.
+                      type: boolean
+                    columns:
+                      description: 'The columns that the model takes, in its order. An input without `columns` is listed by
+                        its name. Default: all.'
+                      maxItems: 65536
+                      minItems: 1
+                      type: array
+                      items:
+                        maxLength: 256
+                        minLength: 1
+                        type: string
+                    detection:
+                      description: This member's detection settings, which replace the output's.
+                      type: object
+                      properties:
+                        layout:
+                          description: 'Boxes (default): rows of box, score and class after NMS. YOLOv5, YOLOv8: the raw head.
+                            DETR, DeformableDETR: `logits` and `pred_boxes`. Torchvision: `boxes`, `labels` and `scores`.'
+                          enum:
+                          - Boxes
+                          - YOLOv5
+                          - YOLOv8
+                          - DETR
+                          - DeformableDETR
+                          - Torchvision
+                          type: string
+                        boxFormat:
+                          description: 'The model''s box format. Default: CXCYWH for YOLO and DETR, else XYXY.'
+                          enum:
+                          - XYXY
+                          - XYWH
+                          - CXCYWH
+                          type: string
+                        scoreThreshold:
+                          description: 'A member''s boxes with a lower score are dropped. Default: 0.25 for YOLO, 0.5 for
+                            DETR, else 0.'
+                          maximum: 1
+                          minimum: 0
+                          type: number
+                        nmsThreshold:
+                          description: 'IoU threshold of the NMS that is applied to a raw YOLO head. Default: 0.7.'
+                          exclusiveMinimum: true
+                          maximum: 1
+                          minimum: 0
+                          type: number
+                        imageSize:
+                          description: Height and width by which relative coordinates (0 to 1) are scaled to pixels.
+                          maxItems: 2
+                          minItems: 2
+                          type: array
+                          items:
+                            maximum: 1048576
+                            minimum: 1
+                            type: integer
+                    dropout:
+                      description: Keep a torch model's dropout on (MC dropout). By default it is switched off.
                       type: boolean
                     prepare:
                       description: 'A preprocessing step that runs before the model on the same device: an ONNX graph (e.g.
@@ -349,7 +406,7 @@ spec:
                   - name
                   - model
               inputs:
-                description: Input tensors of every member.
+                description: Input tensors of the ensemble.
                 maxItems: 64
                 minItems: 1
                 type: array
@@ -361,7 +418,7 @@ spec:
                   type: object
                   x-kubernetes-validations:
                   - rule: self.shape.all(d, d != 0)
-                    message: a dimension of 0 holds nothing; expected a positive size, or -1 for variable
+                    message: a dimension is 0; expected a positive size, or -1 for variable
                     reason: FieldValueInvalid
                     fieldPath: .shape
                   properties:
@@ -423,19 +480,136 @@ spec:
                       type: string
                     classes:
                       default: []
-                      description: For an output, the class names along its last dimension, which clients can query.
+                      description: For an output, the class names along its class axis, which clients can query.
                       maxItems: 65536
                       type: array
                       items:
                         maxLength: 256
                         minLength: 1
                         type: string
+                    columns:
+                      description: For an input, the column names along its last dimension.
+                      maxItems: 65536
+                      minItems: 1
+                      type: array
+                      items:
+                        maxLength: 256
+                        minLength: 1
+                        type: string
+                    kind:
+                      description: For an output, its meaning. Without it, `combination.predictions` applies, with classes
+                        on the last axis.
+                      enum:
+                      - MultiClass
+                      - Binary
+                      - MultiLabel
+                      - Regression
+                      - MeanVariance
+                      - Variance
+                      - Quantiles
+                      - Segmentation
+                      - Detection
+                      - Embedding
+                      - Label
+                      - Uncertainty
+                      type: string
+                    predictions:
+                      description: 'With `kind`: whether the models return Logits or Probabilities, or Values for label masks.
+                        Default: `combination.predictions`.'
+                      enum:
+                      - Probabilities
+                      - Logits
+                      - Values
+                      type: string
+                    axis:
+                      description: 'The position in `shape` of the classes, the quantiles, or the mean and variance. Default:
+                        0 for Segmentation, otherwise the last.'
+                      exclusiveMaximum: true
+                      maximum: 8
+                      minimum: -8
+                      type: integer
+                    of:
+                      description: For Label and Uncertainty, the output from which it is derived. For Variance, the output
+                        with the mean.
+                      maxLength: 128
+                      pattern: ^[A-Za-z0-9_.:/-]+$
+                      type: string
+                    threshold:
+                      description: 'For the Label of a binary or multi-label output, the probability above which it is positive.
+                        Default: 0.5.'
+                      exclusiveMaximum: true
+                      exclusiveMinimum: true
+                      maximum: 1
+                      minimum: 0
+                      type: number
+                    spread:
+                      description: 'For Variance and MeanVariance, the encoding of the variance. Default: Variance.'
+                      enum:
+                      - Variance
+                      - StdDev
+                      - LogVariance
+                      - LogStdDev
+                      type: string
+                    quantiles:
+                      description: For Quantiles, the level of each entry along `axis`.
+                      maxItems: 1024
+                      minItems: 1
+                      type: array
+                      items:
+                        exclusiveMaximum: true
+                        exclusiveMinimum: true
+                        maximum: 1
+                        minimum: 0
+                        type: number
+                    detection:
+                      description: For Detection, how the members' outputs are decoded.
+                      type: object
+                      properties:
+                        layout:
+                          description: 'Boxes (default): rows of box, score and class after NMS. YOLOv5, YOLOv8: the raw head.
+                            DETR, DeformableDETR: `logits` and `pred_boxes`. Torchvision: `boxes`, `labels` and `scores`.'
+                          enum:
+                          - Boxes
+                          - YOLOv5
+                          - YOLOv8
+                          - DETR
+                          - DeformableDETR
+                          - Torchvision
+                          type: string
+                        boxFormat:
+                          description: 'The model''s box format. Default: CXCYWH for YOLO and DETR, else XYXY.'
+                          enum:
+                          - XYXY
+                          - XYWH
+                          - CXCYWH
+                          type: string
+                        scoreThreshold:
+                          description: 'A member''s boxes with a lower score are dropped. Default: 0.25 for YOLO, 0.5 for
+                            DETR, else 0.'
+                          maximum: 1
+                          minimum: 0
+                          type: number
+                        nmsThreshold:
+                          description: 'IoU threshold of the NMS that is applied to a raw YOLO head. Default: 0.7.'
+                          exclusiveMinimum: true
+                          maximum: 1
+                          minimum: 0
+                          type: number
+                        imageSize:
+                          description: Height and width by which relative coordinates (0 to 1) are scaled to pixels.
+                          maxItems: 2
+                          minItems: 2
+                          type: array
+                          items:
+                            maximum: 1048576
+                            minimum: 1
+                            type: integer
                   required:
                   - name
                   - datatype
                   - shape
               outputs:
-                description: Output tensors of every member.
+                description: Output tensors of the ensemble.
                 maxItems: 64
                 minItems: 1
                 type: array
@@ -447,7 +621,7 @@ spec:
                   type: object
                   x-kubernetes-validations:
                   - rule: self.shape.all(d, d != 0)
-                    message: a dimension of 0 holds nothing; expected a positive size, or -1 for variable
+                    message: a dimension is 0; expected a positive size, or -1 for variable
                     reason: FieldValueInvalid
                     fieldPath: .shape
                   properties:
@@ -509,13 +683,130 @@ spec:
                       type: string
                     classes:
                       default: []
-                      description: For an output, the class names along its last dimension, which clients can query.
+                      description: For an output, the class names along its class axis, which clients can query.
                       maxItems: 65536
                       type: array
                       items:
                         maxLength: 256
                         minLength: 1
                         type: string
+                    columns:
+                      description: For an input, the column names along its last dimension.
+                      maxItems: 65536
+                      minItems: 1
+                      type: array
+                      items:
+                        maxLength: 256
+                        minLength: 1
+                        type: string
+                    kind:
+                      description: For an output, its meaning. Without it, `combination.predictions` applies, with classes
+                        on the last axis.
+                      enum:
+                      - MultiClass
+                      - Binary
+                      - MultiLabel
+                      - Regression
+                      - MeanVariance
+                      - Variance
+                      - Quantiles
+                      - Segmentation
+                      - Detection
+                      - Embedding
+                      - Label
+                      - Uncertainty
+                      type: string
+                    predictions:
+                      description: 'With `kind`: whether the models return Logits or Probabilities, or Values for label masks.
+                        Default: `combination.predictions`.'
+                      enum:
+                      - Probabilities
+                      - Logits
+                      - Values
+                      type: string
+                    axis:
+                      description: 'The position in `shape` of the classes, the quantiles, or the mean and variance. Default:
+                        0 for Segmentation, otherwise the last.'
+                      exclusiveMaximum: true
+                      maximum: 8
+                      minimum: -8
+                      type: integer
+                    of:
+                      description: For Label and Uncertainty, the output from which it is derived. For Variance, the output
+                        with the mean.
+                      maxLength: 128
+                      pattern: ^[A-Za-z0-9_.:/-]+$
+                      type: string
+                    threshold:
+                      description: 'For the Label of a binary or multi-label output, the probability above which it is positive.
+                        Default: 0.5.'
+                      exclusiveMaximum: true
+                      exclusiveMinimum: true
+                      maximum: 1
+                      minimum: 0
+                      type: number
+                    spread:
+                      description: 'For Variance and MeanVariance, the encoding of the variance. Default: Variance.'
+                      enum:
+                      - Variance
+                      - StdDev
+                      - LogVariance
+                      - LogStdDev
+                      type: string
+                    quantiles:
+                      description: For Quantiles, the level of each entry along `axis`.
+                      maxItems: 1024
+                      minItems: 1
+                      type: array
+                      items:
+                        exclusiveMaximum: true
+                        exclusiveMinimum: true
+                        maximum: 1
+                        minimum: 0
+                        type: number
+                    detection:
+                      description: For Detection, how the members' outputs are decoded.
+                      type: object
+                      properties:
+                        layout:
+                          description: 'Boxes (default): rows of box, score and class after NMS. YOLOv5, YOLOv8: the raw head.
+                            DETR, DeformableDETR: `logits` and `pred_boxes`. Torchvision: `boxes`, `labels` and `scores`.'
+                          enum:
+                          - Boxes
+                          - YOLOv5
+                          - YOLOv8
+                          - DETR
+                          - DeformableDETR
+                          - Torchvision
+                          type: string
+                        boxFormat:
+                          description: 'The model''s box format. Default: CXCYWH for YOLO and DETR, else XYXY.'
+                          enum:
+                          - XYXY
+                          - XYWH
+                          - CXCYWH
+                          type: string
+                        scoreThreshold:
+                          description: 'A member''s boxes with a lower score are dropped. Default: 0.25 for YOLO, 0.5 for
+                            DETR, else 0.'
+                          maximum: 1
+                          minimum: 0
+                          type: number
+                        nmsThreshold:
+                          description: 'IoU threshold of the NMS that is applied to a raw YOLO head. Default: 0.7.'
+                          exclusiveMinimum: true
+                          maximum: 1
+                          minimum: 0
+                          type: number
+                        imageSize:
+                          description: Height and width by which relative coordinates (0 to 1) are scaled to pixels.
+                          maxItems: 2
+                          minItems: 2
+                          type: array
+                          items:
+                            maximum: 1048576
+                            minimum: 1
+                            type: integer
                   required:
                   - name
                   - datatype
@@ -530,25 +821,26 @@ spec:
                   reason: FieldValueRequired
                   fieldPath: .model
                 - rule: '!has(self.model) || !(self.rule in [''Mean'', ''WeightedMean'', ''SoftVote'', ''HardVote'', ''Median'',
-                    ''TrimmedMean'', ''GeometricMean'', ''Maximum''])'
+                    ''TrimmedMean'', ''GeometricMean'', ''Maximum'', ''Minimum'', ''Concatenate'', ''WeightedBoxesFusion'',
+                    ''NMS''])'
                   message: only rule Stacking takes a model
                   reason: FieldValueInvalid
                   fieldPath: .model
                 - rule: '!has(self.model) || !has(self.model.secretName) || has(self.model.sha256)'
-                  message: missing; what is fetched with a Secret is found again by its digest
+                  message: missing; it is required for a model that is fetched with a Secret
                   reason: FieldValueRequired
                   fieldPath: .model.sha256
                 properties:
                   rule:
                     default: Mean
                     description: 'Combination rule: Mean, WeightedMean, SoftVote, HardVote, Median, TrimmedMean, GeometricMean,
-                      Maximum, Stacking, or the name of a plug-in.'
+                      Maximum, Minimum, Stacking, Concatenate, WeightedBoxesFusion, NMS, or the name of a plug-in.'
                     maxLength: 63
                     pattern: ^[A-Za-z][A-Za-z0-9]*$
                     type: string
                   predictions:
                     default: Probabilities
-                    description: Kind of the members' outputs. Logits get a softmax per member.
+                    description: Default form of the members' outputs. Logits are converted per member.
                     enum:
                     - Probabilities
                     - Logits
@@ -563,6 +855,13 @@ spec:
                     - rule: self < 0.5
                       message: expected less than 0.5
                       reason: FieldValueInvalid
+                  iouThreshold:
+                    description: 'For WeightedBoxesFusion and NMS: the IoU above which two boxes show one object. Default:
+                      0.55.'
+                    exclusiveMinimum: true
+                    maximum: 1
+                    minimum: 0
+                    type: number
                   model:
                     description: 'For Stacking: the model that combines the members'' outputs.'
                     type: object
@@ -715,11 +1014,11 @@ spec:
                   reason: FieldValueRequired
                   fieldPath: .p99Ms
                 - rule: '!has(self.rate) || !(self.goal in [''Throughput'', ''Goodput''])'
-                  message: this goal makes no use of it; remove it, or choose another goal
+                  message: this goal does not use it; remove it, or choose another goal
                   reason: FieldValueInvalid
                   fieldPath: .rate
                 - rule: '!has(self.p99Ms) || !(self.goal in [''Throughput'', ''Latency''])'
-                  message: this goal makes no use of it; remove it, or choose another goal
+                  message: this goal does not use it; remove it, or choose another goal
                   reason: FieldValueInvalid
                   fieldPath: .p99Ms
                 properties:
@@ -736,7 +1035,8 @@ spec:
                     - LowestCost
                     type: string
                   rate:
-                    description: Arrival rate in rows per second. Required by Latency, FewestDevices and LowestCost.
+                    description: 'Arrival rate per replica, in rows per second: every replica is sized for it, so divide the
+                      total rate by `replicas`. Required by Latency, FewestDevices and LowestCost.'
                     exclusiveMinimum: true
                     maximum: 1000000000.0
                     minimum: 0
@@ -771,7 +1071,7 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - rule: '!has(self.quorum) || self.quorum.deadlineMs < self.timeoutMs'
-                  message: a quorum's deadlineMs is expected to be less than timeoutMs
+                  message: expected less than timeoutMs
                   reason: FieldValueInvalid
                   fieldPath: .quorum.deadlineMs
                 properties:
@@ -823,6 +1123,13 @@ spec:
                   drainMs:
                     default: 10000
                     description: Grace period for in-flight requests at shutdown.
+                    maximum: 3600000
+                    minimum: 0
+                    type: number
+                  maxConnectionAgeMs:
+                    description: 'Age at which a client connection is asked to reconnect (Connection: close, GOAWAY), with
+                      10% jitter, so that persistent clients reach new replicas. 0 disables it. Default: 30000 in a cluster,
+                      otherwise 0.'
                     maximum: 3600000
                     minimum: 0
                     type: number
@@ -950,7 +1257,7 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - rule: '!has(self.kinds) || (''Simulated'' in self.kinds) == (self.simulated.size() > 0)'
-                  message: Simulated belongs here exactly when `simulated` lists devices
+                  message: expected Simulated if and only if `simulated` lists devices
                   reason: FieldValueInvalid
                   fieldPath: .kinds
                 properties:
@@ -1048,6 +1355,12 @@ spec:
                 default: {}
                 description: How changes are rolled out.
                 type: object
+                x-kubernetes-validations:
+                - rule: '!has(self.maxSurge) || !has(self.maxUnavailable) || !(string(self.maxSurge) in [''0'', ''0%''] &&
+                    string(self.maxUnavailable) in [''0'', ''0%''])'
+                  message: got 0, expected more than 0 because maxSurge is 0
+                  reason: FieldValueInvalid
+                  fieldPath: .maxUnavailable
                 properties:
                   strategy:
                     default: RollingUpdate
@@ -1061,9 +1374,30 @@ spec:
                   progressTimeoutSeconds:
                     default: 900
                     description: If no pod becomes ready for this long, the rollout fails and the previous revision serves.
+                      A pod of a revision that has served before is replaced if it stays unready for this long.
                     maximum: 86400
                     minimum: 1
                     type: integer
+                  maxSurge:
+                    description: 'Maximum number of additional replicas during a rolling update or node drain: an integer,
+                      or a percentage of `replicas` that is rounded up. Default: as many as there are free devices for.'
+                    maximum: 1000
+                    minimum: 0
+                    pattern: ^(100|[1-9]?[0-9])%$
+                    x-kubernetes-int-or-string: true
+                  maxUnavailable:
+                    description: 'Maximum number of replicas that a rolling update takes down at once: an integer, or a percentage
+                      of `replicas` that is rounded down. Default: none if a spare device allows a surge, otherwise 25% and
+                      at least one.'
+                    maximum: 1000
+                    minimum: 0
+                    pattern: ^(100|[1-9]?[0-9])%$
+                    x-kubernetes-int-or-string: true
+                  mixRevisions:
+                    description: 'Whether the old and the new revision may both receive requests during a rollout. With false,
+                      the Service selects one revision at a time, which costs up to half of the replicas unless a full second
+                      set fits. Default: switch all at once if a full second set fits, otherwise mix.'
+                    type: boolean
                   replan:
                     default: WhenFree
                     description: 'WhenFree: if free devices would serve better, start a replanned replica there and delete
@@ -1072,6 +1406,24 @@ spec:
                     - Never
                     - WhenFree
                     type: string
+              service:
+                description: Type and annotations of the Service in a cluster. Changing them restarts no pod.
+                type: object
+                properties:
+                  type:
+                    description: 'The Service''s type. Default: ClusterIP.'
+                    enum:
+                    - ClusterIP
+                    - NodePort
+                    - LoadBalancer
+                    type: string
+                  annotations:
+                    additionalProperties:
+                      maxLength: 4096
+                      type: string
+                    description: Annotations of the Service, e.g. for a cloud load balancer or ExternalDNS.
+                    maxProperties: 64
+                    type: object
               placement:
                 default: {}
                 description: Node constraints and pod settings.
