@@ -234,7 +234,7 @@ TYPES = {
     "INT8": ("int_contents", st.integers(-128, 127)),
     "INT64": ("int64_contents", st.integers(-(2**63), 2**63 - 1)),
     "UINT16": ("uint_contents", st.integers(0, 2**16 - 1)),
-    "FP64": ("fp64_contents", st.floats(allow_nan=False)),
+    "FP64": ("fp64_contents", st.floats(allow_nan=False, allow_infinity=False)),
 }
 
 

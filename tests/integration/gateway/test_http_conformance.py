@@ -234,9 +234,9 @@ def test_misspelled_output_parameter_gets_hint(served: Any, lane: str) -> None:
 def test_model_cannot_be_unloaded_or_reconfigured(served: Any) -> None:
     assert served.post(b"{}", path="/v2/repository/models/digits/load").status == 200
     otherwise = served.post(b'{"parameters": {"config": "{}"}}', path="/v2/repository/models/digits/load")
-    assert otherwise.status == 400 and "as it was started" in otherwise.json["error"]
+    assert otherwise.status == 400 and "`parameters`" in otherwise.json["error"]
     refused = served.post(b"{}", path="/v2/repository/models/digits/unload")
-    assert refused.status == 400 and "until it is stopped" in refused.json["error"]
+    assert refused.status == 400 and "cannot unload" in refused.json["error"]
     assert served.post(b"{}", path="/v2/repository/models/other/load").status == 404
 
 
@@ -255,7 +255,7 @@ def test_excess_connection_gets_503_during_upload(start: Any, monkeypatch: pytes
 
 @pytest.mark.parametrize(
     ("filling", "expected_text", "least"),
-    [(b"[],", "numbers that 64 rows have", 0), (b"   ", "expected an array of elements", 3)],
+    [(b"[],", "at most 64 rows", 0), (b"   ", "expected an array of elements", 3)],
 )
 def test_decompression_bomb_does_not_block_other_clients(
     served: Any, filling: bytes, expected_text: str, least: int

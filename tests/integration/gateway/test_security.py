@@ -243,14 +243,14 @@ def test_ui_prompts_for_api_key(browser: Browser, start: Start, keys: Path) -> N
     (people,) = free_ports(1)
     start(serving={"pagePort": people, "apiKeys": {"file": str(keys)}})
     browser.open(f"http://127.0.0.1:{people}/")
-    assert "digits" not in browser.shows("a key is needed", "asks for a key")
+    assert "digits" not in browser.shows("API key required", "Sign in")
     enter = "document.getElementById('key').value = {!r}; document.querySelector('#door button').click()"
     browser.run(enter.format("guess"))
-    browser.shows("the key is unknown")
+    browser.shows("unknown API key")
     browser.run(enter.format(KEY))
-    assert "asks for a key" not in browser.shows("✓ ready", "digits", "cpu-0")
+    assert "Sign in" not in browser.shows("✓ ready", "digits", "cpu-0")
     browser.run("document.querySelector('#try button.main').click()")
-    browser.shows("answered in", where="#answer")
+    browser.shows("Response time", where="#answer")
 
 
 @pytest.mark.browser

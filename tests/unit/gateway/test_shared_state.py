@@ -76,7 +76,7 @@ def test_region_is_visible_to_all_gateways(regions: list[SharedMemoryRegistry]) 
     read = bytearray(3)
     second.read(RegionSlice("ours", 1, 3), memoryview(read))
     assert read == b"456"
-    with pytest.raises(RequestError, match="registered already"):
+    with pytest.raises(RequestError, match="already registered"):
         second.register("ours", KEY, 0, 1)
     second.write(RegionSlice("ours", 0, 2), memoryview(b"xy"))
     first.read(RegionSlice("ours", 0, 3), memoryview(read))
@@ -93,14 +93,14 @@ def test_replaced_object_is_not_used_as_region(regions: list[SharedMemoryRegistr
     file.rename(file.with_suffix(".old"))
     file.write_bytes(bytes(8))
     file.with_suffix(".old").unlink()
-    with pytest.raises(RequestError, match="is another object now"):
+    with pytest.raises(RequestError, match="was replaced"):
         second.read(RegionSlice("ours", 0, 1), memoryview(bytearray(1)))
 
 
 def test_oversized_registration_changes_nothing(regions: list[SharedMemoryRegistry]) -> None:
     first, second = regions
     first.register("ours", KEY, 0, 8)
-    with pytest.raises(RequestError, match="too long together"):
+    with pytest.raises(RequestError, match="region names"):
         second.register("x" * 2**20, KEY, 0, 8)
     assert [one["name"] for one in (*first.status(), *second.status())] == ["ours", "ours"]
 
