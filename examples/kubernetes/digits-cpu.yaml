@@ -1,5 +1,5 @@
-# Three ONNX members of the digits example on CPU cores. `make demo` trains them into examples/digits/build; the quick start in
-# docs/how-to/install.md puts the files onto a PersistentVolumeClaim (pvc.yaml), applies this and asks it about digits.
+# Three ONNX members of the digits example on CPU cores. `make demo` trains them into examples/digits/build, and
+# docs/tutorials/kubernetes.md copies them to the PersistentVolumeClaim of pvc.yaml.
 apiVersion: ensembles.dev/v1alpha1
 kind: InferenceEnsemble
 metadata:

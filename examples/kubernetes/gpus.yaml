@@ -1,4 +1,4 @@
-# Three members on at most two GPUs of one node pool, as fast as they go; two copies, a rollout without downtime.
+# Two replicas of three members, each replica on at most two GPUs of one node pool, planned for throughput.
 apiVersion: ensembles.dev/v1alpha1
 kind: InferenceEnsemble
 metadata:

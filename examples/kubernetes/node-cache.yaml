@@ -1,7 +1,7 @@
-# A model cache that the pods of one node share, without hostPath in any pod: a PersistentVolume that is a folder is another
-# folder on each node. Each namespace has its own, since whoever writes into a cache can fill it. Make the folder on every
-# node first, for instance by cloud-init:  install -d -o 65532 -g 65532 -m 0770 /var/lib/ensembles/models/default
-# Then install the chart with modelCache.claimName=models and a bound, modelCache.maxMib.
+# A model cache that the pods of one node share, without a hostPath volume in any pod. Use one per namespace, because any writer
+# can fill a cache. First create the folder on every node, e.g. with cloud-init:
+#   install -d -o 65532 -g 65532 -m 0770 /var/lib/ensembles/models/default
+# Then install the chart with modelCache.claimName=models and a size limit in modelCache.maxMib.
 apiVersion: v1
 kind: PersistentVolume
 metadata:

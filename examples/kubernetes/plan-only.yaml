@@ -1,4 +1,4 @@
-# What would be placed where: the plan goes into the status, nothing is created.
+# A dry run: the operator reports the plan in the status, and creates no serving pods.
 #   kubectl get ie what-if -o jsonpath='{.status.rate}{"\n"}{.status.matrix}{"\n"}'
 apiVersion: ensembles.dev/v1alpha1
 kind: InferenceEnsemble

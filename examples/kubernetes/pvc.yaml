@@ -1,8 +1,6 @@
-# Models on a PersistentVolumeClaim, mounted read-only into the pods: pvc://CLAIM/PATH. Any pod that mounts it can fill it; the
-# quick start in docs/how-to/install.md does it with this one, by kubectl cp. The runtime's image is on the nodes already, and is not
-# root; who it is else is left to the platform. Where a new disk is root's and nothing gives the pod a group, as OpenShift does,
-# add `fsGroup: 65532` to its securityContext.
-# ReadWriteOnce is enough for pods of one node; ensembles on several nodes need ReadWriteMany or ReadOnlyMany.
+# Models on a PersistentVolumeClaim, which pods mount read-only: pvc://CLAIM/PATH. docs/tutorials/kubernetes.md fills it with
+# `kubectl cp` through the pod below. If a new volume belongs to root and the platform assigns no group, add `fsGroup: 65532` to
+# the pod's securityContext. ReadWriteOnce limits the ensemble to one node; several need ReadWriteMany or ReadOnlyMany.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -1,5 +1,5 @@
-# Models in an S3-compatible store. The Secret's keys become environment variables of the init container that fetches, and
-# of no other: what serves never sees them. AWS_ENDPOINT_URL is for stores other than Amazon's.
+# Models in an S3-compatible store. The Secret's keys become environment variables of the init container that downloads them,
+# and of no other container. Set AWS_ENDPOINT_URL for stores other than Amazon S3.
 apiVersion: v1
 kind: Secret
 metadata:

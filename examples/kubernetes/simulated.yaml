@@ -1,5 +1,5 @@
-# A plan for GPUs that nobody has, served as if they were there: the pod holds no GPU and takes the time that the profiles
-# state. Good for trying limits, clients and dashboards.
+# Serves on simulated GPUs: the pod holds no GPU, and each batch takes the time in its profile. Use it to try limits, clients
+# and dashboards.
 apiVersion: ensembles.dev/v1alpha1
 kind: InferenceEnsemble
 metadata:

@@ -191,7 +191,7 @@ def test_operator_with_listed_namespaces_writes_only_there(kwok: Kwok, installer
         second.clear()
         plane.admin.delete(f"/apis/rbac.authorization.k8s.io/v1/namespaces/{second.namespace}/rolebindings/{ACCOUNT}")
         wait_for(lambda: not operator.program.running(), "an exit, after which the kubelet restarts it", 60)
-        operator.start()
+        operator.restart()
         first.apply("digits", **one, replicas=2)
         first.wait("digits", "UpToDate", seconds=60)
     for space in (first, second, other):

@@ -18,7 +18,8 @@ ROOT = Path(__file__).parents[2]
 
 def shown() -> Iterator[Any]:
     for path in sorted((ROOT / "examples" / "kubernetes").glob("*.yaml")):
-        yield pytest.param(path.read_text(), id=path.stem)
+        if "gateway.networking.k8s.io/" not in path.read_text():  # these kinds need the Gateway API's CRDs
+            yield pytest.param(path.read_text(), id=path.stem)
     for page in sorted((ROOT / "docs").rglob("*.md")):
         for i, text in enumerate(re.findall(r"```yaml\n(apiVersion:.*?)```", page.read_text(), flags=re.DOTALL)):
             if ".fluxcd.io/" not in text:  # an API server has that kind only with Flux

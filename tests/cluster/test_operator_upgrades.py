@@ -57,6 +57,7 @@ def running(space: Space, source: Path, crds: Path, monkeypatch: pytest.MonkeyPa
         operator.program.kill(signal.SIGTERM)
 
 
+@pytest.mark.slow
 def test_upgrade_and_downgrade_restart_no_pod(space: Space, previous: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def check(expected: set[str] | None = None) -> set[str]:
         for name in ("one", "two"):
@@ -71,6 +72,7 @@ def test_upgrade_and_downgrade_restart_no_pod(space: Space, previous: Path, monk
         pods = check()
     with running(space, ROOT, ROOT / "crds", monkeypatch):
         check(pods)
+        assert space.made("one")["poddisruptionbudgets"]
     with running(space, previous, ROOT / "crds", monkeypatch):  # the older chart with crds.install=false
         space.apply("one", **ONE, priority=1)
         check(pods)
@@ -99,7 +101,8 @@ def test_fields_of_later_crds_are_ignored_and_reported(
         space.wait("one", "UpToDate")
         before = [pod["metadata"]["uid"] for pod in space.pods()]
         space.plane.install_crds(tmp_path)
-        wait_for(lambda: "spec.serving.future" in space.condition("one", "Accepted")[2], "the ignored fields", 30)
+        wait_for(lambda: "future" in space.ensemble("one")["spec"], "the new defaults", 30)
         space.apply("one", **ONE, replicas=2)
         space.wait("one", "UpToDate", seconds=30)
+        assert "spec.serving.future" in space.condition("one", "Accepted")[2]
         assert {*before} < {pod["metadata"]["uid"] for pod in space.pods()}

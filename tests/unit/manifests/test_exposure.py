@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
+from ensemble_operator.manifests.exposure import with_default_ports
+from ensemble_operator.manifests.objects import Owner
 from ensemble_operator.manifests.runtime_config import build_local_config
-from ensemble_runtime.config import Listen
+from ensemble_operator.manifests.services import build_service
+from ensemble_runtime.config import Listen, Serving
 from ensemble_runtime.errors import ManifestError
 from support.sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan_on
 
@@ -83,3 +88,15 @@ def test_local_run_keeps_serving_settings() -> None:
     ensemble = make_ensemble(serving={"tls": {"certificateFile": "a", "keyFile": "b"}})
     plan = make_plan_on([gpu("gpu0", "a")], [("a", "gpu0", m, 8) for m in DIGESTS])
     assert build_local_config(ensemble, DIGESTS, plan, Listen()).serving == ensemble.spec.serving
+
+
+def test_ingress_and_gateway_examples_name_ports_of_the_service() -> None:
+    service = build_service(Owner("digits", "default", "uid"), None, with_default_ports(Serving()))
+    ports = {port["name"]: port["port"] for port in service["spec"]["ports"]}
+    folder = Path(__file__).parents[3] / "examples" / "kubernetes"
+
+    http, grpc = yaml.safe_load_all((folder / "gateway-api.yaml").read_text())
+    for route, name in ((http, "http"), (grpc, "grpc")):
+        assert route["spec"]["rules"][0]["backendRefs"] == [{"name": "digits", "port": ports[name]}]
+    (path,) = yaml.safe_load((folder / "ingress.yaml").read_text())["spec"]["rules"][0]["http"]["paths"]
+    assert path["backend"]["service"] == {"name": "digits", "port": {"name": "http"}}

@@ -1,10 +1,16 @@
 from dataclasses import replace
 
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_operator.api.rollout import Strategy
-from ensemble_operator.controller.rollout.strategy import DesiredPodSet, RunningPod, next_rollout_step, select_removals
+from ensemble_operator.controller.rollout.strategy import (
+    DesiredPodSet,
+    RolloutLimits,
+    RunningPod,
+    next_rollout_step,
+    select_removals,
+)
 
 ROLLING, RECREATE, ON_DELETE = Strategy.ROLLING_UPDATE, Strategy.RECREATE, Strategy.ON_DELETE
 
@@ -254,3 +260,32 @@ def test_in_place_rollout_names_the_pods_to_stop():
     for strategy in (ROLLING, RECREATE):
         assert old.pods[0] in next_rollout_step([new], pods(old), strategy).must_stop
     assert next_rollout_step([replace(new, devices=frozenset({("n", "g1")}))], pods(old), ROLLING).must_stop is None
+
+
+def test_stuck_pod_with_an_unhealthy_device_does_not_block_its_replica():
+    old, new = wanted(plan="a"), wanted(plan="b", devices=("g1",))
+    leaving = {"deleting": True, "unhealthy": True}
+
+    assert not next_rollout_step([new], pods(old, **leaving), ROLLING).create
+    assert next_rollout_step([new], pods(old, **leaving, stuck=True), ROLLING).create == new.pods
+
+
+@settings(derandomize=True, deadline=None, max_examples=150)
+@given(st.data(), st.integers(2, 6), st.integers(0, 6), st.integers(0, 3))
+def test_rolling_update_stays_within_its_limits(data, replicas, surge, unavailable):
+    """Each replica is updated in place or on other devices, and pods become ready and disappear in any order."""
+    limits = RolloutLimits(surge, unavailable if surge else max(1, unavailable))
+    in_place = st.booleans() if limits.max_unavailable else st.just(False)
+    cluster = [pod for i in range(replicas) for pod in pods(wanted(i, "a", devices=(f"g{i}",)))]
+    goal = [wanted(i, "b", "s", (f"{'g' if data.draw(in_place) else 'h'}{i}",)) for i in range(replicas)]
+    for _ in range(4 * replicas + 1):
+        now = next_rollout_step(goal, cluster, ROLLING, limits=limits)
+        cluster += [pods(want, ready=False)[0] for want in goal if want.pods[0] in now.create]
+        cluster = [replace(pod, deleting=pod.deleting or pod.name in removed(now)) for pod in cluster]
+        live = [pod for pod in cluster if not pod.deleting]
+        serving = {pod.replica for pod in live if pod.ready and (now.mixed or pod.revision == now.serving)}
+        assert len(serving) >= replicas - limits.max_unavailable and len(live) <= replicas + surge
+        if changing := [pod for pod in cluster if pod.deleting or not pod.ready]:
+            done = data.draw(st.lists(st.sampled_from(changing), min_size=1))
+            cluster = [replace(p, ready=True) if p in done else p for p in cluster if not (p.deleting and p in done)]
+    assert {pod.name for pod in cluster} == {want.pods[0] for want in goal} and not now.mixed

@@ -1,0 +1,17 @@
+# Routes one ensemble's inference and metadata endpoints through the cluster's default ingress controller, which terminates TLS.
+# Other paths, such as /metrics, stay internal. Raise the controller's body size limit to the ensemble's serving.maxBodyMib.
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata:
+  name: digits
+spec:
+  tls:
+    - {hosts: [models.example.com], secretName: models-tls}
+  rules:
+    - host: models.example.com
+      http:
+        paths:
+          - path: /v2/models/digits
+            pathType: Prefix
+            backend:
+              service: {name: digits, port: {name: http}}
