@@ -316,6 +316,7 @@ def run_combination(arena: Arena, doorbells: Doorbells, models: Mapping[str, Fet
     lock = CombinerLock(arena)
     lock.acquire()
     combiner = _recover_combiner(arena, doorbells, models)
+    arena.exits_since_ready[-1] = 0
     arena.service_pids[SERVICES.index("combiner")] = os.getpid()
     spin_succeeded, turns = True, 0
     while True:

@@ -15,6 +15,8 @@ from ensemble_runtime.shm.request_table import CELL_SHIFT, ROWS_MASK, TAKEN
 
 _MAX_SAMPLED_ROWS = 64
 """Maximum rows compared per sampled request; more would delay other requests."""
+_MAX_EXITS = 5
+"""Exits without becoming ready in between, after which only a new container is likely to help."""
 
 
 class HealthReader:
@@ -60,7 +62,14 @@ class HealthReader:
             remotes,
             in_flight=held,
             lost_wakeups=sum(arena.lost_wakeups),
+            live=not reasons or not self._is_crash_looping(unserved),
         )
+
+    def _is_crash_looping(self, unserved: Sequence[str]) -> bool:
+        """Return whether the combiner, or a local cell of a member without a worker, keeps failing to restart."""
+        arena = self._arena
+        cells = [c for c, cell in enumerate(self._config.cells) if cell.member in unserved and arena.was_ready[c]]
+        return any(arena.exits_since_ready[index] >= _MAX_EXITS for index in (*cells, -1))
 
     def _remote(self, index: int) -> RemoteStatus:
         remote = self._config.remotes[index]

@@ -229,6 +229,8 @@ class Health:
     """Requests that hold a lease, in all gateways."""
     lost_wakeups: int = 0
     """Timed waits that expired with work waiting and no wake-up sent; expected to stay 0."""
+    live: bool = True
+    """False if the pipeline is not ready and restarting its processes keeps failing."""
 
 
 L = TypeVar("L", bound=Lease)

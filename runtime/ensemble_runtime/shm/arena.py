@@ -231,6 +231,8 @@ class Arena:
         self.backing_off = self._allocator.words(cells)
         """Whether a cell is backing off because it keeps failing while other cells of its member do better."""
         self.restarts = self._allocator.words(cells)
+        self.exits_since_ready = self._allocator.words(cells + 1)
+        """Exits of each cell's process since the cell was last ready. The last word counts those of the combiner."""
         self.remotes = [self._allocator.words(4) for _ in config.remotes]
         """REQUESTS, SENT_BYTES, RECEIVED_BYTES and LOST_CONNECTIONS; written by the remote's process."""
         self.idle = self._allocator.words(len(geo.processes))

@@ -354,6 +354,7 @@ class Supervisor:
             self.arena.service_pids[self.arena.services.index(role)] = 0
         if role == COMBINER:
             self.arena.combiner_busy_since[0] = 0
+            self.arena.exits_since_ready[-1] += 1
         if self._stopping:
             return
         pause = record.end(irreplaceable=role == COMBINER or self._gateways.roles == (role,))
@@ -383,6 +384,7 @@ class Supervisor:
                 self.arena.state[cell] = STARTING
             self.arena.batch_started[cell] = 0
             self.arena.restarts[cell] += 1
+            self.arena.exits_since_ready[cell] += 1
             recovery.requeue_in_flight(self.arena, self.doorbells, cell)
 
     def _handle_fork_server_exit(self) -> None:

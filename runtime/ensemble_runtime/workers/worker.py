@@ -144,7 +144,7 @@ class Worker:
             for cell in self._cells:
                 arena.state[cell] = READY
         for cell in self._cells:
-            arena.was_ready[cell] = 1
+            arena.was_ready[cell], arena.exits_since_ready[cell] = 1, 0
         logger.info("cell ready", extra={"member": self._name, "device": self._arena.config.cells[self._cell].device})
 
     def backoff_remaining(self) -> float:

@@ -124,6 +124,7 @@ async def overwritten(client: Any, role: str, file: Path, right: bytes, other: b
     if role != "combiner":
         assert health.reason.startswith(f"no worker is ready for {role} (model {file}: ")
         assert list((await client.ask(values, timeout=0.2)).outcome.missing) == [role]
+    await client.until(lambda: not client.batcher.health().live)
     overwrite(file, right)
     await client.back(role, pid)
     np.testing.assert_array_equal((await client.ask(values)).output, before.output)
