@@ -71,7 +71,7 @@ def test_labels_are_voted_on_and_nan_propagates(serve: Callable[..., Any], tmp_p
     for data in ("1, null", "NaN, 1"):
         with pytest.raises(urllib.error.HTTPError) as refused:
             ask(data)
-        assert refused.value.code == 400 and b"row 0 lacks numbers" in refused.value.read()
+        assert refused.value.code == 400 and b"NaN for row 0" in refused.value.read()
     tensor = tritonclient.http.InferInput("x", [2, 2], "FP32")
     tensor.set_data_from_numpy(np.array([[1, 2], [1, np.nan]], np.float32))
     with server.client() as client:
