@@ -278,16 +278,16 @@ def test_variable_size_images_stay_ragged_and_keep_aspect_ratio(photos: ImageFol
         (2, 3, 3),
         (2, 3, 3),
     ]
-    with pytest.raises(DataError, match="40 x 20 pixels, expected at most 10 a side; give --resize"):
+    with pytest.raises(DataError, match=r"40 x 20 pixels, expected at most 10 .* --resize"):
         photos.rows(server(any_size), None, resize=False)
 
 
 @pytest.mark.parametrize(
     ("tensor", "message"),
     [
-        (vector("x", 3, 2, 3), "say what pixels are to be: --pixels 0-1"),
-        (vector("x", 3, 8, 8, datatype=Datatype.UINT8), "3 x 2 pixels, expected 8 x 8; scale it, or give --resize"),
-        (vector("x", 7, datatype=Datatype.UINT8), "'x' of shape [7] takes no images"),
+        (vector("x", 3, 2, 3), "--pixels 0-1"),
+        (vector("x", 3, 8, 8, datatype=Datatype.UINT8), "3 x 2 pixels, expected 8 x 8"),
+        (vector("x", 7, datatype=Datatype.UINT8), "'x' of shape [7] cannot hold an image"),
     ],
 )
 def test_images_that_do_not_match_the_input_are_rejected(
