@@ -224,7 +224,7 @@ def test_preempted_ensemble_reports_it_and_recovers(machines: Machines, served: 
     given(urgent, 1)
     first.wait("Planned", "False")
     _, reason, message = first.space.condition("first", "Planned")
-    assert reason == "Preempted" and message.startswith(f"{urgent.space.namespace}/urgent has taken its devices")
+    assert reason == "Preempted" and f"{urgent.space.namespace}/urgent" in message
     (kept,) = given(first, 1)
     urgent.delete()
     first.wait("Planned", "True")

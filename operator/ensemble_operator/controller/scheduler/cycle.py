@@ -110,7 +110,10 @@ class _SchedulingCycle:
         self._draining = frozenset(node.name for node in self._inventory.nodes if is_draining(node))
         stuck = cluster.state.stuck_pods
         self._stuck_slots = {
-            (d.node, d.name) for key, pod in self._pods.items() if pods[key].uid in stuck for d in pod.devices
+            (d.node, d.name)
+            for key, pod in self._pods.items()
+            for d in pod.devices
+            if pods[key].uid in stuck and d.kind is not DeviceKind.SIMULATED
         }
         self._rows = RowSizes(cluster, cache.parse_spec)
         self._offers = DeviceCatalog(self._inventory, self._capacity, self._held_devices)
