@@ -236,8 +236,8 @@ class EnsembleSpec(Schema):
     def _partition_faults(self) -> list[tuple[Path, str]]:
         if any(tensor.text for tensor in (*self.inputs, *self.outputs)):
             message = "a member with text inputs or outputs cannot be split; remove it"
-        elif any(tensor.kind is OutputKind.DETECTION for tensor in self.outputs):
-            message = "a detector cannot be split; remove it"
+        elif any(tensor.kind is OutputKind.DETECTION or tensor.is_derived for tensor in self.outputs):
+            message = "a member with outputs of kind Detection, Label or Uncertainty cannot be split; remove it"
         elif all(tensor.fixed for tensor in self.inputs):
             return []
         else:

@@ -11,7 +11,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner.problem import PlanMember
 from ensemble_operator.profiles.profile import Point
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable
-from ensemble_runtime.config import Combination, DeviceKind, Hosting
+from ensemble_runtime.config import Combination, DeviceKind, Hosting, OutputKind
 from ensemble_runtime.config.fusion import can_gain_from_fusion
 from ensemble_runtime.config.sizes import can_share_gpu_process
 
@@ -25,6 +25,8 @@ def can_be_fused(spec: EnsembleSpec, member: MemberSpec, kind: DeviceKind) -> bo
     """Return whether the member is a candidate for fusion on this device kind, so that fusion must be profiled."""
     if any(other.partition is not None for other in spec.members):
         return False  # partitioned ensembles are planned on device pairs
+    if any(output.kind is OutputKind.DETECTION for output in spec.outputs):
+        return False  # each detector has its own decoder
     if kind is DeviceKind.GPU and not _can_share_gpu_process(spec):
         return False
     alike = sum(
@@ -103,8 +105,7 @@ def equalize_latencies(members: Sequence[PlanMember], folds: Iterable[Sequence[s
     """Give the members of each fusion group their median latency, unless one is much more expensive.
 
     Their profiles differ only by noise, except for forests with more trees. Without this step the planner would pick
-    the
-    luckiest batch size of each unfused member, and the fused group, which has one batch size, would appear slower.
+    the luckiest batch size of each unfused member, and the fused group, which has one batch size, would appear slower.
     """
     of_member = {name: [member for member in members if member.name in fold] for fold in folds for name in fold}
     return tuple(
@@ -153,7 +154,8 @@ def split_groups_by_stage(folds: Sequence[Sequence[str]], combination: Combinati
 def _allows_fusion(member: MemberSpec, kind: DeviceKind) -> bool:
     if kind is DeviceKind.GPU and member.prepare is not None:
         return False  # on a GPU, preprocessing is already shared between members
-    return kind in _FUSION_DEVICE_KINDS and member.fuse and not member.shadow and kind in member.device_kinds
+    is_eligible = member.fuse and member.can_fuse and not member.shadow
+    return is_eligible and kind in _FUSION_DEVICE_KINDS and kind in member.device_kinds
 
 
 def _get_fusion_key(member: MemberSpec) -> tuple[object, ...]:

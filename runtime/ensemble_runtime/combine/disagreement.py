@@ -12,18 +12,45 @@ With weights w that sum to 1, member distributions p_m, their mean q = sum(w_m p
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.combine.rules.base import member_shares
-from ensemble_runtime.config import Predictions
+from ensemble_runtime.config import OutputKind, Predictions, TensorSpec
+from ensemble_runtime.members.labels import DEFAULT_THRESHOLD, entropy, to_two_classes
 from ensemble_runtime.members.postprocess import softmax
 
 SIGNALS = ("variance", "predictive_entropy", "mutual_information", "vote_margin")
 """The columns of `disagreement`, in order."""
+
+
+def output_disagreement(
+    spec: TensorSpec, members: NDArray[Any], weights: Sequence[float], predictions: Predictions
+) -> NDArray[np.float32]:
+    """Return the signals of an output according to its kind; see `disagreement` for the arguments."""
+    if spec.text or (spec.kind is not None and spec.labels):
+        return text_disagreement(members, weights)
+    if spec.has_sigmoid:
+        return disagreement(to_two_classes(members), weights)
+    if spec.class_axis is not None:
+        members = np.moveaxis(members, spec.class_axis + 2, -1)
+    elif spec.kind is OutputKind.MEAN_VARIANCE:
+        members = members.take(0, axis=spec.axis_index + 2)
+    return disagreement(members, weights, predictions)
+
+
+def predicted_classes(spec: TensorSpec, predictions: Predictions) -> Callable[[NDArray[Any]], NDArray[Any]] | None:
+    """Return the function that maps a batch of an output to its classes, or None if it holds plain values."""
+    if spec.text or (spec.kind is not None and spec.labels):
+        return lambda labels: labels
+    if spec.has_sigmoid:
+        return lambda probabilities: probabilities > DEFAULT_THRESHOLD
+    if predictions is Predictions.VALUES or (spec.kind is None and spec.shape[-1:] in ((), (1,))):
+        return None
+    return lambda scores: scores.argmax(axis=spec.axis_index + 1)
 
 
 def disagreement(
@@ -51,27 +78,20 @@ def disagreement(
     signals = np.full((4, rows), np.nan)
     signals[0] = np.tensordot(shares, (values - mean) ** 2, axes=1).mean(axis=(1, 2))
     if predictions is not Predictions.VALUES:
-        total = _entropy(mean)
+        total = entropy(mean)
         signals[1] = total.mean(axis=1)
         # It is non-negative by Jensen's inequality, except for rounding.
-        signals[2] = np.maximum(total - np.tensordot(shares, _entropy(values), axes=1), 0).mean(axis=1)
+        signals[2] = np.maximum(total - np.tensordot(shares, entropy(values), axes=1), 0).mean(axis=1)
         signals[3] = _vote_margin(values, shares).mean(axis=1)
     return np.ascontiguousarray(signals.T, dtype=np.float32)
 
 
 def text_disagreement(members: NDArray[np.bytes_], weights: Sequence[float]) -> NDArray[np.float32]:
-    """Return the signals for text outputs, treating each text as a vote. The variance is NaN."""
+    """Return the signals for text or label masks, treating each element as a vote. The variance is NaN."""
     first = (members[:, None] == members[None]).argmax(axis=1)  # the first member with the same text
     signals = disagreement((first[..., None] == np.arange(len(members))).astype(np.float64), weights)
     signals[:, 0] = np.nan
     return signals
-
-
-def _entropy(probabilities: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the entropy in nats over the last axis, with 0 log 0 = 0."""
-    logarithms = np.log(np.maximum(probabilities, np.finfo(np.float64).tiny))
-    entropy: NDArray[np.float64] = -(probabilities * logarithms).sum(axis=-1)
-    return entropy
 
 
 def _vote_margin(values: NDArray[np.float64], shares: NDArray[np.float64]) -> NDArray[np.float64]:

@@ -234,8 +234,9 @@ def check_cascade(
     cascade, place = combination.cascade, ("combination", "cascade")
     if cascade is None:
         return
-    if is_installed(combination.rule) and not rule_traits(combination.rule).supports_cascade:
-        yield place, f"rule {combination.rule} has no bound on the effect of the remaining members; remove the cascade"
+    rule = (outputs[0].rule if len(outputs) == 1 else None) or combination.rule
+    if is_installed(rule) and not rule_traits(rule).supports_cascade:
+        yield place, f"rule {rule} has no bound on the effect of the remaining members; remove the cascade"
     fitting = [output for output in outputs if _has_cascade_scores(combination, output)]
     if len(outputs) != 1 or not fitting:
         others = ", ".join(repr(spec.name) for spec in outputs if spec not in fitting)

@@ -13,6 +13,7 @@ from ensemble_runtime.engines.autotune import ModelBenchmark, Policy, TuningCach
 from ensemble_runtime.engines.base import Candidate
 from ensemble_runtime.engines.fusion.group import FusionGroup, tuning_batch_sizes
 from ensemble_runtime.engines.registry import find_candidates
+from ensemble_runtime.members.postprocess import read_outputs
 from ensemble_runtime.members.preprocess import PreprocessedModel
 
 _PROBE_LENGTH = 32
@@ -49,8 +50,9 @@ def fuse_members(group: FusionGroup, batch_size: int, cache: TuningCache | None 
     """Return the fastest model that computes all members of a group, for batches of up to `batch_size` rows."""
     stripped = list(map(strip_postprocessing, group.models))
     if any(inner is not outer for inner, outer in zip(stripped, group.models, strict=True)):
-        fused = fuse_members(replace(group, models=stripped), batch_size, cache)
-        return PostprocessedFusedModel(fused, group.models, len(group.outputs))
+        read = read_outputs(group.outputs)
+        fused = fuse_members(replace(group, models=stripped, outputs=read), batch_size, cache)
+        return PostprocessedFusedModel(fused, group.models, len(read))
     preprocessed = [model for model in group.models if isinstance(model, PreprocessedModel)]
     if len(preprocessed) == len(group.models):
         members = [member.model_copy(update={"prepare": None}) for member in group.members]

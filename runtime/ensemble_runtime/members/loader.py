@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 
+import numpy as np
+
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.backends.registry import describe_missing_package, explain_format_mismatch, get_backend
@@ -14,8 +16,9 @@ from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.engines.autotune import TuningCache
 from ensemble_runtime.engines.registry import optimize_model
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.postprocess import convert_predictions, reorder_classes
-from ensemble_runtime.members.preprocess import load_with_graph, load_with_tokenizer
+from ensemble_runtime.members.detection import Detector
+from ensemble_runtime.members.postprocess import add_postprocessing, read_outputs
+from ensemble_runtime.members.preprocess import ColumnSelection, load_with_graph, load_with_tokenizer
 from ensemble_runtime.members.preprocess_cache import PreprocessCache
 from ensemble_runtime.members.validation import ensure_row_independence, limit_length
 
@@ -54,7 +57,7 @@ def load_member(
         inputs: The manifest's inputs.
         outputs: The manifest's outputs; `match_tensors` maps them to the model's.
         device: A GPU or a CPU set.
-        predictions: The kind of predictions that the ensemble combines; None when only measuring speed.
+        predictions: The ensemble's `combination.predictions`; None when only measuring speed.
         prepare: The member's preprocessing file, if it has one.
         shared: The cache of preprocessed rows that this member shares with others.
         cache: Results of earlier loads of this member on this device.
@@ -65,18 +68,27 @@ def load_member(
         DeviceUnavailableError: The device is unavailable.
     """
     cache = TuningCache() if cache is None else cache
-    load_file = partial(_load_file, cache=cache)
+    np.random.seed()  # forked workers would otherwise share the state of numpy's global generator
+    selection, detector = ColumnSelection(member, inputs), Detector.find(member, outputs)
+    is_batched = detector is None or detector.is_batched
+    read = read_outputs(outputs) if detector is None else detector.model_outputs
+    derived = {spec.name for spec in outputs if spec.is_derived}
+    member = member.model_copy(update={"outputs": {k: v for k, v in member.outputs.items() if k not in derived}})
+    load_file = partial(_load_file, cache=cache, optimize=is_batched)
     try:
         preprocessed = None
         if member.prepare is None:
-            loaded = load_file(member, path, inputs, outputs, device)
+            model = load_file(member, path, selection.specs, read, device)
         else:
             assert prepare is not None, "fetched with the model"
             load = load_with_tokenizer if format_info(member.prepare.format).is_tokenizer else load_with_graph
-            loaded = preprocessed = load(member, (path, prepare), inputs, outputs, device, load_file)
-        model = ensure_row_independence(member, loaded, inputs, device, cache)
-        if preprocessed is model and preprocessed is not None and shared is not None and not member.rows_interact:
+            model = preprocessed = load(member, (path, prepare), selection.specs, read, device, load_file)
+        model = selection.wrap(model)
+        model = ensure_row_independence(member, model, inputs, device, cache) if is_batched else model
+        can_share = is_batched and not member.rows_interact
+        if preprocessed is model and preprocessed is not None and shared is not None and can_share:
             preprocessed.use_cache(shared)
+        model = model if detector is None else detector.wrap(model)
         model = limit_length(member.name, model, inputs) if predictions else model
         return add_postprocessing(predictions, member, model, inputs, outputs)
     except (ModelInvalidError, OutOfMemoryError, DeviceUnavailableError) as error:
@@ -84,18 +96,6 @@ def load_member(
     except ImportError as error:
         message = describe_missing_package(member.model.format, error)
         raise ModelInvalidError(f"member '{member.name}': `model.format` {message}") from error
-
-
-def add_postprocessing(
-    predictions: Predictions | None,
-    member: Member,
-    model: Model,
-    inputs: tuple[TensorSpec, ...],
-    outputs: tuple[TensorSpec, ...],
-) -> Model:
-    """Wrap a model so that it returns the ensemble's kind of predictions, in the ensemble's class order."""
-    model = convert_predictions(predictions, member, model, inputs, outputs) if predictions else model
-    return reorder_classes(outputs, member, model, predictions)
 
 
 def _load_file(
@@ -106,6 +106,7 @@ def _load_file(
     device: Device,
     *,
     cache: TuningCache,
+    optimize: bool,
 ) -> Model:
     """Load the reference model through its backend, and return it on the fastest engine."""
     name = member.model.format
@@ -118,4 +119,4 @@ def _load_file(
         raise
     except Exception as error:  # a plug-in may pass on any exception of its library
         raise classify_error(error, f"cannot be loaded as {name}: {summarize_error(error)}") from error
-    return optimize_model(reference, member, path, inputs, outputs, device, cache)
+    return optimize_model(reference, member, path, inputs, outputs, device, cache) if optimize else reference

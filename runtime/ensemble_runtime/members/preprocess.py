@@ -1,4 +1,4 @@
-"""Loads a member together with its `prepare` step: an ONNX graph (e.g. image resizing) or a tokenizer."""
+"""The steps before a model: column selection, and `prepare`, an ONNX graph (e.g. image resizing) or a tokenizer."""
 
 from __future__ import annotations
 
@@ -21,6 +21,40 @@ from ensemble_runtime.members.validation import find_max_length
 
 Specs = tuple[TensorSpec, ...]
 LoadFile = Callable[[Member, Path, Specs, Specs, Device], Model]
+
+
+class ColumnSelection:
+    """The inputs and columns that a member takes, according to its `columns`."""
+
+    def __init__(self, member: Member, inputs: Specs) -> None:
+        self.specs = inputs
+        """The inputs as the member's model receives them."""
+        self._parts: list[tuple[int, list[int] | None]] = []
+        if member.columns is None:
+            return
+        specs = []
+        for index, spec in enumerate(inputs):
+            position = {name: i for i, name in enumerate(spec.columns or ())}
+            if names := tuple(name for name in member.columns if name in position):
+                specs.append(spec.model_copy(update={"shape": (*spec.shape[:-1], len(names)), "columns": names}))
+                self._parts.append((index, [position[name] for name in names]))
+            elif spec.name in member.columns:
+                specs.append(spec)
+                self._parts.append((index, None))
+        self.specs = tuple(specs)
+
+    def wrap(self, model: Model) -> Model:
+        """Return a model that takes all inputs of the manifest."""
+        return _ColumnsModel(model, self._parts) if self._parts else model
+
+
+class _ColumnsModel:
+    def __init__(self, model: Model, parts: Sequence[tuple[int, list[int] | None]]) -> None:
+        self._model, self._parts = model, parts
+
+    def predict(self, inputs: Sequence[Array]) -> list[Array]:
+        """See `Model.predict`."""
+        return self._model.predict([inputs[i] if own is None else inputs[i].take(own, -1) for i, own in self._parts])
 
 
 class PreprocessedModel:
@@ -124,7 +158,7 @@ def _load_downstream_model(
         model = load(member, path, specs, outputs, device)
     except ModelInvalidError as error:
         given = ", ".join(f"'{spec.name}' {spec.datatype} {list(spec.shape)}" for spec in prepared)
-        raise ModelInvalidError(f"behind `prepare`, which puts out {given}: {error}") from error
+        raise ModelInvalidError(f"after `prepare`, which returns {given}: {error}") from error
     return model, specs, passed
 
 
@@ -136,8 +170,8 @@ def _graph_input_indices(names: Sequence[str], inputs: Specs) -> list[int]:
     if len(names) == len(manifest_names) and not set(names) & set(manifest_names):
         return list(range(len(manifest_names)))
     raise ModelInvalidError(
-        f"takes {', '.join(names)}; the manifest's inputs are {', '.join(manifest_names)}: "
-        "name the graph's inputs like those"
+        f"the graph's inputs are {', '.join(names)}; the manifest's inputs are {', '.join(manifest_names)}: "
+        "give the graph's inputs the same names"
     )
 
 
@@ -230,7 +264,7 @@ def _fit_truncation(tokenizer: Tokenizer, model: Model, specs: Sequence[TensorSp
     except Exception as error:
         if is_out_of_memory(error):
             raise classify_error(
-                error, f"no room for {rows} texts of {longest} tokens: {summarize_error(error)}"
+                error, f"out of memory for {rows} texts of {longest} tokens: {summarize_error(error)}"
             ) from error
     return longest
 

@@ -76,17 +76,22 @@ def _probe_row_independence(member: Member, model: Model, inputs: Sequence[Tenso
     pair = _try_predict(model, _concatenate(other, row))
     if pair is None or any(len(result) != 2 for result in pair):
         logger.warning(
-            "member '%s' computes single rows only; for larger batches export it with a variable first axis",
+            "member '%s' accepts single rows only; for larger batches export it with a dynamic batch axis",
             member.name,
         )
         return FixedBatchModel(model, 1)
     scales = [max_magnitude(result) for result in pair]
     tolerance = _tolerance(member, device)
-    if (again := relative_difference(alone, _try_predict(model, row) or alone, scales)) > tolerance:
+    again = relative_difference(alone, _try_predict(model, row) or alone, scales)
+    if member.dropout:
+        if not again:
+            logger.warning("member '%s' has `dropout: true`, but its output for one row does not vary", member.name)
+        return model
+    if again > tolerance:
         logger.warning(
-            "member '%s' answers one row differently each time, by %.0f %%: dropout, or other randomness, is in the "
-            "graph; export it after `.eval()`. Each row is computed alone, which is slow, since nothing can tell "
-            "whether the rows beside it matter; the member's `rowsInteract: true` has it in batches all the same",
+            "member '%s': its output for one row varies by %.0f%% between calls, because the graph contains dropout "
+            "or other randomness. Rows run one at a time, which is slow; export the model after `.eval()`, or set "
+            "the member's `dropout: true` if this is intended",
             member.name,
             100 * min(again, 1),
         )
@@ -100,13 +105,13 @@ def _probe_row_independence(member: Member, model: Model, inputs: Sequence[Tenso
     second = _try_predict(model, other)
     is_constant = second is not None and relative_difference(alone, second, scales) <= tolerance
     logger.warning(
-        "member '%s': its answer to a row depends on the rows beside it, by %.1f %% among %s neighbours, so each row "
-        "is computed alone, which is slow%s. Export it after `.eval()`, quantise it statically, or set the member's "
-        "`rowsInteract: true` to have it in batches all the same",
+        "member '%s': a row's output depends on the other rows of the batch, by %.1f%% next to %s rows, so rows run "
+        "one at a time, which is slow%s. Export it after `.eval()`, quantize it statically, or set the member's "
+        "`rowsInteract: true` to batch it anyway",
         member.name,
         100 * min(found[0], 1),
         found[1],
-        "; alone every row gets the same answer, as batch norm left in training mode gives" if is_constant else "",
+        "; every single row gets the same output, which indicates batch norm in training mode" if is_constant else "",
     )
     return FixedBatchModel(model, 1)
 
@@ -163,8 +168,8 @@ def _with_traced_batch_size(member: Member, model: Model, row: _Batch) -> Model:
         result = _try_predict(model, [np.repeat(values, size, axis=0) for values in row])
         if result is not None and all(len(values) == size for values in result):
             logger.warning(
-                "member '%s' computes batches of %d rows only, and fewer at the same cost; export it with a variable "
-                "first axis",
+                "member '%s' accepts batches of %d rows only, so smaller ones are padded; export it with a dynamic "
+                "batch axis",
                 member.name,
                 size,
             )
@@ -231,7 +236,7 @@ class _LengthLimitedModel:
         for spec, values in zip(self._inputs, inputs, strict=True):
             length = max((n for n, dim in zip(values.shape[1:], spec.shape, strict=True) if dim == -1), default=0)
             if length > self._longest:
-                raise ValueError(f"'{spec.name}' has {length} elements a row, at most {self._longest} are taken")
+                raise ValueError(f"'{spec.name}' has {length} elements per row, expected at most {self._longest}")
         return self._model.predict(inputs)
 
 
@@ -241,7 +246,8 @@ def _declared_max_length(inputs: Sequence[TensorSpec]) -> int | None:
 
 def _length_hint(inputs: Sequence[TensorSpec], longest: int | None) -> str:
     index = next(i for i, spec in enumerate(inputs) if not spec.fixed and spec.max_length > (longest or 0))
-    return f"takes at most {longest} elements of '{inputs[index].name}' a row; set inputs[{index}].maxLength: {longest}"
+    remedy = f"set inputs[{index}].maxLength: {longest}"
+    return f"takes at most {longest} elements of '{inputs[index].name}' per row; {remedy}"
 
 
 def _accepts_length(model: Model, inputs: Sequence[TensorSpec], length: int) -> bool:

@@ -53,8 +53,8 @@ def test_probabilities_are_converted_to_equivalent_logits(served, caplog):
 @pytest.mark.parametrize(
     ("combined", "own", "distribution", "said"),
     [
-        (P, None, False, "member 'fold': 'p' is no distribution .*`predictions: Logits`"),
-        (L, None, True, "member 'fold': 'p' is a distribution already.*`predictions: Probabilities`"),
+        (P, None, False, "member 'fold': 'p' is not a probability distribution .*`predictions: Logits`"),
+        (L, None, True, "member 'fold': 'p' is already a probability distribution.*`predictions: Probabilities`"),
         (P, None, True, ""),
         (L, None, False, ""),
         (V, None, False, ""),
@@ -66,11 +66,11 @@ def test_mislabeled_predictions_log_warning(served, caplog, combined, own, distr
     assert re.search(said, messages) if said else not messages
 
 
-def test_mask_logits_warning_suggests_exporting_softmax(served, caplog):
-    for combined, said in ((L, "its softmax goes along the last axis"), (P, "'p' is no distribution")):
+def test_mask_logits_warning_suggests_segmentation_kind(served, caplog):
+    for combined, said in ((L, "a softmax along the last axis"), (P, "'p' is not a probability distribution")):
         caplog.clear()
         served(combined, shape=(3, 4, 4))
-        assert said in caplog.text and "export the model with its softmax along them" in caplog.text
+        assert said in caplog.text and "kind: Segmentation" in caplog.text
 
 
 def test_mask_classes_may_be_on_any_axis(served, caplog):

@@ -101,7 +101,7 @@ def test_mismatch_error_lists_graph_outputs(
     onnx_mlp: Callable[..., Path], halves: Callable[..., Path], prepared: Callable[..., Model], spec: Spec
 ) -> None:
     image, prediction = spec("image", 4, datatype=Datatype.UINT8), spec("y", 3)
-    with pytest.raises(ModelInvalidError, match=r"behind `prepare`, which puts out 'halves' FP32 \[4\]: .*shape \[5\]"):
+    with pytest.raises(ModelInvalidError, match=r"after `prepare`, which returns 'halves' FP32 \[4\]: .*shape \[5\]"):
         prepared(source(onnx_mlp(features=5)), source(halves()), [image], prediction)
     with pytest.raises(ModelInvalidError, match=r"`prepare`: takes raw; the manifest's inputs are image, age"):
         prepared(source(onnx_mlp()), source(halves()), [image, spec("age", 1)], prediction)

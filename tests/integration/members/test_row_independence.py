@@ -57,7 +57,7 @@ def test_dynamically_quantized_model_runs_rows_separately(loaded, spec, tmp_path
     model = loaded(path, [spec("x", 4)], [spec("y", 3)], ONNX)
     alone, among = alone_and_among(model, x)
     assert np.array_equal(alone, among)
-    assert "member 'm': its answer to a row depends on the rows beside it, by " in caplog.text
+    assert "member 'm': a row's output depends on the other rows" in caplog.text
     caplog.clear()
     together = loaded(path, [spec("x", 4)], [spec("y", 3)], ONNX, says={"rows_interact": True})
     alone, among = alone_and_among(together, x)
@@ -70,13 +70,13 @@ def test_batch_norm_in_training_mode_logs_warning(loaded, spec, traced, caplog):
     model = loaded(traced(net, torch.randn(8, 4)), [spec("x", 4)], [spec("y", 3)], SCRIPT)
     alone, among = alone_and_among(model, rows(5, 4))
     assert np.array_equal(alone, among)
-    assert "batch norm left in training mode" in caplog.text
+    assert "batch norm in training mode" in caplog.text
 
 
 def test_dropout_logs_warning(loaded, spec, traced, caplog):
     net = nn.Sequential(nn.Linear(4, 64), nn.Dropout(0.5), nn.Linear(64, 3)).train()
     loaded(traced(net, torch.randn(8, 4)), [spec("x", 4)], [spec("y", 3)], SCRIPT)
-    assert "answers one row differently each time" in caplog.text
+    assert "`dropout: true`" in caplog.text
 
 
 def test_dropout_with_batch_norm_runs_rows_separately(loaded, spec, traced, caplog):
@@ -90,7 +90,7 @@ def test_dropout_with_batch_norm_runs_rows_separately(loaded, spec, traced, capl
         torch.manual_seed(0)
         results.append(model.predict([np.stack([row, beside])])[0][0])
     assert np.array_equal(*results)
-    assert "Each row is computed alone" in caplog.text
+    assert "one at a time" in caplog.text
 
 
 @pytest.mark.parametrize("datatype", [Datatype.FP32, Datatype.FP16])

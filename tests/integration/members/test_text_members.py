@@ -162,7 +162,7 @@ def test_torch_model_needs_graph_for_text_input(loaded: Loaded, core: Device, tm
     answer = TensorSpec(name="y", datatype=Datatype.FP32, shape=(2,))
     with suppress_warnings():
         torch.jit.trace(torch.nn.Tanh(), torch.ones(3, 2)).save(path)
-    with pytest.raises(ModelInvalidError, match=r"'word' is text, and torch has none; .* `prepare`"):
+    with pytest.raises(ModelInvalidError, match=r"'word' is text.* `prepare`"):
         loaded(path, [word], [answer], ModelFormat.TORCH_SCRIPT)
     graph = encoder(tmp_path / "numbers.onnx", [0.5, 2.0])
     sources = [

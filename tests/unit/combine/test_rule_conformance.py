@@ -32,6 +32,10 @@ WEIGHTS = (1.0, 2.0, 4.0)
 VALUES = np.random.default_rng(0).dirichlet(np.ones(CLASSES), (len(MEMBERS), ROWS)).astype(np.float32)
 
 
+GENERAL_RULES = [name for name in RULES.list_names() if rule_traits(name).kind is None]
+"""Rules for a single kind of output are tested with that kind."""
+
+
 def config_with(name: str, weights: Sequence[float] = WEIGHTS) -> RuntimeConfig:
     model = {"model": {"uri": "file:///top.onnx", "format": "ONNX"}} if rule_traits(name).needs_model else {}
     return make_config(
@@ -73,7 +77,7 @@ def test_all_builtin_rules_are_registered() -> None:
     assert set(Rule) <= set(RULES.list_names())
 
 
-@pytest.mark.parametrize("name", RULES.list_names())
+@pytest.mark.parametrize("name", GENERAL_RULES)
 def test_rule_combines_each_row_independently(name: str, model: Path) -> None:
     values = VALUES.copy()
     result = combine(name, model, values)
@@ -82,7 +86,7 @@ def test_rule_combines_each_row_independently(name: str, model: Path) -> None:
     np.testing.assert_allclose(combine(name, model, values[:, 3:4]), result[3:4], rtol=1e-5)
 
 
-@pytest.mark.parametrize("name", RULES.list_names())
+@pytest.mark.parametrize("name", GENERAL_RULES)
 def test_rule_matches_its_traits(name: str, model: Path) -> None:
     traits, result = rule_traits(name), combine(name, model, VALUES)
     assert load_rule(name).traits == traits

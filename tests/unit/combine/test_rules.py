@@ -16,10 +16,11 @@ from ensemble_runtime.combine.rules.means import EPSILON
 from ensemble_runtime.combine.rules.registry import make_accumulator
 from ensemble_runtime.combine.rules.stacking import stack_features
 from ensemble_runtime.config import Combination, ModelFormat, ModelSource, Predictions, Rule
+from ensemble_runtime.config.rules import rule_traits
 
-RULES = [rule for rule in Rule if rule is not Rule.STACKING]
-ORDER_STATISTICS = (Rule.MEDIAN, Rule.TRIMMED_MEAN)
-SIMPLEX_LEAVING = (Rule.MEDIAN, Rule.TRIMMED_MEAN, Rule.GEOMETRIC_MEAN, Rule.MAXIMUM)
+RULES = [rule for rule in Rule if rule is not Rule.STACKING and rule_traits(rule).kind is None]
+ORDER_STATISTICS = (Rule.MEDIAN, Rule.TRIMMED_MEAN, Rule.MINIMUM)
+SIMPLEX_LEAVING = (Rule.MEDIAN, Rule.TRIMMED_MEAN, Rule.GEOMETRIC_MEAN, Rule.MAXIMUM, Rule.MINIMUM)
 
 
 def reference_row(combination: Combination, weights: np.ndarray, values: np.ndarray) -> np.ndarray:
@@ -50,6 +51,8 @@ def reference_row(combination: Combination, weights: np.ndarray, values: np.ndar
             )
         case Rule.MAXIMUM:
             result = values.max(axis=0)
+        case Rule.MINIMUM:
+            result = values.min(axis=0)
     if plain or combination.rule not in SIMPLEX_LEAVING:
         return result
     total = result.sum(axis=-1, keepdims=True)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, Predictions, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.postprocess import reorder_classes, softmax
+from ensemble_runtime.members.postprocess import add_postprocessing, softmax
 
 LABEL = TensorSpec(name="label", datatype=Datatype.INT64, shape=())
 
@@ -27,7 +27,7 @@ def served(classes, own, predictions=Predictions.PROBABILITIES, datatype=Datatyp
     scores = TensorSpec(name="p", datatype=datatype, shape=(len(classes),), classes=tuple(classes))
     source = ModelSource(uri="file:///m.onnx", format=ModelFormat.ONNX)
     member = Member(name="m", model=source, classes=tuple(own))
-    return reorder_classes((scores, LABEL), member, Putting(), predictions)
+    return add_postprocessing(predictions, member, Putting(), (), (scores, LABEL))
 
 
 @given(st.permutations("abcdef"), st.permutations("abcdef"), st.integers(1, 6), st.sampled_from(["FP16", "FP32"]))

@@ -48,5 +48,5 @@ def test_too_large_max_length_error_names_field(caplog):
     model = limit_length("bert", Bounded(512), ids(1024))
     assert "set inputs[0].maxLength: 512" in caplog.text
     assert model.predict([np.zeros((1, 512))]) == []
-    with pytest.raises(ValueError, match="'ids' has 700 elements a row, at most 512 are taken"):
+    with pytest.raises(ValueError, match=r"'ids' has 700 elements .* at most 512"):
         model.predict([np.zeros((1, 700))])

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import secrets
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -324,6 +325,7 @@ def create_session(
 
 def _load_session(path: Path, device: Device, changed: Any, settings: _SessionSettings) -> Any:
     chosen = session_options(device, spins=settings.spins)
+    onnxruntime.set_seed(secrets.randbits(31))  # forked workers would otherwise draw the same dropout masks
     try:
         # Opening by descriptor hides the folder, so only external data covered by the digest can be loaded.
         with path.open("rb") as file, attach_external_data(path, chosen):

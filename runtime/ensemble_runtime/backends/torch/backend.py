@@ -107,6 +107,9 @@ class TorchScriptBackend(_TorchBackend):
         """See `ModelBackend.read_signature`."""
         import torch
 
+        from ensemble_runtime.backends.torch.graph import input_dtype
+        from ensemble_runtime.backends.torch.model import takes_image_list
+
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # TorchScript is deprecated
             is_traced = any(name.endswith("/traced_inputs.pkl") for name in list_archive(path))
@@ -115,8 +118,13 @@ class TorchScriptBackend(_TorchBackend):
             )
         arguments = [argument for argument in module.forward.schema.arguments[1:] if not argument.has_default_value()]
         traced = dict(_traced_inputs(module))
+        datatype = Datatype.FP64 if input_dtype(module) is torch.float64 else None
+        tensor_types = ("Tensor", "List[Tensor]") if takes_image_list(module) else ("Tensor",)
         inputs = (
-            traced.get(x.name) or TensorSignature(name=x.name, kind=None if str(x.type) == "Tensor" else str(x.type))
+            traced.get(x.name)
+            or TensorSignature(
+                name=x.name, datatype=datatype, kind=None if str(x.type) in tensor_types else str(x.type)
+            )
             for x in arguments
         )
         return Signature(format=self.name, inputs=tuple(inputs))
@@ -125,10 +133,10 @@ class TorchScriptBackend(_TorchBackend):
         """See `ModelBackend.open_unchecked`."""
         import torch
 
-        from ensemble_runtime.backends.torch.graph import suppress_warnings
+        from ensemble_runtime.backends.torch.graph import cast_weights, suppress_warnings
 
         with suppress_warnings():
-            module = torch.jit.load(path, map_location="cpu").eval().float()  # as it is served
+            module = cast_weights(torch.jit.load(path, map_location="cpu").eval(), torch.float32)  # as it is served
         return partial(_run_module, module, ())
 
     def read_evidence(self, path: Path) -> ModelEvidence:
@@ -151,16 +159,24 @@ def _archive_entries(path: Path) -> set[str]:
 
 
 def _run_module(module: Any, labels: Sequence[str | None], batch: Sequence[Array]) -> list[tuple[str | None, Any]]:
-    """Run a module in FP32 and return its named outputs, with tensors converted to numpy."""
+    """Run a module as it is served, and return its named outputs, with tensors converted to numpy."""
     import torch
+
+    from ensemble_runtime.backends.torch.graph import input_dtype, uses_autograd, with_autograd
+    from ensemble_runtime.backends.torch.model import detect_in_image, takes_image_list
 
     def to_numpy(value: Any) -> Any:
         if not isinstance(value, torch.Tensor):
             return value
-        return (value.float() if value.dtype is torch.bfloat16 else value).cpu().numpy()
+        return (value.float() if value.dtype is torch.bfloat16 else value).detach().cpu().numpy()
 
+    dtype = input_dtype(module) or (torch.float64 if any(x.dtype.name == "float64" for x in batch) else torch.float32)
+    inputs = [x.to(dtype) if x.is_floating_point() else x for x in map(torch.from_numpy, batch)]
     with torch.inference_mode():
-        output = module(*(x.float() if x.is_floating_point() else x for x in map(torch.from_numpy, batch)))
+        if takes_image_list(module):  # the number of boxes differs between images, so the first stands for all
+            found = detect_in_image(module, inputs[0][:1])
+            return [(name, to_numpy(value)[None].repeat(len(inputs[0]), axis=0)) for name, value in found.items()]
+        output = (with_autograd(module) if uses_autograd(module) else module)(*inputs)
     if isinstance(output, Mapping):
         return [(str(name), to_numpy(value)) for name, value in output.items()]
     values = output if isinstance(output, tuple | list) else [output]
@@ -193,7 +209,7 @@ def _export_tensor(label: str | None, name: str | None, values: Mapping[str, Any
     value = values[name]
     datatype = _TORCH_DATATYPES.get(value["dtype"])
     shape = tuple(size["as_int"] if size.get("as_int", 0) > 0 else -1 for size in value["sizes"])
-    kind = None if datatype else "a tensor whose datatype no manifest has"
+    kind = None if datatype else "a tensor of an unsupported datatype"
     return TensorSignature(name=label, datatype=datatype, shape=shape, kind=kind)
 
 

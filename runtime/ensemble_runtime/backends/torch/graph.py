@@ -28,6 +28,8 @@ _FLOAT32, _DTYPE_CODES = 6, {torch.float32: 6, torch.float16: 5, torch.bfloat16:
 """TorchScript's integer codes for dtypes."""
 _FACTORY_OPS = {f"aten::{name}" for name in ("arange", "empty", "full", "linspace", "ones", "rand", "randn", "zeros")}
 """Operators that create tensors from scalars."""
+_DROPOUT_OPS = [f"aten::{x}dropout{y}" for x in ("", "feature_", "alpha_", "feature_alpha_") for y in ("", "_")]
+"""Operators whose third argument is the training mode."""
 _CONV_ARGUMENTS, _CONV_TRANSPOSE_ARGUMENTS = (0, 1, 2, 3, 4, 5, 8), (0, 1, 2, 3, 4, 7, 8, 5)
 """The positions of the arguments of `aten::_convolution` that the public operators take, in their order."""
 
@@ -68,11 +70,72 @@ def flatten_program(program: ExportedProgram, precision: torch.dtype) -> FlatPro
             graph.erase_node(node)
     arguments = [(node, name) for node, name in arguments if _is_tensor(node) or node.users]
     return FlatProgram(
-        torch.fx.GraphModule(unlifted, graph).to(precision),
+        cast_weights(torch.fx.GraphModule(unlifted, graph), precision),
         tuple(name for _, name in arguments),
         tuple(node.meta["val"].dtype if _is_tensor(node) else None for node, _ in arguments),
         _leaf_names(spec.out_spec) if spec.out_spec is not None else (),
     )
+
+
+def cast_weights(module: Any, precision: torch.dtype) -> Any:
+    """Cast a module's weights to a precision. With FP32, the default, a module with float64 weights is unchanged."""
+    return module if precision is torch.float32 and torch.float64 in weight_dtypes(module) else module.to(precision)
+
+
+def weight_dtypes(module: Any) -> list[torch.dtype]:
+    """Return the floating-point dtypes of a module's parameters and buffers, or of a frozen module's constants."""
+    tensors = [*module.parameters(), *module.buffers()]
+    if not tensors and isinstance(module, torch.jit.ScriptModule):
+        constants = (node.output().toIValue() for node in module.graph.findAllNodes("prim::Constant"))
+        tensors = [value for value in constants if isinstance(value, torch.Tensor) and value.dim()]
+    return [tensor.dtype for tensor in tensors if tensor.is_floating_point()]
+
+
+def input_dtype(module: Any) -> torch.dtype | None:
+    """Return the dtype of a module's first weight, which its inputs need; None if it has no weights."""
+    return next(iter(weight_dtypes(module)), None)
+
+
+def uses_autograd(module: Any) -> bool:
+    """Return whether a TorchScript module computes gradients in `forward`."""
+    if not isinstance(module, torch.jit.ScriptModule):
+        return False
+    graph = module.inlined_graph
+    return any(graph.findAllNodes(operator) for operator in ("aten::grad", "aten::backward"))
+
+
+def with_autograd(forward: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a callable so that it can differentiate with respect to its inputs, even in inference mode."""
+
+    def compute(*inputs: torch.Tensor) -> Any:
+        # TorchScript's optimizer would specialize the graph in ways that drop or break the inner gradient.
+        with torch.inference_mode(False), torch.enable_grad(), torch.jit.optimized_execution(False):
+            return forward(*(x.clone().requires_grad_(x.is_floating_point()) for x in inputs))
+
+    return compute
+
+
+def has_switchable_dropout(module: torch.jit.ScriptModule) -> bool:
+    """Return whether a module has dropout that follows its training mode. In a trace, the mode is a constant."""
+    graph = module.inlined_graph
+    return any(_constant(node.inputsAt(2)) is None for name in _DROPOUT_OPS for node in graph.findAllNodes(name))
+
+
+def enable_dropout(module: Any) -> int:
+    """Switch every dropout operator on, leave all other layers in evaluation mode, and return their number."""
+    if isinstance(module, torch.fx.GraphModule):
+        nodes = [x for x in module.graph.nodes if getattr(x.target, "_schema", None) is not None]
+        nodes = [node for node in nodes if node.target._schema.name in _DROPOUT_OPS]
+        for node in nodes:
+            node.update_arg(2, True)
+        module.recompile()
+        return len(nodes)
+    graph = module.graph
+    torch._C._jit_pass_inline(graph)
+    nodes = [node for name in _DROPOUT_OPS for node in graph.findAllNodes(name)]
+    for node in nodes:
+        _replace_input(graph, node, 2, True)
+    return len(nodes)
 
 
 def _leaf_names(spec: Any, label: str | None = None) -> tuple[str | None, ...]:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,10 +22,24 @@ from ensemble_runtime.backends.checks import (
     synthetic_inputs,
 )
 from ensemble_runtime.backends.torch.archive import check_script, retry_with_torchvision
-from ensemble_runtime.backends.torch.graph import as_script, retarget_trace, suppress_warnings, with_tf32
+from ensemble_runtime.backends.torch.graph import (
+    as_script,
+    cast_weights,
+    enable_dropout,
+    has_switchable_dropout,
+    input_dtype,
+    retarget_trace,
+    suppress_warnings,
+    uses_autograd,
+    weight_dtypes,
+    with_autograd,
+    with_tf32,
+)
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, Precision, TensorSpec
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
+
+logger = logging.getLogger(__name__)
 
 _TYPES: Mapping[Datatype, torch.dtype] = {
     datatype: torch.from_numpy(np.empty(0, datatype.numpy)).dtype
@@ -57,6 +73,8 @@ class TorchSignature:
     inputs: tuple[Argument, ...]
     outputs: tuple[str | None, ...] | None = None
     """The names of the flattened outputs, or None if they are known only after a call."""
+    is_float64: bool = False
+    """Whether floating-point inputs are passed as float64, whatever the member's precision."""
 
 
 class TorchModel:
@@ -96,7 +114,7 @@ class TorchModel:
         self._output_overrides = member.outputs
         self._inputs = tuple(inputs)
         self._outputs = tuple(outputs)
-        self.precision = _DTYPES[member.precision]
+        self.precision = torch.float64 if signature.is_float64 else _DTYPES[member.precision]
         self._device = device
         indices = match_tensors("inputs", [argument.name for argument in signature.inputs], inputs, member.inputs)
         self._order = [indices.index(i) for i in range(len(indices))]
@@ -248,7 +266,7 @@ class TorchModel:
     def _to_host(self, tensor: torch.Tensor) -> Array:
         if tensor.dtype is torch.bfloat16:  # numpy has no bfloat16
             tensor = tensor.float()
-        array: Array = tensor.cpu().numpy()
+        array: Array = (tensor.detach() if tensor.requires_grad else tensor).cpu().numpy()
         return array
 
     def _select_outputs(self, result: Any) -> list[torch.Tensor]:
@@ -256,7 +274,7 @@ class TorchModel:
         named = list(_flatten_output(result))
         if not named:
             raise ModelInvalidError(
-                f"answers {type(result).__name__}, expected a tensor, or a tuple, list or dictionary of them"
+                f"returns {type(result).__name__}, expected a tensor, or a tuple, list or dictionary of them"
             )
         if self._output_indices is None:  # every call returns the same structure
             names = self._signature.outputs
@@ -276,20 +294,55 @@ def load_torch(
     """Load a torch.export or TorchScript archive as the reference model; see `ModelBackend.load`."""
     if text := next((spec.name for spec in (*inputs, *outputs) if spec.text), None):
         raise ModelInvalidError(
-            f"'{text}' is text, and torch has none; use ONNX, or let an ONNX graph that reads it come first: "
-            "the member's `prepare`"
+            f"'{text}' is text, which torch models do not support; use ONNX, or convert the text in the member's "
+            "`prepare`"
         )
     torch.set_num_threads(thread_count(device))
     target = _torch_device(device)
     module, signature = _load_module(member, path, inputs, target)
     tf32 = member.precision is not Precision.FP32_STRICT
     forward = module if target.type == "cpu" else with_tf32(module, tf32=tf32)
+    if member.dropout and not enable_dropout(module):
+        raise ModelInvalidError(
+            "`dropout`: the graph has no dropout operator; export the model with it, or remove this"
+        )
+    torch.seed()  # forked workers would otherwise draw the same dropout masks
+    dtypes, needs_autograd = weight_dtypes(module), uses_autograd(module)
+    if member.precision.full and torch.float64 in dtypes:
+        signature = replace(signature, is_float64=input_dtype(module) is torch.float64)
+    elif member.precision.full and not dtypes:
+        signature = replace(signature, is_float64=any(spec.datatype is Datatype.FP64 for spec in inputs))
+    if needs_autograd:
+        forward = with_autograd(forward)
+    if takes_image_list(module):
+        forward = partial(detect_in_image, forward)
     reference = TorchModel(forward, signature, member, inputs, outputs, target)
     reference.module = module
+    if needs_autograd or member.dropout or signature.is_float64 or torch.float64 in dtypes:
+        reference.framework = "torch-reference"  # engines would round, or remove dropout and gradients
     reference.detect_input_dtypes()
     with contextlib.suppress(Exception):  # the warm-up reports a model that cannot run at all
         reference.protect_inputs()
     return reference
+
+
+def takes_image_list(module: Any) -> bool:
+    """Return whether a module takes a list of images in place of a batch, as torchvision's detectors do."""
+    if not isinstance(module, torch.jit.ScriptModule):
+        return False
+    schema = module.forward.schema
+    takes_list = any(str(argument.type) == "List[Tensor]" for argument in schema.arguments[1:2])
+    return takes_list and "List[Dict[str, Tensor]]" in str(schema.returns[0].type)
+
+
+def detect_in_image(forward: Callable[..., Any], batch: torch.Tensor) -> Mapping[str, torch.Tensor]:
+    """Run a model that `takes_image_list` on a batch of one image, and return that image's tensors."""
+    if len(batch) != 1:
+        raise ValueError("a torchvision detector runs on single images; set the output's `kind: Detection`")
+    with suppress_warnings():
+        result = forward([batch[0].clone()])
+    found: Mapping[str, torch.Tensor] = (result[-1] if isinstance(result, tuple) else result)[0]  # after the losses
+    return found
 
 
 def load_as_script(
@@ -314,7 +367,7 @@ def _load_module(
             flat = retry_with_torchvision(path, lambda: load_export(path, target, precision, member.model.allow_pickle))
             return flat.module, TorchSignature(tuple(map(Argument, flat.inputs, flat.types)), flat.outputs)
         check_script(path)
-        script = retry_with_torchvision(path, lambda: _load_script(path, target, precision))
+        script = retry_with_torchvision(path, lambda: _load_script(member, path, target, precision))
         named = {spec.name for spec in inputs} | {*member.inputs.values()}
         return script, TorchSignature(tuple(Argument(name) for name in _forward_arguments(script, named)))
     except ModelInvalidError:
@@ -329,10 +382,16 @@ def _differs(found: Array, expected: Array) -> bool:
     return not np.array_equal(found, expected)
 
 
-def _load_script(path: Path, target: torch.device, precision: torch.dtype) -> Any:
+def _load_script(member: Member, path: Path, target: torch.device, precision: torch.dtype) -> Any:
     with suppress_warnings():
         module = torch.jit.load(path, map_location=target)
-    return retarget_trace(module.eval().to(precision), target, precision)
+    if getattr(module, "training", False) and not member.dropout and has_switchable_dropout(module):
+        logger.warning(
+            "member '%s' was saved in training mode, and its dropout is switched off; set the member's "
+            "`dropout: true` to keep it on",
+            member.name,
+        )
+    return retarget_trace(cast_weights(module.eval(), precision), target, precision)
 
 
 def _torch_device(device: Device) -> torch.device:

@@ -240,10 +240,10 @@ def normalise_shares(shares: Shares) -> tuple[float, ...]:
 
 
 def renormalise(values: Array) -> Array:
-    """Scale the last axis to a sum of 1. Rows without any mass become uniform."""
+    """Scale the last axis to a sum of 1. Rows without any mass become uniform, and NaN stays NaN."""
     total = values.sum(axis=-1, keepdims=True)
     uniform: Array = np.full_like(values, 1.0 / values.shape[-1])
-    np.divide(values, total, out=uniform, where=total > 0)
+    np.divide(values, total, out=uniform, where=~(total <= 0))
     return uniform
 
 

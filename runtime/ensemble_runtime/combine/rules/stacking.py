@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -9,8 +10,9 @@ from pathlib import Path
 import numpy as np
 
 from ensemble_runtime.backends.checks import check_outputs, find_non_finite_rows, warm_up
+from ensemble_runtime.backends.registry import read_signature
 from ensemble_runtime.combine.rules.base import Array, PerRowRule, Shares
-from ensemble_runtime.config import Device, DeviceKind, Member, Predictions, Rule, RuntimeConfig
+from ensemble_runtime.config import Device, DeviceKind, Member, ModelSource, Predictions, Rule, RuntimeConfig
 from ensemble_runtime.config.rules import BUILTIN_TRAITS
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.loader import load_member
@@ -28,21 +30,39 @@ class Stacking(PerRowRule):
         super().__init__(config, model)
         source = config.combination.model
         assert source is not None and model is not None, "validated with the configuration"
-        features = config.combination.stacked_input(config.outputs, sum(not m.shadow for m in config.members))
+        count = sum(not member.shadow for member in config.members)
+        features = config.combination.stacked_input(config.outputs, count)
+        self._output = next(i for i, spec in enumerate(config.outputs) if not spec.is_derived)
+        spec = config.outputs[self._output]
+        self._predictions = config.combination.of(spec, config.outputs).predictions
+        self._drops_negative_class = spec.shape == (2,) and _input_width(model, source) == count
+        """scikit-learn's stacking takes only the positive class of each binary member."""
+        if self._drops_negative_class:
+            features = features.model_copy(update={"shape": (count,)})
         device = Device(
             name="combiner", kind=DeviceKind.CPU, type="cpu", memory_bytes=1, cores=tuple(os.sched_getaffinity(0))[:1]
         )
-        self._model = load_member(Member(name=_NAME, model=source), model, (features,), config.outputs, device)
-        warm_up(_NAME, self._model, (features,), config.outputs, 1)
+        # `predictions` describes the members' models; the stacking model returns probabilities.
+        outputs = tuple(x.model_copy(update={"predictions": None}) for x in config.outputs)
+        self._model = load_member(Member(name=_NAME, model=source), model, (features,), outputs, device)
+        warm_up(_NAME, self._model, (features,), outputs, 1)
 
     def combine(self, outputs: Sequence[Array], shares: Shares) -> Sequence[Array]:
         """See `PerRowRule.combine`."""
-        (members,) = outputs
-        results = self._model.predict([stack_features(members, self.config.combination.predictions)])
+        members = outputs[self._output]
+        features = stack_features(members, self._predictions)
+        results = self._model.predict([features[:, 1::2].copy() if self._drops_negative_class else features])
         check_outputs(_NAME, results, self.config.outputs, members.shape[1])
         if find_non_finite_rows(results) is not None:
             raise ModelInvalidError(f"member '{_NAME}': returned NaN or infinity")
         return results
+
+
+def _input_width(path: Path, source: ModelSource) -> int | None:
+    """Return the last dimension of a model's first input, if its file declares one."""
+    with contextlib.suppress(ModelInvalidError):  # loading reports an invalid file
+        return next((x.shape[-1] for x in read_signature(path, source.format).inputs if x.shape), None)
+    return None
 
 
 def stack_features(members: Array, predictions: Predictions) -> Array:

@@ -51,5 +51,5 @@ def _plurality(labels: Array, shares: Shares) -> Array:
 
 def _one_hot_argmax(values: Array) -> Array:
     chosen: Array = values.argmax(axis=-1)[..., None] == np.arange(values.shape[-1])
-    votes: Array = chosen.astype(values.dtype)
+    votes: Array = chosen + values * 0  # a NaN row stays NaN, and does not vote for class 0
     return votes
