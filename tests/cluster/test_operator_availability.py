@@ -212,6 +212,19 @@ def test_eviction_is_held_only_until_the_replacement_fails(space: Space, kwok: K
     assert uids([pod]) < uids(space.pods("e"))
 
 
+@pytest.mark.parametrize("name", ["e", pytest.param("mine", marks=pytest.mark.slow)])
+def test_users_own_budget_replaces_the_held_one(space: Space, operator: Operator, name: str) -> None:
+    spec = {"minAvailable": 0, "selector": {"matchLabels": {"ensembles.dev/ensemble": "e"}}}
+    metadata = {"name": name, "namespace": space.namespace}
+    space.plane.admin.create(
+        {"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata, "spec": spec}
+    )
+    (pod,) = serve(space)
+    operator.idle()
+    assert not space.made("e")["poddisruptionbudgets"] and space.condition("e", "Degraded")[0] == "False"
+    wait_for(lambda: can_evict(space, pod), "the user's budget decides", 10)
+
+
 def test_invalid_spec_releases_the_held_budget(space: Space) -> None:
     (pod,) = serve(space)
     wait_for(lambda: not can_evict(space, pod), "a budget that waits for a replacement", 10)

@@ -72,7 +72,7 @@ def documents(text: str) -> Iterator[Document]:
         ValueError: The text exceeds a limit on size, depth or number of documents.
     """
     if len(text.encode(errors="replace")) > MAX_BYTES:
-        raise ValueError(f"the text is larger than {MAX_BYTES >> 20} MiB, the most that a manifest may have")
+        raise ValueError(f"the text is larger than {MAX_BYTES >> 20} MiB, the size limit of a manifest")
     _check_depth(text)
     loader = _Loader(text)
     try:
@@ -115,9 +115,9 @@ class _NodeConverter:
         line = _line(node)
         self.lines.setdefault(path, line)
         if len(self.lines) > MAX_VALUES or len(path) > MAX_DEPTH:
-            raise ValueError(f"line {line}: more than {MAX_VALUES} values, or aliases that never end")
+            raise ValueError(f"line {line}: more than {MAX_VALUES} values, or recursive aliases")
         if node.tag not in _TAGS:
-            self._add_fault(path, f"the tag {node.tag} has no meaning here; remove it", node)
+            self._add_fault(path, f"the tag {node.tag} is not supported; remove it", node)
         if isinstance(node, yaml.SequenceNode):
             return [self.value(child, (*path, i)) for i, child in enumerate(node.value)]
         if isinstance(node, yaml.MappingNode):

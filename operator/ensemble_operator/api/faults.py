@@ -26,9 +26,9 @@ _PATTERNS = {
     r"^[a-z][a-z0-9+.-]*://.+": "a URI such as file://./model.onnx, https://host/model.pt2 or s3://bucket/model.pt",
 }
 _TYPE_NAMES = {
-    "string_type": "text (in quotes if it looks like a number or a date)",
-    "int_type": "a whole number",
-    "int_from_float": "a whole number",
+    "string_type": "a string (quote it if it looks like a number or a date)",
+    "int_type": "an integer",
+    "int_from_float": "an integer",
     "float_type": "a number",
     "bool_type": "true or false",
     "tuple_type": "a list",
@@ -71,7 +71,7 @@ def _format_message(detail: Mapping[str, Any], path: Path, schema: Mapping[str, 
         )
     if kind == "string_pattern_mismatch":
         pattern = context["pattern"]
-        return f"got {got}, expected {_PATTERNS.get(pattern, f'text that matches {pattern}')}"
+        return f"got {got}, expected {_PATTERNS.get(pattern, f'a string that matches {pattern}')}"
     if kind in _TYPE_NAMES:
         return f"got {got}, expected {_TYPE_NAMES[kind]}"
     if kind in _BOUNDS:

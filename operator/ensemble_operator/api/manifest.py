@@ -94,7 +94,7 @@ def _format_faults(faults: list[Fault], source: str) -> Iterator[str]:
     for fault in ordered[:_MAX_FAULTS]:
         yield f"{source}:{fault.line}: {fault}" if fault.line else f"{source}: {fault}"
     if len(ordered) > _MAX_FAULTS:
-        yield f"{source}: and {len(ordered) - _MAX_FAULTS} more faults"
+        yield f"{source}: and {len(ordered) - _MAX_FAULTS} more errors"
 
 
 def _parse(document: Document, folder: str, context: Set[str]) -> InferenceEnsemble | ModelProfile | list[Fault]:

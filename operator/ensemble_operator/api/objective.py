@@ -76,7 +76,7 @@ class Objective(Schema):
         given = {"rate": self.rate, "p99Ms": self.p99_ms}
         missing = [((name,), f"missing; goal {self.goal.value} needs it") for name in required if given[name] is None]
         unused = [
-            ((name,), f"goal {self.goal.value} makes no use of it; remove it, or choose another goal")
+            ((name,), f"goal {self.goal.value} does not use it; remove it, or choose another goal")
             for name, value in given.items()
             if value is not None and name not in required + optional
         ]

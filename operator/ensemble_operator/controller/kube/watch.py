@@ -74,7 +74,7 @@ def restart_watches_on_error(
 
     Args:
         on_restart: Called whenever a watch ends. Deletions before the next watch starts produce no event.
-        scopes: The namespaces in which to watch each resource, if kopf is told to watch the whole cluster.
+        scopes: The namespaces in which to watch each resource, if kopf runs cluster-wide.
     """
     by_plural = {resource.plural: namespaces for resource, namespaces in (scopes or {}).items()}
     delays: dict[object, Iterator[float]] = defaultdict(lambda: iter(EndlessBackoff()))

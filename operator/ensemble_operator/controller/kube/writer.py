@@ -9,7 +9,10 @@ from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import MANAGER, KubeClient, KubeError
 from ensemble_operator.controller.kube.records import ChildRecord, content_hash
 from ensemble_operator.controller.kube.resources import BUDGETS, BY_KIND, PODS, POLICIES, SECRETS, SERVICES, Resource
+from ensemble_operator.inventory.usage import MANAGED_BY
+from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Owner
+from ensemble_operator.manifests.services import AWAITS_REPLACEMENT
 
 _USER_NAMED_RESOURCES = (SERVICES, BUDGETS, POLICIES)
 """Resources that are named after the ensemble, so that their name may collide with a user's object."""
@@ -35,6 +38,10 @@ class ObjectWriter:
         resource, meta = BY_KIND[body["kind"]], body["metadata"]
         if resource is SECRETS:
             await self._kube.create(body)
+            return
+        if AWAITS_REPLACEMENT in meta.get("labels", ()) and await self._has_user_budget(
+            meta["namespace"], meta["name"]
+        ):
             return
         if resource in _USER_NAMED_RESOURCES:
             await self._check_owner(resource, body)
@@ -87,6 +94,24 @@ class ObjectWriter:
         """Drop the entries of all other objects."""
         for key in self._applied.keys() - keys:
             del self._applied[key]
+
+    async def _has_user_budget(self, namespace: str, ensemble: str) -> bool:
+        """Return whether a user's PodDisruptionBudget has an ensemble's name or may select its pods.
+
+        The operator then adds none for a single replica, because the API server never evicts a pod with two budgets.
+        """
+        if self._cache.get(BUDGETS, namespace, ensemble) is not None:
+            return False
+        found = await self._kube.list(BUDGETS, namespace=namespace, selector=f"{MANAGED_BY}!={labels.MANAGER}")
+        if not found.items:
+            return False
+        pods = [pod.own.labels for (home, _), pod in self._cache.all(PODS).items() if home == namespace and pod.own]
+        own = [marks.items() for marks in pods if marks.get(labels.ENSEMBLE) == ensemble]
+        return any(
+            budget["metadata"]["name"] == ensemble
+            or any(((budget["spec"].get("selector") or {}).get("matchLabels") or {}).items() <= marks for marks in own)
+            for budget in found.items
+        )
 
     async def _check_owner(self, resource: Resource, body: dict[str, Any]) -> None:
         """Raise if the object exists with another owner, since a forced apply would take it over."""

@@ -347,7 +347,7 @@ def _build_budget(
     may_evict = ensemble.spec.placement.annotations.get(_SAFE_TO_EVICT) == "true"
     is_pending = ensemble.spec.rollout.strategy is Strategy.ON_DELETE and any(pod.name not in names for pod in running)
     is_draining = any(pod.draining and not pod.deleting for pod in running)
-    if not held and decision.replaceable and not (may_evict or is_pending or is_draining):
+    if not held and running and decision.replaceable and not (may_evict or is_pending or is_draining):
         held = len(names)
     stranded = sum(pod.replica in decision.stranded for pod in running)
     found = build_disruption_budget(owner, len(wanted) + len(decision.stranded), len(names) + stranded, held=held)
