@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 
 import numpy as np
 
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.combine.disagreement import disagreement, text_disagreement
+from ensemble_runtime.combine.disagreement import output_disagreement
+from ensemble_runtime.combine.outputs import OutputRules
 from ensemble_runtime.combine.partial_sums import PartialSums
 from ensemble_runtime.combine.rules.base import (
     Accumulator,
@@ -25,8 +27,9 @@ from ensemble_runtime.combine.rules.base import (
     combine_at_once,
     member_shares,
 )
-from ensemble_runtime.combine.rules.registry import COMBINATION_MODEL, make_accumulator, make_row_rule
+from ensemble_runtime.combine.rules.registry import COMBINATION_MODEL, make_row_rule
 from ensemble_runtime.config.fusion import summed_groups
+from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.sharding import shard_summed_members
 from ensemble_runtime.shm.arena import Arena
@@ -63,18 +66,15 @@ class OutputAccumulators:
         self._arena = arena
         self._config = config = arena.config
         self._combined = combined
-        self._compared = next((o for o, spec in enumerate(config.outputs) if not spec.labels), 0)
-        """The output for which disagreement is computed: the first that does not hold labels."""
+        self._compared = compared_output(config.outputs)
+        """The output for which disagreement is computed."""
         weights = [config.members[m].weight for m in combined]
         self._shares = member_shares(weights)
         self._row_rule: PerRowRule | None = None
-        self._plain: list[Accumulator] = []
+        self._rules = OutputRules(config.outputs if config.shard is None else (), config.combination, weights)
         if rule_traits(config.combination.rule).per_row:
             model = models.get(COMBINATION_MODEL)
             self._row_rule = make_row_rule(config, None if model is None else verified_path(model))
-        elif config.shard is None:
-            rules = [(config.combination.of(spec, config.outputs), spec.numpy) for spec in config.outputs]
-            self._plain = [make_accumulator(rule, weights, dtype) for rule, dtype in rules]
         self._accumulators = self._with_partial_sums(arena.partials)
         self._summed_by_shards = shard_summed_members(config)
         self._groups = summed_groups(config)
@@ -106,12 +106,14 @@ class OutputAccumulators:
             if self.streaming:
                 for o, accumulator in enumerate(self._accumulators):
                     accumulator.finalise(self._outputs[o], rows)
-                return True
-            values = [[self._members[m][o][rows] for m in self._combined] for o in range(len(self._outputs))]
-            if self._row_rule is not None:
-                _apply_row_rule(self._row_rule, self._outputs, rows, values, self._shares)
-            for o, accumulator in enumerate(self._accumulators):
-                combine_at_once(accumulator, self._outputs[o], rows, values[o])
+            else:
+                values = [self._member_values(rows, o) for o in range(len(self._outputs))]
+                if self._row_rule is not None:
+                    _apply_row_rule(self._row_rule, self._outputs, rows, values, self._shares)
+                for o, accumulator in enumerate(self._accumulators):
+                    combine_at_once(accumulator, self._outputs[o], rows, values[o])
+            if self._rules.needs_finish:
+                self._rules.finish(self._outputs, rows, partial(self._member_values, rows))
         except Exception:  # a stacking model or a plug-in may raise anything
             logger.warning("combination failed for a batch; retrying each request separately")
             return False
@@ -123,16 +125,26 @@ class OutputAccumulators:
         Raises:
             Exception: Anything that the rule raises.
         """
-        arena, outputs = self._arena, range(len(self._config.outputs))
+        arena, positions = self._arena, [self._combined.index(m) for m in arrived]
+        outs = [self._output_view(slot, o, arrived[0]) for o in range(len(self._config.outputs))]
+
+        def member_values(output: int) -> list[Array]:
+            return [self._view(slot, output, m, arena.member_outputs[m][output]) for m in arrived]
+
+        if self._row_rule is None:
+            self._accumulate(slot, outs, arrived, positions)
+        else:
+            values = [member_values(o) for o in range(len(outs))]
+            _apply_row_rule(self._row_rule, outs, slice(None), values, self._shares[positions])
+        self._rules.finish(outs, slice(None), member_values, positions)
+
+    def _member_values(self, rows: Rows, output: int) -> list[Array]:
+        return [self._members[m][output][rows] for m in self._combined]
+
+    def _accumulate(self, slot: int, outs: list[Array], arrived: list[int], positions: list[int]) -> None:
+        arena, rows = self._arena, slice(None)
         complete_groups = [group for group in self._groups if set(group) <= set(arrived)]
         if any(len(group) == len(self._combined) for group in complete_groups):
-            return
-        positions = [self._combined.index(m) for m in arrived]
-        outs = [self._output_view(slot, o, arrived[0]) for o in outputs]
-        rows = slice(0, len(outs[0]))
-        if self._row_rule is not None:
-            values = [[self._view(slot, o, m, arena.member_outputs[m][o]) for m in arrived] for o in outputs]
-            _apply_row_rule(self._row_rule, outs, rows, values, self._shares[positions])
             return
         # A group in which a member failed writes the other members' own rows.
         summed = {member for group in complete_groups for member in group}
@@ -151,21 +163,22 @@ class OutputAccumulators:
 
     def write_disagreement(self, slot: int, arrived: list[int]) -> None:
         """Write the disagreement signals of the `arrived` members for a request."""
-        arena, output = self._arena, self._compared
+        arena, output, config = self._arena, self._compared, self._config
+        if output is None:
+            arena.disagreement[arena.requests.rows(slot)] = np.nan
+            return
         members = np.stack([self._view(slot, output, m, arena.member_outputs[m][output]) for m in arrived])
         weights = [self._config.members[m].weight for m in arrived]
-        if self._config.outputs[output].text:
-            signals = text_disagreement(members, weights)
-        else:
-            signals = disagreement(members, weights, self._config.combination.predictions)
-        arena.disagreement[arena.requests.rows(slot)] = signals
+        spec = config.outputs[output]
+        predictions = (config.combination.of(spec) if spec.kind else config.combination).predictions
+        arena.disagreement[arena.requests.rows(slot)] = output_disagreement(spec, members, weights, predictions)
 
     def _with_partial_sums(self, members: Collection[int]) -> list[Accumulator]:
         """Return the accumulators for the case that the rows of `members` hold partial sums."""
         positions = frozenset(map(self._combined.index, members))
         return [
             PartialSums(x, positions) if positions and isinstance(x, WeightedSum | ElementwiseMaximum) else x
-            for x in self._plain
+            for x in self._rules.accumulators
         ]
 
     def _output_view(self, slot: int, output: int, member: int) -> Array:

@@ -6,7 +6,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ensemble_runtime.config import Predictions, RuntimeConfig
+from ensemble_runtime.combine.disagreement import predicted_classes
+from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.dispatch.leases import Array, RowLease, TensorViews
 from ensemble_runtime.dispatch.port import Agreement, CellStatus, Health, MemberBatch, RemoteStatus, RequestOptions
 from ensemble_runtime.shm.arena import Arena
@@ -121,7 +123,7 @@ def queued_rows(arena: Arena, member: int) -> int:
 
 
 class AgreementTracker:
-    """Compares the first output of members with the ensemble's output before a request's rows are freed.
+    """Compares one output of members with the ensemble's output before a request's rows are freed.
 
     One tracker covers the shadow members, for every request. Another covers the other members, for sampled requests.
     """
@@ -131,10 +133,14 @@ class AgreementTracker:
         self._max_rows = None if shadows else _MAX_SAMPLED_ROWS
         self._tensors = tensors
         config = arena.config
-        self._classes = _has_classes(config) or config.outputs[0].text
-        self._same = _count_same_text if config.outputs[0].text else _count_same_class
-        # A shard combines nothing; the head pod does the comparison.
-        members = [] if config.shard else enumerate(config.members)
+        output = compared_output(config.outputs)
+        self._output = (output or 0) if any(spec.kind for spec in config.outputs) else 0
+        spec = config.outputs[self._output]
+        self._classes = predicted_classes(
+            spec, (config.combination.of(spec) if spec.kind else config.combination).predictions
+        )
+        # A shard combines nothing; the head pod does the comparison. Boxes cannot be compared by position.
+        members = [] if config.shard or output is None else enumerate(config.members)
         self._members = {m: member.name for m, member in members if member.shadow is shadows}
         self._counts = arena.gateway_tables.agreements
         self._own_counts = self._counts[gateway]
@@ -148,14 +154,16 @@ class AgreementTracker:
             if not (self._status[member, lease.base : lease.base + lease.rows] == ARRIVED).all():
                 continue
             combined, own = (
-                lease.output(0)[: self._max_rows],
-                self._tensors.member_output(lease, name, 0)[: self._max_rows],
+                lease.output(self._output)[: self._max_rows],
+                self._tensors.member_output(lease, name, self._output)[: self._max_rows],
             )
             if combined.shape != own.shape:
                 continue
             self._own_counts[member] += (
                 len(combined),
-                self._same(combined, own) if self._classes else _sum_distances(combined, own),
+                _count_same(self._classes(combined), self._classes(own))
+                if self._classes
+                else _sum_distances(combined, own),
             )
 
     def read(self) -> tuple[Agreement, ...]:
@@ -168,19 +176,8 @@ class AgreementTracker:
         return tuple(found)
 
 
-def _has_classes(config: RuntimeConfig) -> bool:
-    last = config.outputs[0].shape[-1:]
-    return config.combination.predictions is not Predictions.VALUES and last not in ((), (1,))
-
-
-def _count_same_class(combined: Array, own: Array) -> float:
-    """Count the rows with the same argmax class; a row with several positions counts fractionally."""
-    same = combined.argmax(axis=-1) == own.argmax(axis=-1)
-    return float(same.reshape(len(combined), -1).mean(axis=1).sum())
-
-
-def _count_same_text(combined: Array, own: Array) -> float:
-    """Count the rows with the same text; a row with several strings counts fractionally."""
+def _count_same(combined: Array, own: Array) -> float:
+    """Count the rows with the same class or text; a row with several positions counts fractionally."""
     return float((combined == own).reshape(len(combined), -1).mean(axis=1).sum())
 
 

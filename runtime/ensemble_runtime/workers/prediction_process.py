@@ -115,7 +115,8 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
         return SimulatedModel(device, member.name, config.outputs, arena.geometry.member_of[cell])
     # Imported here, so that simulated devices need no model library.
     second, batch_size = config.second_device(cell), config.cells[cell].batch_size
-    from ensemble_runtime.members.loader import add_postprocessing, load_member
+    from ensemble_runtime.members.loader import load_member
+    from ensemble_runtime.members.postprocess import add_postprocessing, check_class_axis
 
     path = verified_path(models[member.name])
     combined = (config.shard and config.shard.predictions) or config.combination.predictions
@@ -138,6 +139,7 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
         model = add_postprocessing(combined, member, model, config.inputs, config.outputs)
     arena.state[cell] = WARMING
     warm_up(member.name, model, config.inputs, config.outputs, batch_size)
+    check_class_axis(member.name, model, config.inputs, config.outputs, config.combination)
     return model
 
 

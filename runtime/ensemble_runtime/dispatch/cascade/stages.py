@@ -34,7 +34,7 @@ class CascadeStages:
         self.names = (*staged, rest) if rest else staged
         self._members = members
         weights = [member.weight for member in config.members]
-        self._summed = StagedSum(config.combination, weights, cascade.thresholds_of)
+        self._summed = StagedSum(config.combination.of(config.outputs[0]), weights, cascade.thresholds_of)
         self.shares = list(accumulate(self.share_of(stage) for stage in self.names))
         """Cumulative fraction of the total weight after each stage."""
         streams = config.outputs[0].datatype in (Datatype.FP32, Datatype.FP64)
