@@ -155,13 +155,16 @@ class Endpoints:
         return _json_response(openapi_document(self._config))
 
     async def live(self, request: web.Request) -> web.Response:
-        """Report liveness, which only requires a running event loop."""
-        return _json_response({"live": True})
+        """Report liveness: 503 with the reason if the runtime cannot recover by restarting its own processes."""
+        health = self._pipeline.health()
+        if health.live:
+            return _json_response({"live": True})
+        return _json_response({"live": False, "error": f"cannot recover: {health.reason}"}, 503)
 
     async def ready(self, request: web.Request) -> web.Response:
         """Report readiness: 200 if every member has a worker, otherwise 503 with the reason."""
         health = self._pipeline.health()
-        document: dict[str, Any] = {"live": True, "ready": health.ready}
+        document: dict[str, Any] = {"live": health.live, "ready": health.ready}
         if health.ready:
             return _json_response(document)
         return _json_response(document | {"error": f"not ready: {health.reason}"}, 503)
