@@ -207,8 +207,8 @@ def _check_stacking(spec: EnsembleSpec, devices: Sequence[Device]) -> None:
     """Check the stacking model, if there is one."""
     source = spec.combination.model
     device = next((device for device in devices if device.kind is DeviceKind.CPU), None)
-    if source is None or device is None:
-        return
+    if source is None or device is None or any(output.shape == (2,) for output in spec.outputs):
+        return  # the server detects whether a binary stacking model takes one column per member, or two
     features = spec.combination.stacked_input(spec.outputs, sum(not member.shadow for member in spec.members))
     request = {
         "members": [dump_config(Member(name=STACKING, model=source))],
