@@ -98,7 +98,7 @@ class ArrayPipeline:
         self.in_flight = 0
         self.delays: dict[str, float] = {}
         self.failing: dict[str, str] = {}
-        self.reason = ""
+        self.reason, self.live = "", True
         self.has_capacity = True
         self.seen: list[RequestOptions] = []
         self.health_calls = 0
@@ -164,7 +164,9 @@ class ArrayPipeline:
             for c in self.config.cells
         )
         waiting = {member.name: 0 for member in self.config.members}
-        return Health(not self.reason, self.reason, cells, {"gateway": os.getpid()}, waiting, cascade=self.cascade)
+        return Health(
+            not self.reason, self.reason, cells, {"gateway": os.getpid()}, waiting, cascade=self.cascade, live=self.live
+        )
 
 
 @dataclass

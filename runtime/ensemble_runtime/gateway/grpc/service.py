@@ -71,7 +71,7 @@ class GrpcService:
         self._config = service.config
         self._pipeline = service.pipeline
         self.public: dict[str, Method] = {
-            "ServerLive": lambda _: _build_response("ServerLive", live=True),
+            "ServerLive": lambda _: _build_response("ServerLive", live=self._pipeline.health().live),
             "ServerReady": lambda _: _build_response("ServerReady", ready=self._pipeline.health().ready),
             "ModelReady": self._get_model_ready,
         }
