@@ -200,7 +200,7 @@ BAD: dict[str, tuple[Callable[[Spec], object], str]] = {
     "shadow as text": (edit("members.0.shadow", "yes"), "spec.members[0].shadow: got 'yes', expected true or false"),
     "datatype": (edit("inputs.0.datatype", "float32"), "spec.inputs[0].datatype: got 'float32', expected one of BOOL"),
     "dimension zero": (edit("inputs.0.shape", [0]), "spec.inputs[0]: a dimension is 0"),
-    "dimension as text": (edit("inputs.0.shape", ["n"]), "spec.inputs[0].shape[0]: got 'n', expected a whole number"),
+    "dimension as text": (edit("inputs.0.shape", ["n"]), "spec.inputs[0].shape[0]: got 'n', expected an integer"),
     "too many dimensions": (
         edit("outputs.0.shape", [1] * 9),
         "spec.outputs[0].shape: got a list of 9, expected at most 8",
@@ -254,7 +254,7 @@ BAD: dict[str, tuple[Callable[[Spec], object], str]] = {
     ),
     "latency without rate": (edit("objective.goal", "Latency"), "spec.objective.rate: missing; goal Latency needs it"),
     "goodput without p99": (edit("objective.goal", "Goodput"), "spec.objective.p99Ms: missing; goal Goodput needs it"),
-    "throughput with a rate": (edit("objective.rate", 5), "spec.objective.rate: goal Throughput makes no use of it"),
+    "throughput with a rate": (edit("objective.rate", 5), "spec.objective.rate: goal Throughput does not use it"),
     "simulated kind without devices": (
         edit("devices.kinds", ["Simulated"]),
         "spec.devices.kinds: expected Simulated",
@@ -269,7 +269,7 @@ BAD: dict[str, tuple[Callable[[Spec], object], str]] = {
     ),
     "cores": (
         edit("devices.cpuCoresPerDevice", 1.5),
-        "spec.devices.cpuCoresPerDevice: got 1.5, expected a whole number",
+        "spec.devices.cpuCoresPerDevice: got 1.5, expected an integer",
     ),
 }
 
@@ -294,7 +294,7 @@ def test_invalid_spec_error_names_path(good: dict[str, Any], case: str) -> None:
         (
             "metadata",
             {"name": "d", "labels": {"version": 1.0}},
-            "metadata.labels.version: got 1.0, expected text (in quotes",
+            "metadata.labels.version: got 1.0, expected a string (quote it",
         ),
         ("spec", None, "spec: missing"),
         ("spec", [], "spec: got a list of 0, expected a mapping"),
@@ -351,10 +351,10 @@ def test_error_includes_line_number(good: dict[str, Any]) -> None:
         ("kind: ModelProfile\nkind: ModelProfile", "m.yaml:2: kind: written twice; keep one"),
         (
             "a: !!python/object/apply:os.system [ls]",
-            "the tag tag:yaml.org,2002:python/object/apply:os.system has no meaning here",
+            "the tag tag:yaml.org,2002:python/object/apply:os.system is not supported",
         ),
         ("[" * 100, "nested deeper than 32 levels"),
-        ("a: &a [*a]", "aliases that never end"),
+        ("a: &a [*a]", "recursive aliases"),
         ("a: *b", "undefined alias"),
         ("? [a]\n: b", "a key must be plain text"),
         ("# " + "x" * (1 << 20), "larger than 1 MiB"),
