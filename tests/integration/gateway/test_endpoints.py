@@ -60,6 +60,9 @@ def test_health_endpoints_report_status_and_reason(served: Any) -> None:
     response = served.get("/v2/models/digits/ready")
     assert response.status == 503 and "no worker for b" in response.json["error"]
     assert served.get("/v2/health/live").status == 200
+    served.pipeline.live = False
+    response = served.get("/v2/health/live")
+    assert (response.status, response.json["live"]) == (503, False) and "no worker for b" in response.json["error"]
 
 
 @pytest.mark.parametrize("suffix", ["", "/ready", "/config", "/stats"])
