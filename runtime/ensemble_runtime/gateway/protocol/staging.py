@@ -35,12 +35,12 @@ class InfinityCheck:
     """Rejects infinite values in an ensemble's float inputs. NaN is allowed, since it denotes a missing value."""
 
     def __init__(self, specs: Sequence[TensorSpec]) -> None:
-        self.inputs = tuple(
-            (index, spec, re.compile(_INFINITY_BYTES[spec.itemsize]).search)
+        self._inputs = tuple(
+            (index, spec, np.dtype(spec.numpy), re.compile(_INFINITY_BYTES[spec.itemsize]).search)
             for index, spec in enumerate(specs)
             if spec.datatype.fractions
         )
-        """The index, spec and byte search of each float input."""
+        """The index, spec, dtype and byte search of each float input."""
 
     def check(self, request: InferRequest, lease: Lease) -> None:
         """Check the inputs in the arena.
@@ -48,11 +48,11 @@ class InfinityCheck:
         Raises:
             RequestError: 400 with the row and column of the first infinite value.
         """
-        for index, spec, search in self.inputs:
+        for index, spec, dtype, search in self._inputs:
             raw = lease.input(index)
             if len(raw) <= _MAX_SCAN_BYTES and search(raw) is None:
                 continue
-            if (is_infinite := np.isinf(np.frombuffer(raw, spec.numpy))).any():
+            if np.count_nonzero(is_infinite := np.isinf(np.frombuffer(raw, dtype))):
                 row, *position = map(
                     int, np.unravel_index(is_infinite.argmax(), (request.rows, *request.shapes[index]))
                 )
