@@ -29,8 +29,10 @@ from ensemble_operator.cli.options import (
     PortOption,
     ProfilesOption,
     ResizeOption,
+    parse_assignments,
     parse_device_changes,
     parse_image_size,
+    parse_name_lists,
     parse_shapes,
 )
 from ensemble_operator.cli.output import OutputFormat, check_html_path, note
@@ -46,14 +48,14 @@ app = typer.Typer(
     rich_markup_mode="rich",
     context_settings={"help_option_names": ["-h", "--help"]},
     help=(
-        "Serve an ensemble of deep networks from one manifest.\n\n"
-        "`ensemblectl init FILES...` writes that manifest, `ensemblectl plan FILE` shows who would run where, "
-        "`ensemblectl up FILE` serves it, `ensemblectl predict` and `ensemblectl bench` use it, `ensemblectl evaluate` "
-        "tells what its members are worth. `status`, `inventory`, "
-        "`explain` and `restart` are for a cluster. Data goes to stdout, progress and messages to stderr.\n\n"
-        "Exit codes: 0 done, 2 wrong usage, 65 wrong manifest or data, 66 to 73 as the runtime's (model, digest, "
-        "format, device, memory, shared memory, port, start), 74 no server, 76 refused by the server, 78 no usable "
-        "kubeconfig, 130 Ctrl-C."
+        "Serve an ensemble of models from one manifest.\n\n"
+        "`ensemblectl init FILES...` generates the manifest, `ensemblectl plan FILE` shows the placement of members, "
+        "and `ensemblectl up FILE` serves it. `predict` and `bench` send requests, and `evaluate` scores the members. "
+        "`status`, `inventory`, `explain` and `restart` work on a Kubernetes cluster. Results go to stdout, and "
+        "messages to stderr.\n\n"
+        "Exit codes: 0 success, 2 usage error, 65 invalid manifest or data, 66 model unavailable, 67 digest mismatch, "
+        "68 invalid model, 69 device unavailable, 70 out of memory, 71 shared memory error, 72 port in use, 73 startup "
+        "failure, 74 server unreachable, 76 request rejected, 78 no usable kubeconfig, 130 interrupted."
     ),
 )
 
@@ -67,7 +69,7 @@ def _print_version(requested: bool) -> None:
 @app.callback()
 def global_options(
     _: Annotated[
-        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version, and exit.")
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
     """Handle the options that all commands share."""
@@ -79,54 +81,93 @@ def init(
         list[str],
         typer.Argument(
             metavar="FILES...",
-            help="Model files, folders of them, globs, or addresses such as hf://; each is a member.",
+            help="Model files, folders, globs, or URIs such as hf://. Each model becomes a member.",
         ),
     ],
     name: Annotated[
-        str | None, typer.Option(metavar="NAME", help="The ensemble's name; by default that of the files' folder.")
+        str | None, typer.Option(metavar="NAME", help="The ensemble's name. Default: the name of the files' folder.")
     ] = None,
     rule: Annotated[
-        str, typer.Option(metavar="RULE", help="How the predictions become one: Mean, SoftVote, HardVote, Median ...")
+        str, typer.Option(metavar="RULE", help="Combination rule, e.g. Mean, SoftVote, HardVote or Median.")
     ] = "Mean",
+    task: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="[OUTPUT=]KIND",
+            help="The kind of the main output, or of OUTPUT: multi-class, binary, multi-label, regression, "
+            "mean-variance, variance, quantiles, segmentation, detection or embedding. A detail may follow a colon, as "
+            "in binary:logits or quantiles:0.1,0.5,0.9. OUTPUT=label and OUTPUT=uncertainty add a derived output, and "
+            "OUTPUT=skip leaves one out. Repeatable.",
+        ),
+    ] = None,
+    strict: Annotated[bool, typer.Option("--strict", help="Fail instead of guessing.")] = False,
+    classes: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="[MEMBER=]A,B,...",
+            help="Class names of the ensemble, or of MEMBER in that model's order. Repeatable.",
+        ),
+    ] = None,
+    data: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="A sample table whose header names the input columns, in training order."),
+    ] = None,
+    labels: Annotated[
+        str | None, typer.Option(metavar="COLUMN", help="The target column of --data, which is not an input.")
+    ] = None,
+    columns: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="[MEMBER=]A,B,...",
+            help="Input column names of all members, or of MEMBER, in the model's order. Repeatable.",
+        ),
+    ] = None,
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
     shape: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="INPUT=N,N", help="An input's shape without the batch axis, where no file tells it; -1 is variable."
+            metavar="INPUT=N,N", help="An input's shape without the batch axis, if no file records it; -1 is variable."
         ),
     ] = None,
     image: Annotated[
         str | None,
         typer.Option(
             metavar="N|any",
-            help="Take images of N x N pixels, or of any size, and scale them for each model in the server.",
+            help="Accept images of N x N pixels, or of any size, and preprocess them in the server.",
         ),
     ] = None,
     normalize: Annotated[
         Normalization | None,
         typer.Option(
             case_sensitive=False,
-            help="With --image: what the pixels were while the models were trained; by default what the "
-            "preprocessor_config.json beside each tells.",
+            help="With --image: the pixel normalization used in training. Default: from the preprocessor_config.json "
+            "beside each model.",
         ),
     ] = None,
     text: Annotated[
         bool,
         typer.Option(
-            "--text", help="Take text, which each model's own tokenizer.json, beside it, reads in the server."
+            "--text", help="Accept text, and tokenize it in the server with the tokenizer.json beside each model."
         ),
     ] = False,
 ) -> None:
     """Generate an ensemble manifest from model files.
 
-    Reads each model's inputs and outputs, runs a few synthetic rows where the signature is incomplete, and prints the
-    manifest to stdout. With --image it also writes preprocessing graphs next to the manifest, and never overwrites a
-    file. If the models are incompatible, the error names the file that differs.
+    Prints the manifest to stdout, with the members in the order given. The kind of each output comes from --task, the
+    model's metadata, the last operators of its graph, or its outputs on synthetic inputs, in that order. Every
+    decision, guess and skipped file is reported on stderr. With --image, preprocessing graphs are written next to the
+    manifest; no file is overwritten.
 
     [bold]Examples[/]
 
         ensemblectl init fold*.onnx > ensemble.yaml
 
         ensemblectl init models/ --name digits --rule SoftVote > ensemble.yaml
+
+        ensemblectl init xgb.onnx lgb.onnx --data train.csv --labels price --strict > ensemble.yaml
+
+        ensemblectl init unets/ --task segmentation --task mask=label > ensemble.yaml
 
         ensemblectl init scripted.pt --shape image=3,224,224
 
@@ -140,25 +181,39 @@ def init(
 
         ensemblectl init rerankers/ --text --shape text=2 > ensemble.yaml
     """
-    from ensemble_operator.cli.commands.init import ImageOptions, parse_rule, write_manifest
+    from ensemble_operator.cli.commands.init import ImageOptions, parse_rule, read_sample_table, write_manifest
+    from ensemble_operator.cli.init.tensors import Hints
 
     if image is None and normalize is not None:
-        raise typer.BadParameter(
-            "--normalize is for --image: say which images the ensemble takes", param_hint="--image"
-        )
+        raise typer.BadParameter("required by --normalize", param_hint="--image")
     if text and image is not None:
-        raise typer.BadParameter("an ensemble takes either images or text", param_hint="--text")
+        raise typer.BadParameter("cannot be combined with --image", param_hint="--text")
     images = None if image is None else ImageOptions(parse_image_size(image), normalize)
-    write_manifest(files, name=name, rule=parse_rule(rule), shapes=parse_shapes(shape or []), images=images, text=text)
+    if labels is not None and data is None:
+        raise typer.BadParameter("requires --data", param_hint="--labels")
+    text_format = _data_options("", decimal, encoding, None, resize=False).text_format
+    hints = Hints(
+        parse_rule(rule),
+        parse_assignments("--task", task or []),
+        parse_name_lists("--classes", classes or []),
+        parse_name_lists("--columns", columns or []),
+        {} if data is None else read_sample_table(data, text_format, labels),
+    )
+    shapes = parse_shapes(shape or [])
+    write_manifest(files, name=name, hints=hints, shapes=shapes, images=images, text=text, strict=strict)
 
 
 @app.command()
 def export(
     repositories: Annotated[
         list[str],
-        typer.Argument(metavar="REPOSITORIES...", help="OWNER/NAME, with @REVISION if need be, or folders of models."),
+        typer.Argument(
+            metavar="REPOSITORIES...", help="Hugging Face repositories as OWNER/NAME[@REVISION], or local folders."
+        ),
     ],
-    to: Annotated[Path, typer.Option(metavar="FOLDER", help="Each model gets a folder of its own in it.")] = Path(),
+    to: Annotated[
+        Path, typer.Option(metavar="FOLDER", help="Destination; each model is written to a subfolder.")
+    ] = Path(),
 ) -> None:
     """Export Hugging Face text models and image classifiers to ONNX, with the metadata that `init` reads.
 
@@ -184,10 +239,10 @@ def up(
     file: ManifestArgument,
     port: PortOption = 8000,
     host: Annotated[
-        str, typer.Option(help="Address to listen on; 0.0.0.0 for all, :: for those of IPv6 besides.")
+        str, typer.Option(help="Address to listen on; 0.0.0.0 for all IPv4 addresses, :: for IPv4 and IPv6.")
     ] = "127.0.0.1",
     profiles: ProfilesOption = None,
-    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Show the runtime's own log on stderr.")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Show the runtime's log on stderr.")] = False,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Serve an ensemble on this machine until Ctrl-C.
@@ -211,21 +266,21 @@ def plan(
     file: ManifestArgument,
     profiles: ProfilesOption = None,
     measure: Annotated[
-        bool, typer.Option("--measure", help="Try the best three plans live; `plan` and `up` then use the fastest.")
+        bool, typer.Option("--measure", help="Benchmark the best three plans; `plan` and `up` then use the fastest.")
     ] = False,
     what_if: Annotated[
         str,
         typer.Option(
             metavar="devices=+NxTYPE",
-            help="Plan as if there were N more (or with - fewer) devices of a type; several with commas between.",
+            help="Plan with N more (+) or fewer (-) devices of a type. Separate several changes with commas.",
         ),
     ] = "",
     seconds: Annotated[
         float | None,
-        typer.Option(min=0, help="End the search after so many seconds with the best so far; it may find less then."),
+        typer.Option(min=0, help="Time limit of the search, which then returns the best plan so far."),
     ] = None,
     html: Annotated[
-        Path | None, typer.Option(callback=check_html_path, help="Also write the plan as one HTML page with charts.")
+        Path | None, typer.Option(callback=check_html_path, help="Also write the plan as an HTML report with charts.")
     ] = None,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
@@ -253,9 +308,7 @@ def plan(
 
     change = parse_device_changes(what_if)
     if measure and change:
-        raise typer.BadParameter(
-            "devices that are not there cannot be measured; leave out --measure", param_hint="--what-if"
-        )
+        raise typer.BadParameter("hypothetical devices cannot be measured; omit --measure", param_hint="--what-if")
     limit = math.inf if seconds is None else seconds
     show_plan(file, profiles or [], measure=measure, seconds=limit, change=change, page=html, output=output)
 
@@ -264,9 +317,9 @@ def plan(
 def profile(
     file: ManifestArgument,
     profiles: ProfilesOption = None,
-    refresh: Annotated[bool, typer.Option("--refresh", help="Measure again what was measured before.")] = False,
+    refresh: Annotated[bool, typer.Option("--refresh", help="Ignore cached profiles and measure again.")] = False,
     pairs: Annotated[
-        bool, typer.Option("--pairs", help="Also the interference of members that the plan co-locates on a device.")
+        bool, typer.Option("--pairs", help="Also measure the interference of members that share a device.")
     ] = False,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
@@ -293,31 +346,34 @@ def partition(
     file: Annotated[Path, typer.Argument(metavar="FILE.onnx", help="The model.")],
     objective: Annotated[
         PartitionGoal,
-        typer.Option(case_sensitive=False, help="The least time, or the least memory on the first device in time."),
+        typer.Option(case_sensitive=False, help="Minimize latency, or memory on the first device within --latency-ms."),
     ] = PartitionGoal.LATENCY,
     latency_ms: Annotated[
-        float | None, typer.Option("--latency-ms", min=0.001, help="Most that a batch may take; Memory needs it.")
+        float | None, typer.Option("--latency-ms", min=0.001, help="Latency limit of a batch; required by Memory.")
     ] = None,
     devices: Annotated[
-        str, typer.Option(metavar="A,B", help="Two devices: gpu, cpu, or names such as cpu0; the scarce one first.")
+        str,
+        typer.Option(
+            metavar="A,B", help="Two devices: gpu, cpu, or names such as cpu0; list the one with less memory first."
+        ),
     ] = "cpu,cpu",
     simulated_gpu: Annotated[
         str | None,
         typer.Option(
             "--simulated-gpu",
             metavar="COSTS",
-            help="The first device is a GPU that is not there, e.g. speedup=8,LSTM=3,launchUs=8,latencyUs=15,"
-            "gibPerSecond=12: times faster than a core, by operator type, and what launches and copies cost.",
+            help="Simulate a GPU as the first device, e.g. speedup=8,LSTM=3,launchUs=8,latencyUs=15,gibPerSecond=12: "
+            "the speedup over one core, overall and by operator type, and the cost of launches and copies.",
         ),
     ] = None,
-    rows: Annotated[int, typer.Option(min=1, max=65_536, help="Rows of a batch.")] = 1,
+    rows: Annotated[int, typer.Option(min=1, max=65_536, help="Batch size.")] = 1,
     shape: Annotated[
         list[str] | None,
-        typer.Option(metavar="INPUT=N,N", help="An input's shape, where the model leaves more open than the rows."),
+        typer.Option(metavar="INPUT=N,N", help="An input's shape, if the model has variable dimensions."),
     ] = None,
     html: Annotated[
         Path | None,
-        typer.Option(callback=check_html_path, help="Also write the schedule as one HTML page with charts."),
+        typer.Option(callback=check_html_path, help="Also write the schedule as an HTML report with charts."),
     ] = None,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
@@ -353,13 +409,15 @@ def predict(
     data: Annotated[
         Path,
         typer.Option(
-            help="Rows: .npy, .npz, .csv, .tsv, .parquet, .json, .jsonl, a folder of images, or - for standard input."
+            help="Input data: .npy, .npz, .csv, .tsv, .parquet, .json, .jsonl, a folder of images, or - for stdin."
         ),
     ],
     port: PortOption = 8000,
-    rows: Annotated[int, typer.Option(min=1, max=65_536, help="Most rows of one request.")] = 256,
-    members: Annotated[bool, typer.Option("--members", help="Also what each member put out.")] = False,
-    disagreement: Annotated[bool, typer.Option("--disagreement", help="Also how much the members disagree.")] = False,
+    rows: Annotated[int, typer.Option(min=1, max=65_536, help="Maximum rows per request.")] = 256,
+    members: Annotated[bool, typer.Option("--members", help="Also return each member's outputs.")] = False,
+    disagreement: Annotated[
+        bool, typer.Option("--disagreement", help="Also return the members' disagreement.")
+    ] = False,
     save: Annotated[
         Path | None,
         typer.Option(
@@ -379,7 +437,7 @@ def predict(
 
         ensemblectl predict ensemble.yaml --data images.npy
 
-        ensemblectl predict http://127.0.0.1:8000 --data patients.csv --columns age,weight,height --save answers.csv
+        ensemblectl predict http://127.0.0.1:8000 --data patients.csv --columns age,weight,height --save predictions.csv
 
         ensemblectl predict http://127.0.0.1:8000 --data photos/ --pixels 0-1 --resize -o json
 
@@ -398,34 +456,34 @@ def predict(
 def evaluate(
     file: ManifestArgument,
     data: Annotated[
-        Path, typer.Option(help="Held-out rows, in any form that `predict` takes; no model was trained on them.")
+        Path, typer.Option(help="Held-out data that no member was trained on, in any format of `predict`.")
     ],
     labels: Annotated[
         str | None,
         typer.Option(
             metavar="COLUMN|FILE",
-            help="What is right for each row: a column of the data, or a file with one. Without it members are "
-            "compared with the whole ensemble.",
+            help="The ground truth: a column of the data, or a file. Without it, members are compared with the "
+            "ensemble.",
         ),
     ] = None,
     profiles: ProfilesOption = None,
     html: Annotated[
         Path | None,
-        typer.Option(callback=check_html_path, help="Also write the evaluation as one HTML page with charts."),
+        typer.Option(callback=check_html_path, help="Also write the evaluation as an HTML report with charts."),
     ] = None,
     agreement: Annotated[
         float | None,
         typer.Option(
             min=0.51,
             max=0.9999,
-            help="Find a cascade of which this share of answers has the whole ensemble's class, e.g. 0.995; by default "
-            "what the manifest's `combination.cascade` asks for.",
+            help="Find a cascade that returns the full ensemble's class for this share of rows, e.g. 0.995. Default: "
+            "the manifest's `combination.cascade.agreement`.",
         ),
     ] = None,
     write: Annotated[
         bool,
         typer.Option(
-            "--write", help="Put into the manifest the cascade, and weights, if they do better beyond chance."
+            "--write", help="Write the cascade to the manifest, and the weights if they are significantly better."
         ),
     ] = False,
     columns: ColumnsOption = "",
@@ -444,7 +502,7 @@ def evaluate(
 
         ensemblectl evaluate ensemble.yaml --data patients.csv --labels diagnosis
 
-        ensemblectl evaluate ensemble.yaml --data images.npy --labels classes.npy --html worth.html
+        ensemblectl evaluate ensemble.yaml --data images.npy --labels classes.npy --html report.html
 
         ensemblectl evaluate ensemble.yaml --data rows.npz --labels y --write
 
@@ -454,7 +512,7 @@ def evaluate(
 
     if write and labels is None and agreement is None and not has_tunable_cascade(file):
         raise typer.BadParameter(
-            "weights are found by labels, a cascade by an agreement; say which: --labels or --agreement",
+            "requires --labels to fit weights, or --agreement to find a cascade",
             param_hint="--write",
         )
     options = _data_options(columns, decimal, encoding, pixels, resize=resize)
@@ -475,9 +533,13 @@ def evaluate(
 def bench(
     address: AddressArgument,
     port: PortOption = 8000,
-    connections: Annotated[int, typer.Option("--connections", "-c", min=1, max=4096, help="Requests in flight.")] = 16,
-    rows: Annotated[int, typer.Option("--rows", "-r", min=1, max=65_536, help="Rows of each request.")] = 1,
-    seconds: Annotated[float, typer.Option("--seconds", "-s", min=0.1, max=3600, help="How long to measure.")] = 5.0,
+    connections: Annotated[
+        int, typer.Option("--connections", "-c", min=1, max=4096, help="Concurrent connections.")
+    ] = 16,
+    rows: Annotated[int, typer.Option("--rows", "-r", min=1, max=65_536, help="Rows per request.")] = 1,
+    seconds: Annotated[
+        float, typer.Option("--seconds", "-s", min=0.1, max=3600, help="Duration of the measurement.")
+    ] = 5.0,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Run a load test against a running ensemble, and report throughput and latency.
@@ -511,7 +573,7 @@ def _data_options(
 
 
 def status(
-    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="An ensemble; without it all.")] = None,
+    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="The ensemble's name. Default: all.")] = None,
     namespace: NamespaceOption = None,
     context: ContextOption = None,
     output: OutputOption = OutputFormat.TABLE,
@@ -542,7 +604,7 @@ def inventory(context: ContextOption = None, output: OutputOption = OutputFormat
 
 
 def explain(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="An ensemble.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The ensemble's name.")],
     namespace: NamespaceOption = None,
     context: ContextOption = None,
     output: OutputOption = OutputFormat.TABLE,
@@ -555,7 +617,7 @@ def explain(
 
 
 def restart(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="An ensemble.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The ensemble's name.")],
     namespace: NamespaceOption = None,
     context: ContextOption = None,
 ) -> None:
@@ -571,7 +633,7 @@ def restart(
 
     cluster = connect(context, namespace)
     cluster.restart(name, datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"))
-    typer.echo(f"{name} restarts", err=True)
+    typer.echo(f"restarting {name}", err=True)
 
 
 def add_cluster_commands(app: typer.Typer) -> None:

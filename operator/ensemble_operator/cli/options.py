@@ -51,45 +51,44 @@ class PixelRange(StrEnum):
     IMAGENET = "imagenet"
 
 
-ManifestArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The manifest: an InferenceEnsemble in YAML.")]
+ManifestArgument = Annotated[
+    Path, typer.Argument(metavar="FILE", help="The manifest: a YAML file with an InferenceEnsemble.")
+]
 AddressArgument = Annotated[
     str,
     typer.Argument(
         metavar="FILE|URL",
-        help="http://HOST:PORT of a server, with /v2/models/NAME behind it where it serves several; or the manifest of "
-        "an ensemble that is being served on this machine, at --port.",
+        help="The server's URL, http://HOST:PORT or http://HOST:PORT/v2/models/NAME; or the manifest of an ensemble "
+        "that "
+        "runs on this machine at --port.",
     ),
 ]
 ProfilesOption = Annotated[
     list[Path] | None,
-    typer.Option("--profiles", metavar="FILE", help="ModelProfiles besides those in the manifest; may be repeated."),
+    typer.Option("--profiles", metavar="FILE", help="A file with additional ModelProfiles. Repeatable."),
 ]
 ColumnsOption = Annotated[
-    str, typer.Option(metavar="A,B,...", help="Columns of a table that count, in their order; by default all.")
+    str, typer.Option(metavar="A,B,...", help="Table columns to use, in the model's order. Default: match by name.")
 ]
 DecimalOption = Annotated[
-    str | None, typer.Option(metavar=".|,", help="Decimal mark of a CSV or TSV, where its cells leave it open.")
+    str | None, typer.Option(metavar=".|,", help="Decimal mark of a CSV or TSV file. Default: detected.")
 ]
-EncodingOption = Annotated[
-    str | None, typer.Option(help="Code page of a text file that is not in Unicode, e.g. cp1252.")
-]
+EncodingOption = Annotated[str | None, typer.Option(help="Encoding of a text file that is not Unicode, e.g. cp1252.")]
 PixelsOption = Annotated[
     PixelRange | None,
     typer.Option(
         "--pixels",
         case_sensitive=False,
-        help="What the pixels of images become for an ensemble that takes fractions.",
+        help="Pixel range of images for an ensemble with a float input.",
     ),
 ]
-ResizeOption = Annotated[bool, typer.Option("--resize", help="Scale images to the size that the ensemble takes.")]
-PortOption = Annotated[int, typer.Option("--port", min=1, max=65_535, help="Port of 127.0.0.1.")]
-OutputOption = Annotated[
-    OutputFormat, typer.Option("--output", "-o", help="A table for people, JSON or YAML for programs.")
-]
+ResizeOption = Annotated[bool, typer.Option("--resize", help="Resize images to the ensemble's input size.")]
+PortOption = Annotated[int, typer.Option("--port", min=1, max=65_535, help="HTTP port of the local server.")]
+OutputOption = Annotated[OutputFormat, typer.Option("--output", "-o", help="Output format.")]
 NamespaceOption = Annotated[
-    str | None, typer.Option("--namespace", "-n", help="Namespace; by default that of the kubeconfig's context.")
+    str | None, typer.Option("--namespace", "-n", help="Kubernetes namespace. Default: the context's namespace.")
 ]
-ContextOption = Annotated[str | None, typer.Option(help="Context of the kubeconfig; by default the current one.")]
+ContextOption = Annotated[str | None, typer.Option(help="Kubeconfig context. Default: the current context.")]
 
 
 def parse_device_changes(text: str) -> dict[str, int]:
@@ -107,6 +106,27 @@ def parse_image_size(text: str) -> int:
     if not re.fullmatch(r"\d{1,4}", text) or not 1 <= int(text) <= _MAX_IMAGE_SIZE:
         raise typer.BadParameter(f"got '{text}', expected 1 to {_MAX_IMAGE_SIZE}, or any", param_hint="--image")
     return int(text)
+
+
+def parse_assignments(option: str, texts: Sequence[str]) -> dict[str, str]:
+    """Parse the values of a repeated `[NAME=]VALUE` option; a value without a name has the key ""."""
+    values: dict[str, str] = {}
+    for text in texts:
+        match = re.fullmatch(r"(?:([^=,]+)(?<!:axis)=)?(.+)", text.strip(), re.DOTALL)
+        name = (match[1] or "").strip() if match else ""
+        if match is None or name in values:
+            raise typer.BadParameter(f"got '{text}', expected at most one value for each name", param_hint=option)
+        values[name] = match[2].strip()
+    return values
+
+
+def parse_name_lists(option: str, texts: Sequence[str]) -> dict[str, tuple[str, ...]]:
+    """Parse the values of a repeated `[MEMBER=]A,B,...` option."""
+    lists = {key: tuple(map(str.strip, text.split(","))) for key, text in parse_assignments(option, texts).items()}
+    for names in lists.values():
+        if not all(names) or len(set(names)) < len(names):
+            raise typer.BadParameter(f"got '{','.join(names)}', expected distinct names", param_hint=option)
+    return lists
 
 
 def parse_shapes(texts: Sequence[str]) -> dict[str, tuple[int, ...]]:

@@ -6,7 +6,10 @@ length, and whether outputs are probabilities.
 
 from __future__ import annotations
 
+import logging
+import math
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +25,7 @@ from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.model_description import (
     DescribedModel,
     DescriptionRequest,
+    ModelEvidence,
     Sample,
     SampleOutput,
     Signature,
@@ -38,11 +42,15 @@ from ensemble_runtime.tools.hub_metadata import (
 )
 from ensemble_runtime.util.synthetic_texts import synthetic_texts
 
+logger = logging.getLogger(__name__)
+
 _PROBE_LENGTHS = (1024, 512, 256, 128, 64, 32, 16, 8)
 """Lengths to try for a variable dimension, longest first."""
 _MAX_MULTI_AXIS_LENGTH = 256
 """The limit for rows with several variable dimensions, such as images, which would otherwise take minutes."""
 _PROBE_ROWS = (3, 2)
+_SMALL_ROWS, _MAX_SMALL_ROW = 61, 1024
+"""Small inputs get more rows, because three logits may lie between 0 and 1 by chance."""
 
 
 def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedModel]:
@@ -63,8 +71,12 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
                 digest = fetch(ModelSource(uri=path.as_uri(), format=signature.format), cache).sha256
             complete = _complete_signature(signature, known, request)
             address = file if file in request.digests else path.as_uri()
-            metadata = read_hub_metadata(address, cache)
+            evidence = _read_evidence(path, signature.format)
+            metadata = read_hub_metadata(address, cache, evidence.metadata)
             observed = with_audio_length(sample_model(path, complete), complete, metadata.sampling_rate)
+            observed = _with_operators(observed, evidence)
+            if any(x.datatype is Datatype.FP64 for x in observed.outputs):
+                complete = _with_float64_inputs(complete, signature)
             wanted = request.tokenizers or (
                 has_sibling_files(address) and any(x.name == "input_ids" for x in complete.inputs)
             )
@@ -77,9 +89,37 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
                 images=metadata.images,
                 tokenizer=find_tokenizer(address, cache) if wanted else None,
                 pairs=metadata.pairs,
+                task=metadata.task,
+                classes=metadata.classes,
+                columns=metadata.columns,
             )
         except EnsembleError as error:
             yield DescribedModel(file=file, refused=str(error))
+
+
+def _read_evidence(path: Path, model_format: str) -> ModelEvidence:
+    """Return a file's evidence; without it, `init` decides by the sample outputs."""
+    try:
+        return get_backend(model_format).read_evidence(path)
+    except Exception as error:  # model libraries raise arbitrary exceptions
+        logger.warning("%s: cannot inspect the graph: %s", path.name, summarize_error(error))
+        return ModelEvidence()
+
+
+def _with_operators(sample: Sample, evidence: ModelEvidence) -> Sample:
+    if len(evidence.operators) != len(sample.outputs):
+        return sample
+    outputs = (x.model_copy(update={"operator": op}) for x, op in zip(sample.outputs, evidence.operators, strict=True))
+    return sample.model_copy(update={"outputs": tuple(outputs)})
+
+
+def _with_float64_inputs(complete: Signature, declared: Signature) -> Signature:
+    """Widen the FP32 inputs whose datatype the file does not declare."""
+    inputs = (
+        x.model_copy(update={"datatype": Datatype.FP64}) if own.datatype is None and x.datatype is Datatype.FP32 else x
+        for x, own in zip(complete.inputs, declared.inputs, strict=True)
+    )
+    return complete.model_copy(update={"inputs": tuple(inputs)})
 
 
 def _local_path(file: str, request: DescriptionRequest, cache: Path) -> Path:
@@ -125,7 +165,7 @@ def _infer_from_others(tensor: TensorSignature, index: int, count: int, others: 
     candidates += [inputs[index] for inputs in complete if len(inputs) == count]
     if not candidates:
         raise ModelInvalidError(
-            f"does not tell the shape of input '{tensor.name}'; give it without the batch axis, "
+            f"the file does not record the shape of input '{tensor.name}'; give it without the batch axis, "
             f"e.g. --shape {tensor.name}=3,224,224"
         )
     source = candidates[0]
@@ -180,7 +220,11 @@ def _probe(run: UncheckedModel, inputs: Sequence[TensorSignature]) -> Sample:
     shapes = [x.shape or () for x in inputs]
     variable = max(shape[1:].count(-1) for shape in shapes)
     if not variable:
-        return _merge_runs(shapes, [(rows, _run_synthetic(run, inputs, rows, 0)) for rows in _PROBE_ROWS], None)
+        runs = [(rows, _run_synthetic(run, inputs, rows, 0)) for rows in _PROBE_ROWS]
+        if sum(math.prod(shape[1:]) for shape in shapes) <= _MAX_SMALL_ROW:
+            with suppress(ModelInvalidError):  # torch.export may bound the batch size
+                runs[0] = _SMALL_ROWS, _run_synthetic(run, inputs, _SMALL_ROWS, 0)
+        return _merge_runs(shapes, runs, None)
     failed: ModelInvalidError | None = None
     tried = [length for length in _PROBE_LENGTHS if variable == 1 or length <= _MAX_MULTI_AXIS_LENGTH]
     for longest, shorter in zip(tried, [*tried[1:], tried[-1] // 2], strict=True):
@@ -199,7 +243,7 @@ def _probe(run: UncheckedModel, inputs: Sequence[TensorSignature]) -> Sample:
             )
         except ModelInvalidError as error:
             raise ModelInvalidError(
-                f"takes rows of length {longest} and not of {shorter}, though its file says that any will do: {error}"
+                f"the file declares a variable length, but the model accepts {longest} and rejects {shorter}: {error}"
             ) from error
     assert failed is not None
     raise failed
@@ -230,7 +274,7 @@ def _run_synthetic(
     except Exception as error:
         shapes = ", ".join(f"{x.name} {list(values.shape)}" for x, values in zip(inputs, batch, strict=True))
         raise classify_error(
-            error, f"fails on made-up rows ({shapes}, batch first): {summarize_error(error)}"
+            error, f"inference failed on synthetic inputs ({shapes}, batch first): {summarize_error(error)}"
         ) from error
 
 
@@ -261,11 +305,20 @@ def _merge_runs(
             outputs.append(SampleOutput(name=name, kind=type(value).__name__))
             continue
         if found.ndim != second.ndim or not found.ndim or len(found) != (fixed or rows):
-            outputs.append(SampleOutput(name=name, kind=f"a tensor of shape {list(found.shape)} for {rows} rows"))
+            outputs.append(_describe_unbatched(name, found, rows))
             continue
         sizes = (a if a == b else -1 for a, b in zip(found.shape[1:], second.shape[1:], strict=True))
         outputs.append(_describe_output(name, found, (fixed or -1, *sizes)))
     return Sample(inputs=tuple(shapes), outputs=tuple(outputs), max_length=longest)
+
+
+def _describe_unbatched(name: str | None, values: Array, rows: int) -> SampleOutput:
+    """Describe an output without a batch axis. It is usable only as the boxes, labels or scores of one image."""
+    kind = f"shape {list(values.shape)} for {rows} rows, so it has no batch axis"
+    if not values.ndim or values.shape[1:] not in ((), (4,), (6,)):
+        return SampleOutput(name=name, kind=kind)
+    described = _describe_output(name, values[None], (-1, -1, *values.shape[1:]))
+    return described.model_copy(update={"datatype": None, "kind": kind})
 
 
 def _as_array(value: Any) -> Array | None:
@@ -280,15 +333,46 @@ def _as_array(value: Any) -> Array | None:
 def _describe_output(name: str | None, values: Array, shape: tuple[int, ...]) -> SampleOutput:
     if values.dtype.kind == "O":
         return SampleOutput(name=name, datatype=Datatype.BYTES, shape=shape)
-    finite = values[np.isfinite(values)].astype(np.float64) if values.dtype.kind == "f" else values
-    sums = values.sum(axis=-1, dtype=np.float64) if values.ndim > 1 and values.shape[-1] > 1 else np.zeros(1)
-    tolerance = 1e-2 if values.dtype.itemsize == 2 else 1e-3
-    return SampleOutput(
-        name=name,
-        datatype=next((datatype for datatype in Datatype if np.dtype(datatype.numpy) == values.dtype), None),
-        shape=shape,
-        lowest=float(finite.min()) if finite.size else None,
-        highest=float(finite.max()) if finite.size else None,
-        distributions=values.dtype.kind == "f"
-        and bool(values.min() >= -tolerance and np.allclose(sums, 1, atol=tolerance)),
-    )
+    datatype = next((datatype for datatype in Datatype if np.dtype(datatype.numpy) == values.dtype), None)
+    finite = values[np.isfinite(values)]
+    if not finite.size:
+        return SampleOutput(name=name, datatype=datatype, shape=shape)
+    lowest, highest = float(finite.min()), float(finite.max())
+    found: dict[str, Any] = {"integral": bool((finite == np.trunc(finite.astype(np.float64))).all())}
+    if values.dtype.kind == "f" and finite.size == values.size:
+        tolerance, wide = 1e-2 if values.dtype.itemsize == 2 else 1e-3, values.astype(np.float64)
+        if lowest >= -tolerance and (axis := _find_distribution_axis(wide, tolerance)) is not None:
+            found |= {"distributions": True, "axis": axis}
+        elif highest <= tolerance and (axis := _find_distribution_axis(np.exp(wide), tolerance)) is not None:
+            found |= {"log_distributions": True, "axis": axis}
+        elif values.ndim == 2 and values.shape[1] > 1:
+            found["unit_norm"] = bool(np.allclose(np.linalg.norm(wide, axis=1), 1, atol=tolerance))
+        elif values.ndim == 3:
+            found["box_layout"] = _find_box_layout(wide)
+    return SampleOutput(name=name, datatype=datatype, shape=shape, lowest=lowest, highest=highest, **found)
+
+
+def _find_distribution_axis(values: Array, tolerance: float) -> int | None:
+    """Return the row axis along which the values sum to 1; -1 is the last."""
+    axes = [axis for axis in range(values.ndim - 1, 0, -1) if values.shape[axis] > 1]
+    errors = {axis: float(np.abs(values.sum(axis=axis) - 1).max()) for axis in axes}
+    best = min(errors, key=errors.__getitem__, default=None)
+    if best is None or errors[best] > tolerance:
+        return None
+    return -1 if best == values.ndim - 1 else best - 1
+
+
+def _find_box_layout(values: Array) -> str | None:
+    """Return the detection layout whose coordinates, scores and classes are plausible for a (rows, a, b) array."""
+    transposed = values.shape[1] < values.shape[2] and values.shape[2] > 6
+    boxes = values.swapaxes(1, 2) if transposed else values
+    if boxes.shape[2] < 5:
+        return None
+    boxes = boxes.reshape(-1, boxes.shape[2])
+    if not transposed and boxes.shape[1] == 6 and (boxes[:, 5] == np.trunc(boxes[:, 5])).all():
+        kept = boxes[boxes[:, 4] > 0]  # padding rows may hold anything
+        return "Boxes" if (kept[:, 4] <= 1).all() and (kept[:, 2:4] >= kept[:, :2]).all() else None
+    has_pixels = boxes[:, 2:4].min() >= 0 and boxes[:, :4].max() > 2
+    if has_pixels and boxes[:, 4:].min() >= 0 and boxes[:, 4:].max() <= 1:
+        return "YOLOv8" if transposed else "YOLOv5"
+    return None

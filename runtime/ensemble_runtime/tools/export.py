@@ -96,7 +96,7 @@ def export(request: ExportRequest) -> dict[str, str]:
     """
     folder = Path(request.folder)
     if folder.is_dir() and any(folder.iterdir()):
-        raise ModelUnavailableError(f"{folder}: has files already, which are kept; move them away, or choose another")
+        raise ModelUnavailableError(f"{folder}: the folder is not empty; empty it, or choose another with --to")
     transformers.utils.logging.disable_progress_bar()
     transformers.utils.logging.set_verbosity_error()
     name, _, revision = request.repository.partition("@")
@@ -127,7 +127,8 @@ def _export_texts(name: str, hub_options: Mapping[str, str], config: Any, folder
     tokenizer = transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False, **hub_options)
     if tokenizer.pad_token is None:
         raise ModelInvalidError(
-            f"{name}: its tokenizer has no token to pad with, as of models that write text; set `pad_token`, save the "
+            f"{name}: its tokenizer has no padding token, which is typical of generative models; set `pad_token`, "
+            "save the "
             "tokenizer beside the model, and export that folder"
         )
     model, output_name = _load_text_model(name, hub_options, config)
@@ -148,7 +149,7 @@ def _export_images(name: str, hub_options: Mapping[str, str], config: Any, folde
     processor = cached_file(name, _PROCESSOR, _raise_exceptions_for_missing_entries=False, **hub_options)
     images = None if processor is None else parse_image_preprocessing(json.loads(Path(processor).read_bytes()))
     if processor is None or images is None:
-        raise ModelInvalidError(f"{name}: no {_PROCESSOR} says which pixels it takes of an image")
+        raise ModelInvalidError(f"{name}: no {_PROCESSOR} describes its image preprocessing")
     output_name = _write_classifier(
         _load_pretrained(getattr(transformers, config.architectures[0]), name, hub_options), images, folder
     )
@@ -159,12 +160,14 @@ def _export_images(name: str, hub_options: Mapping[str, str], config: Any, folde
 def _export_timm(name: str, hub_options: Mapping[str, str], config: Any, folder: Path) -> str:
     """Export a timm model, whose ``config.json`` also describes the preprocessing."""
     if ":" in config.architecture or "checkpoint_path" in (config.model_args or ()):  # timm would unpickle that file
-        raise ModelInvalidError(f"{name}: its config.json points to another model or a checkpoint; save it whole")
+        raise ModelInvalidError(
+            f"{name}: its config.json points to another model or a checkpoint; save the complete model"
+        )
     if not config.num_labels:
         raise ModelInvalidError(f"{name}: has no classes, only features; train a classifier on it, and export that")
     images = parse_image_preprocessing(config.to_dict())
     if images is None:
-        raise ModelInvalidError(f"{name}: no `pretrained_cfg` in config.json says which pixels it takes of an image")
+        raise ModelInvalidError(f"{name}: no `pretrained_cfg` in config.json describes its image preprocessing")
     if config.model_args:  # timm sets it for a retrained head, and transformers would pass it twice
         config.model_args.pop("num_classes", None)
     model = _load_pretrained(transformers.TimmWrapperForImageClassification, name, {**hub_options, "config": config})
@@ -199,7 +202,9 @@ def _load_pretrained(model_class: Any, name: str, hub_options: Mapping[str, Any]
         name, dtype=torch.float32, use_safetensors=True, output_loading_info=True, **hub_options
     )
     if missing := sorted(key for key in loaded["missing_keys"] if optional is None or optional not in key):
-        raise ModelInvalidError(f"{name}: has no weights for {', '.join(missing[:3])}; train it, and save it whole")
+        raise ModelInvalidError(
+            f"{name}: has no weights for {', '.join(missing[:3])}; train it, and save the complete model"
+        )
     return model
 
 
@@ -222,8 +227,8 @@ def _read_pooling(name: str, hub_options: Mapping[str, str]) -> _Pooling | None:
     mode = pooling_config.get("pooling_mode") or next(iter(modes), "")
     if mode not in ("mean", "cls") or modules.keys() - {"Transformer", "Pooling", "Normalize"}:
         raise ModelInvalidError(
-            f"{name}: makes one answer of a text by {mode or 'nothing'} and {', '.join(modules)}; only the "
-            "mean and the first token are known here"
+            f"{name}: got pooling {mode or 'none'} with the modules {', '.join(modules)}; expected "
+            "mean or cls pooling, optionally followed by Normalize"
         )
     return _Pooling(mode, "Normalize" in modules)
 
@@ -264,4 +269,4 @@ def _export_and_verify(
     session = onnxruntime.InferenceSession(path, providers=["CPUExecutionProvider"])
     found = session.run(None, {name: values.numpy() for name, values in validation.items()})
     if (gap := relative_difference([expected], found)) > 1e-3:
-        raise ModelInvalidError(f"the exported model answers otherwise, by {100 * gap:.1f} %")
+        raise ModelInvalidError(f"export validation failed: outputs differ by {gap:.1%}")

@@ -50,7 +50,7 @@ _TASKS = (
     (_OBJECTIVE, r"(reg|count|rank):.*|regression.*|(multi)?rmse|mae|huber|poisson|gamma|tweedie", "regression"),
     (("task",), "detect", "detection"),
     (("task",), "classify", "multiclass"),
-    (_ACTIVATION, r".*\.Identity", "reranking"),
+    (_ACTIVATION, r".*\.Identity", "regression"),
     (("architectures",), r"(Detr|Yolos|TableTransformer)ForObjectDetection", "detection:DETR"),
     (("architectures",), r".*(Detr(V2)?|Deta|DFine)ForObjectDetection", "detection:DeformableDETR"),
     (("architectures",), r".*ForSemanticSegmentation", "segmentation"),

@@ -52,7 +52,7 @@ def measure_lengths(request: LengthsRequest, cache: Path) -> Iterator[dict[str, 
                 if not is_out_of_memory(error):
                     raise
                 logger.warning(
-                    "member '%s': no room here for its longest rows: %s", member.name, summarize_error(error)
+                    "member '%s': out of memory at the maximum input length: %s", member.name, summarize_error(error)
                 )
                 continue
             outputs = {} if longest is None else _max_output_lengths(model, request.inputs, request.outputs, longest)

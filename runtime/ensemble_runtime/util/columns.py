@@ -177,7 +177,7 @@ def _select_by_position(tensor: TableInput, columns: Arrays, chosen: Sequence[st
         names = list(chosen) or [name for name, column in columns.items() if not _is_numeric(column)]
         names = names or (list(columns) if len(columns) == size else [])
     else:
-        names = list(chosen) or [name for name, column in columns.items() if not _is_text_column(name, column)]
+        names = list(chosen) or [name for name, column in columns.items() if not is_text_column(name, column)]
     if -1 in tensor.shape:
         size = len(names) if len(tensor.shape) == 1 else -1
     if len(names) != size or not names:
@@ -199,7 +199,7 @@ def _is_numeric(column: Array) -> bool:
     return column.dtype.kind in "biuf" or _find_non_numeric_row(column) is None
 
 
-def _is_text_column(name: str, column: Array) -> bool:
+def is_text_column(name: str, column: Array) -> bool:
     """Return whether a column holds text.
 
     Raises:

@@ -59,7 +59,7 @@ spec:
 def test_model_limit_sets_max_length_and_rejects_a_larger_one(text, capsys, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(text / "cache"))
     assert limited_spec(text).inputs[0].max_length == POSITIONS
-    assert f"member 'bert' takes no more (maxLength: {POSITIONS})" in capsys.readouterr().err
+    assert f"member 'bert' accepts (maxLength: {POSITIONS})" in capsys.readouterr().err
     with pytest.raises(ModelInvalidError, match=rf"inputs\[0\]\.maxLength: got 64, .*; set maxLength: {POSITIONS}"):
         limited_spec(text, ", maxLength: 64")
     monkeypatch.setattr(

@@ -206,6 +206,7 @@ def test_predict_and_bench_work_against_up(up: Up, ensemblectl: Run, manifest: P
         assert ready["plan"]["members"] == ["a", "b"]
 
 
+@pytest.mark.extended
 def test_tls_server_with_api_keys_accepts_only_a_valid_key(
     up: Up, ensemblectl: Run, environment: dict[str, str], manifest: Path, tmp_path: Path
 ) -> None:
@@ -297,6 +298,7 @@ def test_json_outputs_keep_released_keys(up: Up, ensemblectl: Run, manifest: Pat
 
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="a partition needs two cores")
+@pytest.mark.extended
 def test_partition_output_keeps_released_keys(ensemblectl: Run, recurrent_models: ModuleType, tmp_path: Path) -> None:
     onnx.save(recurrent_models.stacked("LSTM", 64, 2, 16), tmp_path / "stack.onnx")
     options = ("--objective", "memory", "--latency-ms", 10_000, "-o", "json")  # offloads everything
@@ -313,6 +315,7 @@ def test_port_in_use_fails_before_startup(ensemblectl: Run, manifest: Path) -> N
     assert "choose another --port" in done.stderr
 
 
+@pytest.mark.extended
 def test_measured_plan_is_cached_and_served(ensemblectl: Run, up: Up, tmp_path: Path) -> None:
     members: list[dict[str, object]] = [
         {"name": "a", "model": {"uri": "https://nowhere/m", "format": "ONNX", "sha256": "a" * 64}, "batchSizes": [8]}
@@ -348,6 +351,7 @@ def trials(manifest: Path, *sizes: int) -> list[local_serving.PlanTrial]:
     return local_serving.run_trials(prepared, plans)
 
 
+@pytest.mark.extended
 def test_failed_trial_does_not_stop_other_trials(
     short_trials: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -434,6 +438,7 @@ def on_a_terminal(environment: dict[str, str], *arguments: str) -> tuple[int, st
 
 
 @pytest.mark.parametrize("pinned", [True, False], ids=["pinned", "unpinned"])
+@pytest.mark.extended
 def test_download_shows_progress_and_happens_once(
     environment: dict[str, str], store: str, tmp_path: Path, pinned: bool
 ) -> None:
@@ -447,6 +452,7 @@ def test_download_shows_progress_and_happens_once(
     assert Store.requested == ["/double.onnx"]
 
 
+@pytest.mark.extended
 def test_interference_of_colocated_members_is_measured_once(ensemblectl: Run, tmp_path: Path) -> None:
     write_model(tmp_path / "double.onnx")
     model = {"uri": "file://./double.onnx", "format": "ONNX"}

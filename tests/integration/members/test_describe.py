@@ -69,4 +69,4 @@ def test_failure_reports_input_shapes(describe_folder, onnx_mlp):
         onnx_mlp(features="n")
     )  # the file declares any number of features, but the weights need 4
     assert found.sample is None
-    assert "fails on made-up rows (x [3, 8], batch first)" in found.refused
+    assert "(x [3, 8], batch first)" in found.refused

@@ -61,7 +61,7 @@ def test_text_classifier_keeps_classes_and_dynamic_length(repository: Callable[.
     assert found.refused is None and found.tokenizer
     assert [(output.name, output.classes) for output in found.sample.outputs] == [("logits", ("no", "yes"))]
     assert found.sample.max_length == 24
-    with pytest.raises(ModelUnavailableError, match="has files already, which are kept"):
+    with pytest.raises(ModelUnavailableError, match="not empty"):
         exported(folder)
 
 
@@ -91,7 +91,7 @@ def test_image_classifier_keeps_classes_and_preprocessing(tmp_path: Path) -> Non
     shape = {"image_size": 16, "patch_size": 8, "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
     config = transformers.ViTConfig(**shape, intermediate_size=16, id2label={0: "cat", 1: "dog", 2: "cow"})
     transformers.ViTForImageClassification(config).save_pretrained(folder)
-    with pytest.raises(ModelInvalidError, match=r"no preprocessor_config\.json says which pixels it takes"):
+    with pytest.raises(ModelInvalidError, match=r"no preprocessor_config\.json"):
         exported(folder)
     colours = {"image_mean": [0.5, 0.5, 0.5], "image_std": [0.5, 0.5, 0.5]}
     (folder / "preprocessor_config.json").write_text(json.dumps({"size": 16, "do_resize": True, **colours}))
@@ -101,6 +101,7 @@ def test_image_classifier_keeps_classes_and_preprocessing(tmp_path: Path) -> Non
     assert found.images is not None and (found.images.height, found.images.width) == (16, 16)
 
 
+@pytest.mark.extended
 def test_timm_classifier_keeps_classes_and_preprocessing(tmp_path: Path) -> None:
     import onnxruntime
     import timm
@@ -131,7 +132,7 @@ def test_tokenizer_without_pad_token_is_rejected(repository: Callable[..., Path]
     (folder / "tokenizer_config.json").write_text(json.dumps({"tokenizer_class": "PreTrainedTokenizerFast"}))
     whole = json.loads((folder / "tokenizer.json").read_text())
     (folder / "tokenizer.json").write_text(json.dumps(whole | {"padding": None}))
-    with pytest.raises(ModelInvalidError, match="no token to pad with"):
+    with pytest.raises(ModelInvalidError, match="no padding token"):
         exported(folder)
 
 

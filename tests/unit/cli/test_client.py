@@ -104,7 +104,7 @@ def test_server_error_message_is_reported(fake: Fake) -> None:
 @pytest.mark.parametrize("body", [b"", b"[]", b"{}", b'{"outputs": [{"name": "y"}]}', b"\xff"])
 def test_malformed_response_is_rejected(fake: Fake, body: bytes) -> None:
     fake.fail_with = (200, body)
-    with pytest.raises(ServerRefusedError, match="not of the Open Inference Protocol"):
+    with pytest.raises(ServerRefusedError, match="Open Inference Protocol"):
         predict(discover_model(fake.url), {"x": np.ones((1, 4))}, rows_per_request=1, parameters={})
 
 
@@ -122,7 +122,7 @@ def test_load_test_counts_only_the_measurement_window(fake: Fake) -> None:
 
 
 def test_unreachable_server_is_reported(closed_url: str) -> None:
-    with pytest.raises(ServerUnreachableError, match="no server answers at http://127"):
+    with pytest.raises(ServerUnreachableError, match="cannot connect to http://127"):
         discover_model(closed_url)
     assert not is_ready(closed_url)
 
@@ -236,7 +236,7 @@ def test_integers_are_cast_up_to_datatype_limits(datatype: Datatype, tmp_path: P
         (Datatype.UINT8, np.array([[-1]], np.int8), r"data 'ids': got -1 in row 0, expected UINT8 \(0 to 255\)"),
         (Datatype.UINT64, np.array([[-1]]), r"got -1 in row 0, expected UINT64"),
         (Datatype.INT64, np.array([[2**63]], np.uint64), r"got 9223372036854775808 in row 0, expected INT64"),
-        (Datatype.FP16, np.array([[np.inf], [1e6]]), r"got 1000000.0 in row 1, expected FP16 \(-65504"),
+        (Datatype.FP16, np.array([[1.0], [1e6]]), r"got 1000000.0 in row 1, expected FP16 \(-65504"),
         (Datatype.UINT8, np.array([[1.0]]), r"data 'ids': got float64, expected UINT8 \(uint8\)"),
     ],
 )

@@ -147,11 +147,11 @@ def test_out_of_memory_error_states_the_shortfall(ensemblectl: Run, manifest: Pa
         (["plan", "x.yaml", "--what-if", "devices=+1xA", "--measure"], 2, "cannot be measured"),
         (["plan", "none.yaml"], 65, "none.yaml: No such file"),
         (["plan", "/"], 65, "/: Is a directory"),
-        (["bench", "{url}"], 74, "no server answers at {url}"),
-        (["bench", "127.0.0.1:8000"], 65, "expected http://HOST:PORT or the file of a manifest"),
+        (["bench", "{url}"], 74, "cannot connect to {url}"),
+        (["bench", "127.0.0.1:8000"], 65, "expected http://HOST:PORT or a manifest file"),
         (["bench", "ftp://host"], 65, "expected http://HOST:PORT"),
         (["predict", "{url}", "--data", "none.npy"], 65, "none.npy: No such file"),
-        (["predict", "{url}", "--data", "rows.xlsx"], 65, "save its sheet as CSV"),
+        (["predict", "{url}", "--data", "rows.xlsx"], 65, "as CSV"),
     ],
 )
 def test_failure_prints_message_and_sets_exit_code(
@@ -213,3 +213,13 @@ def test_plan_is_printed_if_explanation_is_interrupted(
         with pytest.raises(KeyboardInterrupt):
             plan_command.show_plan(manifest, [], measure=False, seconds=10, change={}, page=None, output=output)
         assert "big" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("rule", "warnings"), [("Median", 1), ("WeightedMean", 0)])
+def test_weights_that_the_rule_ignores_get_a_warning(
+    ensemblectl: Run, manifest: Path, rule: str, warnings: int
+) -> None:
+    text = manifest.read_text().replace("{name: big, ", "{name: big, weight: 9, ")
+    manifest.write_text(text.replace("  inputs:", f"  combination: {{rule: {rule}}}\n  inputs:"))
+    done = ensemblectl("plan", manifest)
+    assert (done.returncode, done.stderr.count("ignores the weights (big 9, small 1)")) == (0, warnings)

@@ -27,19 +27,17 @@ from ensemble_operator.cli.commands.init import (
     derive_member_names,
     file_uri,
     find_model_files,
-    split_paths_and_uris,
 )
+from ensemble_operator.cli.init.classes import merge_class_orders
 from ensemble_operator.cli.init.manifest import MemberEntry, render_manifest
 from ensemble_operator.cli.init.signature import (
     EnsembleSignature,
-    EnsembleTensor,
-    InspectedModel,
     MemberOverrides,
     infer_signature,
-    merge_class_orders,
 )
+from ensemble_operator.cli.init.tensors import EnsembleTensor, InspectedModel
 from ensemble_runtime.backends.base import match_tensors
-from ensemble_runtime.config import Datatype, ModelFormat, Predictions, Rule, TensorSpec
+from ensemble_runtime.config import Datatype, ModelFormat, OutputKind, Predictions, Rule, TensorSpec
 from ensemble_runtime.config.model_description import Sample, SampleOutput, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 
@@ -68,7 +66,7 @@ def model(file: str, *outputs: SampleOutput, longest: int | None = None, **input
 def test_probability_outputs_need_no_overrides() -> None:
     found = infer_signature([model("a", output("y", 3, sums=True)), model("b", output("y", 3, sums=True))])
     assert found.inputs == (EnsembleTensor("x", Datatype.FP32, (4,)),)
-    assert found.outputs == (EnsembleTensor("y", Datatype.FP32, (3,)),)
+    assert found.outputs == (EnsembleTensor("y", Datatype.FP32, (3,), fields={"kind": OutputKind.MULTI_CLASS}),)
     assert (found.predictions, found.overrides) == (Predictions.PROBABILITIES, (MemberOverrides(), MemberOverrides()))
 
 
@@ -99,14 +97,11 @@ def test_logits_member_among_probabilities_gets_an_override() -> None:
     assert [overrides.predictions for overrides in found.overrides] == [None, Predictions.LOGITS]
 
 
-def test_input_matched_by_elimination_gets_a_comment() -> None:
+def test_input_matched_by_elimination_is_a_guess() -> None:
     y = output("y", 3, sums=True)
     found = infer_signature([model("a", y, ids=(8,), mask=(8,)), model("b", y, ids=(8,), types=(8,))])
     assert found.overrides[1].inputs == {"mask": "types"}
-    assert [tensor.comment for tensor in found.inputs] == [
-        "",
-        "b has 'types' in its place: see whether that means the same",
-    ]
+    assert ["'types' receives 'mask'" in guess for guess in found.decisions.guesses] == [True]
 
 
 def test_size_1_axes_may_differ_only_for_reshapable_formats() -> None:
@@ -121,23 +116,21 @@ def test_size_1_axes_may_differ_only_for_reshapable_formats() -> None:
         )
 
 
-def test_label_output_uses_hard_vote() -> None:
+def test_label_is_derived_from_probabilities_and_voted_on_without_them() -> None:
     found = infer_signature([model("forest", LABEL, output("probabilities", 3, sums=True))])
-    assert [(tensor.name, tensor.rule) for tensor in found.outputs] == [
-        ("probabilities", None),
-        ("label", Rule.HARD_VOTE),
-    ]
+    assert (found.outputs[1].rule, found.outputs[1].fields) == (None, {"kind": OutputKind.LABEL, "of": "probabilities"})
     others = LABEL.model_copy(update={"name": "output_label"}), output("output_probability", 3, sums=True)
     found = infer_signature([model("forest", LABEL, output("probabilities", 3, sums=True)), model("trees", *others)])
-    assert found.overrides[1].outputs == {"probabilities": "output_probability", "label": "output_label"}
+    assert found.overrides[1].outputs == {"probabilities": "output_probability"}
     found = infer_signature([model("forest", LABEL), model("trees", others[0])])  # labels only
     assert (found.outputs[0].rule, found.predictions) == (Rule.HARD_VOTE, Predictions.VALUES)
-    named = LABEL.model_copy(update={"datatype": Datatype.BYTES})
+    named = SampleOutput(name="label", datatype=Datatype.BYTES, shape=(-1,))
     found = infer_signature([model("forest", named, output("probabilities", 3, sums=True))])
     assert [tensor.datatype for tensor in found.outputs] == [Datatype.FP32, Datatype.BYTES]
+    assert found.outputs[1].rule == Rule.HARD_VOTE and "may contradict" in found.decisions.guesses[0]  # no class names
     unknown = LABEL.model_copy(update={"datatype": None, "kind": "a map"})
     found = infer_signature([model("forest", unknown, output("probabilities", 3, sums=True))])
-    assert "label" in found.outputs[0].comment and len(found.outputs) == 1
+    assert "left out output 'label'" in found.decisions.notes[-1] and len(found.outputs) == 1
 
 
 def test_audio_max_length_applies_only_to_the_input() -> None:
@@ -147,10 +140,10 @@ def test_audio_max_length_applies_only_to_the_input() -> None:
     assert [tensor.max_length for tensor in (*found.inputs, *found.outputs)] == [160_000, None]
 
 
-def test_detector_keeps_its_box_output() -> None:
+def test_detr_outputs_become_one_detection_output() -> None:
     features, boxes = output("last_hidden_state", 100, 256), output("pred_boxes", 100, 4, lowest=0, highest=1)
     found = infer_signature([model("detr", output("logits", 100, 92), boxes, features)])
-    assert [tensor.name for tensor in found.outputs] == ["logits", "pred_boxes"]
+    assert [(x.name, x.fields["detection"]) for x in found.outputs] == [("detections", {"layout": "DETR"})]
     assert found.predictions is Predictions.VALUES
 
 
@@ -170,7 +163,7 @@ def test_different_class_sets_are_merged() -> None:
 
 def test_class_names_equal_to_indices_are_omitted() -> None:
     assert infer_signature([classed("a", "0", "1")]).outputs[0].classes == ()
-    with pytest.raises(ModelInvalidError, match=r"puts out 'p' of shape \[3\]"):
+    with pytest.raises(ModelInvalidError, match=r"returns 'p' of shape \[3\]"):
         infer_signature([classed("a", "cat", "dog"), model("b", output("p", 3, sums=True))])
 
 
@@ -179,10 +172,10 @@ def test_class_names_are_reconciled_across_spellings_and_gaps() -> None:
     found = infer_signature(nets)
     assert (found.outputs[0].shape, found.outputs[0].classes) == ((2,), ("cat, Felis catus", "dog"))
     assert [overrides.classes for overrides in found.overrides] == [(), (), ()]
-    assert "not all files tell their classes" in found.outputs[0].comment
+    assert "c: no class names" in found.decisions.guesses[0]
     found = infer_signature([classed("a", "NEGATIVE", "POSITIVE"), classed("b", "bad", "good")])
     assert (found.outputs[0].shape, found.outputs[0].classes) == ((2,), ())
-    assert "differ in what they call the classes" in found.outputs[0].comment
+    assert "matched by position" in found.decisions.guesses[0]
 
 
 @given(st.lists(st.lists(st.sampled_from("abcdef"), min_size=1, unique=True).map(tuple), min_size=1, max_size=5))
@@ -216,12 +209,12 @@ def test_fixed_dimension_and_smallest_max_length_win() -> None:
 @pytest.mark.parametrize(
     ("outlier", "message"),
     [
-        (model("odd", output("y", 3, sums=True), x=(5,)), "odd takes 'x' of shape [5], a 'x' of shape [4]"),
-        (model("odd", output("y", 4, sums=True)), "odd puts out 'y' of shape [4], a 'y' of shape [3]"),
-        (model("odd", output("y", 3, sums=True), x=(4,), z=(1,)), "odd takes 2 inputs, a 1 inputs"),
+        (model("odd", output("y", 3, sums=True), x=(5,)), "odd takes 'x' of shape [5], but a takes 'x' of shape [4]"),
+        (model("odd", output("y", 4, sums=True)), "odd returns 'y' of shape [4], but a returns 'y' of shape [3]"),
+        (model("odd", output("y", 3, sums=True), x=(4,), z=(1,)), "odd takes 2 inputs, but a takes 1"),
         (
             model("odd", output("y", 3, lowest=0.2, highest=0.9)),
-            "odd puts out numbers that do not sum to 1, a probabilities that sum to 1",
+            "odd: 'y' has values from 0 to 1 that do not sum to 1",
         ),
     ],
 )
@@ -231,7 +224,7 @@ def test_error_names_the_outlier_at_any_position(outlier: InspectedModel, messag
     models.insert(place, outlier)
     with pytest.raises(ModelInvalidError) as error:
         infer_signature(models)
-    assert str(error.value) == f"no ensemble: {message}"
+    assert message in str(error.value)
 
 
 def test_tensor_without_batch_axis_is_rejected() -> None:
@@ -253,9 +246,13 @@ def test_model_search_skips_hidden_and_external_data_files(tmp_path: Path, monke
         (tmp_path / name).touch()
 
     def names(*typed: str) -> list[str]:
-        return [str(path) for path in find_model_files(map(Path, typed))[0]]
+        return [str(file.path) for file in find_model_files(typed)[0]]
 
-    assert names("fold*") == names("fold10.onnx", "fold2.onnx", "fold2.onnx.data") == ["fold2.onnx", "fold10.onnx"]
+    assert names("fold*") == ["fold2.onnx", "fold10.onnx"]
+    assert names("fold10.onnx", "fold2.onnx", "fold2.onnx.data") == ["fold10.onnx", "fold2.onnx"]
+    assert names("more", "hf://a/b/c.onnx", "fold2.onnx") == ["more/a.pt2", "/a/b/c.onnx", "fold2.onnx"]
+    skipped = find_model_files([".", "fold2.onnx"])[1]
+    assert sorted(str(path) for paths in skipped.values() for path in paths) == [".old", "fold2.onnx", "notes.txt"]
     assert names(".") == ["fold2.onnx", "fold10.onnx", "more/a.pt2"]
 
 
@@ -310,7 +307,7 @@ tensors = st.builds(
 def test_any_signature_round_trips_through_manifest(
     inputs: list[EnsembleTensor], outputs: list[EnsembleTensor], predictions: Predictions, name: str, digest: str
 ) -> None:
-    signature = EnsembleSignature(tuple(inputs), tuple(outputs), predictions, "why", (MemberOverrides(),))
+    signature = EnsembleSignature(tuple(inputs), tuple(outputs), predictions, (MemberOverrides(),))
     member = MemberEntry(name, "file://./a%20b.onnx", ModelFormat.ONNX, digest, MemberOverrides())
     found = load_manifest(render_manifest(name, signature, [member], Rule.MEAN), folder="/models").ensemble
     assert (found.metadata.name, found.spec.members[0].name) == (name, name)
@@ -325,7 +322,7 @@ def test_long_class_list_is_wrapped() -> None:
     names = tuple(f"tench {i}, Tinca tinca" for i in range(1000))
     scores = EnsembleTensor("p", Datatype.FP32, (1000,), classes=names, comment="why")
     signature = EnsembleSignature(
-        (EnsembleTensor("x", Datatype.FP32, (4,)),), (scores,), Predictions.PROBABILITIES, "", (MemberOverrides(),)
+        (EnsembleTensor("x", Datatype.FP32, (4,)),), (scores,), Predictions.PROBABILITIES, (MemberOverrides(),)
     )
     text = render_manifest(
         "m", signature, [MemberEntry("m", "file://./m.onnx", ModelFormat.ONNX, "a" * 64, MemberOverrides())], Rule.MEAN
@@ -342,7 +339,7 @@ def test_any_class_names_round_trip_through_manifest(names: list[str]) -> None:
     scores = EnsembleTensor("p", Datatype.FP32, (len(names),), classes=tuple(names))
     label = EnsembleTensor("label", Datatype.INT64, (), rule=Rule.HARD_VOTE)
     x = EnsembleTensor("x", Datatype.FP32, (4,))
-    signature = EnsembleSignature((x,), (scores, label), Predictions.PROBABILITIES, "", (overrides,))
+    signature = EnsembleSignature((x,), (scores, label), Predictions.PROBABILITIES, (overrides,))
     member = MemberEntry("m", "file://./m.onnx", ModelFormat.ONNX, "a" * 64, overrides)
     spec = load_manifest(render_manifest("e", signature, [member], Rule.MEAN), folder="/models").ensemble.spec
     assert (spec.outputs[0].classes, spec.members[0].classes) == (tuple(names), overrides.classes)
@@ -372,7 +369,7 @@ def test_init_on_folder_writes_manifest_and_reports_skipped_files(ensemblectl: R
     with manifest.open("w") as file:
         done = subprocess.run(command, stdout=file, stderr=subprocess.PIPE, text=True, cwd=tmp_path, env=os.environ)
     assert done.returncode == 0, done.stderr
-    assert done.stderr.startswith("left out: iris/weights.pt: pickled") and done.stderr.count("\n") == 1
+    assert done.stderr.startswith("skipped iris/weights.pt (") and "WARNING: this is a guess: output 'y'" in done.stderr
     found = load_manifest(manifest.read_text(), folder=str(tmp_path)).ensemble
     assert found.metadata.name == "iris"
     assert [member.name for member in found.spec.members] == ["fold0", "fold2", "fold10"]
@@ -383,9 +380,9 @@ def test_init_on_folder_writes_manifest_and_reports_skipped_files(ensemblectl: R
 @pytest.mark.parametrize(
     ("activations", "expected"),
     [
-        (["Softmax"] * 5, "5 are folds of one model"),
-        pytest.param(["Softmax"] * 3 + ["Identity"], "3 of 4 are folds of one model", marks=pytest.mark.slow),
-        (["Identity"] * 2 + ["Softmax"] * 3 + ["Tanh"], "3 and 2 of 6 are folds of one model each"),
+        (["Softmax"] * 5, "5 share an architecture"),
+        pytest.param(["Softmax"] * 3 + ["Identity"], "3 of 4 share an architecture", marks=pytest.mark.slow),
+        (["Identity"] * 2 + ["Softmax"] * 3 + ["Neg"], "3 and 2 of 6 share an architecture each"),
     ],
 )
 def test_comment_counts_members_per_architecture(
@@ -422,19 +419,17 @@ class Quiet(SimpleHTTPRequestHandler):
 
 
 def test_remote_model_names_are_derived_from_uris() -> None:
-    paths, found = split_paths_and_uris(
-        ["a.onnx", "hf://someone/bert-tiny/onnx/model.onnx", "hf://someone/bert-mini/onnx/model.onnx"]
-    )
-    assert paths == (Path("a.onnx"),)
-    assert derive_member_names([*found]) == ("bert-tiny", "bert-mini")
-    assert derive_ensemble_name([*found][:1]) == "bert-tiny"
+    files, _ = find_model_files(["hf://someone/bert-tiny/onnx/model.onnx", "hf://someone/bert-mini/onnx/model.onnx"])
+    found = [file.path for file in files]
+    assert derive_member_names(found) == ("bert-tiny", "bert-mini")
+    assert derive_ensemble_name(found[:1]) == "bert-tiny"
 
 
 @pytest.mark.parametrize(
     ("arguments", "code", "message"),
     [
-        (["a.onnx", "b.onnx"], 68, "no ensemble: "),
-        (["a.onnx", "notes.txt"], 68, "notes.txt: no model; expected ONNX, torch.export or TorchScript"),
+        (["a.onnx", "b.onnx"], 68, "incompatible models: "),
+        (["a.onnx", "notes.txt"], 68, "notes.txt: "),
         (["none*.onnx"], 66, "none*.onnx: No such file"),
         (["a.onnx", "--name", "Iris"], 65, "--name: got 'Iris', expected lower-case letters"),
         (["a.onnx", "--rule", "average"], 65, "--rule: got 'average', expected one of Mean,"),

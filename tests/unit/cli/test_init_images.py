@@ -68,10 +68,11 @@ def test_image_graphs_are_written_per_resolution_without_overwriting(
     graphs[0].write_bytes(b"mine")
     rejected = ensemblectl(*command)
     assert (rejected.returncode, rejected.stdout) == (66, "")
-    assert "another file has this name, and is kept" in rejected.stderr
+    assert "a different file with this name exists" in rejected.stderr
     assert graphs[0].read_bytes() == b"mine"
 
 
+@pytest.mark.extended
 def test_preprocessed_member_is_profiled_by_combined_digest_and_checked(
     ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -101,10 +102,10 @@ def test_image_option_requires_rgb_models(ensemblectl: Run, tmp_path: Path, monk
     monkeypatch.chdir(tmp_path)
     done = ensemblectl("init", write_net(tmp_path / "a.onnx", 1, 8, 8), "--image", "8", "--normalize", "0-1")
     assert done.returncode == 68
-    assert "--image is for models of colour images" in done.stderr and done.stderr.count("\n") == 1
+    assert "--image requires a model" in done.stderr and done.stderr.count("\n") == 1
     assert list(tmp_path.glob("prepare*")) == []
     alone = ensemblectl("init", write_net(tmp_path / "b.onnx", 3, 8, 8), "--image", "8")
-    assert alone.returncode == 68 and "say it with --normalize" in alone.stderr
+    assert alone.returncode == 68 and "--normalize" in alone.stderr
     assert ensemblectl("init", tmp_path / "b.onnx", "--image", "none").returncode == 2
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.init.signature import merge_class_orders
+from ensemble_operator.cli.init.classes import merge_class_orders
 from ensemble_runtime.config import Datatype, ModelFormat
 from support.language_models import write_repository
 
@@ -70,8 +70,8 @@ def test_incompatible_tokens_error_suggests_text_option(ensemblectl: Run, tmp_pa
     for name, words in (("a", ("good", "bad")), ("b", ("bad", "good")), ("typed", ("good", "bad"))):
         write_repository(tmp_path / name, dict.fromkeys(words, (0, 4)), types=name == "typed")
     for other, message in (
-        ("b", "the same tokens stand for other words in each of these models; with --text"),
-        ("typed", "model.onnx input_ids, attention_mask, token_type_ids; with --text"),
+        ("b", "vocabularies differ; pass --text"),
+        ("typed", "takes input_ids, attention_mask, token_type_ids, but"),
     ):
         rejected = ensemblectl("init", tmp_path / "a", tmp_path / other)
         assert (rejected.returncode, rejected.stdout) == (68, "") and message in rejected.stderr

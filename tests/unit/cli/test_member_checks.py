@@ -28,6 +28,7 @@ spec:
 """
 
 
+@pytest.mark.extended
 def test_stacking_model_with_wrong_width_fails_planning(ensemblectl: Run, tmp_path: Path) -> None:
     for name, width in (("fold", 4), ("stack", 8)):
         x = helper.make_tensor_value_info("x", TensorProto.FLOAT, ["rows", width])

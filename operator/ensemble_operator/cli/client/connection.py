@@ -66,7 +66,7 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail the pending request."""
-        self._fail(ServerUnreachableError(f"the connection broke: {error or 'the server closed it'}"))
+        self._fail(ServerUnreachableError(f"the connection was lost: {error or 'the server closed it'}"))
 
     def data_received(self, data: bytes) -> None:
         """Buffer data, and complete the pending request once its whole response has arrived."""
@@ -78,7 +78,7 @@ class Connection(asyncio.Protocol):
             try:
                 self._headers, length = _parse_headers(bytes(self._buffer[: max(at, 0)]))
             except (ValueError, LookupError):
-                self._fail(ServerRefusedError("the answer is not HTTP/1.1 with a Content-Length"))
+                self._fail(ServerRefusedError("the response is not HTTP/1.1 with a Content-Length"))
                 self.close()
                 return
             self._body_start, self._end = at + 4, at + 4 + length
@@ -106,7 +106,7 @@ async def connect(base: str) -> Connection:
     try:
         _, connection = await asyncio.get_running_loop().create_connection(Connection, host, port, ssl=tls)
     except OSError as error:
-        raise ServerUnreachableError(f"no server answers at {base}: {error}") from error
+        raise ServerUnreachableError(f"cannot connect to {base}: {error}") from error
     return connection
 
 

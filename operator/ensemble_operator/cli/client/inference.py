@@ -144,6 +144,10 @@ def _cast(tensor: TensorMetadata, array: NDArray[np.generic]) -> NDArray[np.gene
     integers = dtype.kind in "iu" and array.dtype.kind in "iu"
     if not integers and not np.can_cast(array.dtype, dtype, "same_kind"):
         raise DataError(f"data '{tensor.name}': got {array.dtype}, expected {tensor.datatype.value} ({dtype})")
+    if array.dtype.kind == "f" and np.isinf(array).any():  # the server would count the rows per request
+        row, *index = np.argwhere(np.isinf(array))[0].tolist()
+        column = f"'{tensor.columns[index[-1]]}'" if tensor.columns else ", ".join(map(str, index)) or "0"
+        raise DataError(f"data '{tensor.name}': row {row}, column {column} is infinite; expected a finite number")
     with np.errstate(over="ignore"):
         cast: NDArray[Any] = np.ascontiguousarray(array, dtype)
     overflowed = cast != array if integers else np.isfinite(array) & ~np.isfinite(cast)
@@ -166,7 +170,7 @@ def _encode_tensor(datatype: Datatype, array: NDArray[Any]) -> bytes:
     try:
         return encode_texts(text if isinstance(text, bytes) else str(text).encode() for text in array.ravel().tolist())
     except UnicodeEncodeError as error:
-        raise DataError(f"data: {error.object[:40]!r} is no text that can be sent: it has half a character") from None
+        raise DataError(f"data: {error.object[:40]!r} is not valid Unicode: it contains a lone surrogate") from None
 
 
 def encode_request(server: ServedModel, arrays: Arrays, rows: Rows, parameters: Mapping[str, object]) -> bytes:
@@ -225,7 +229,7 @@ def decode_response(body: bytes, header_length: int | None) -> InferenceResult:
                 end += size
         return InferenceResult(outputs, document.get("parameters", {}))
     except (ValueError, LookupError, TypeError) as error:
-        raise ServerRefusedError(f"the answer is not of the Open Inference Protocol: {error!r}") from error
+        raise ServerRefusedError(f"the response violates the Open Inference Protocol: {error!r}") from error
 
 
 def _decode_tensor(datatype: Datatype, raw: bytes, shape: Sequence[int]) -> NDArray[Any]:
@@ -322,12 +326,16 @@ def _concatenate(results: list[InferenceResult]) -> InferenceResult:
     import numpy as np
 
     if len({tuple(result.outputs) for result in results}) != 1:
-        raise ServerRefusedError("the answers have different outputs: some are partial; ask again, or for less")
+        raise ServerRefusedError(
+            "the responses have different outputs because some are partial; retry, or omit --members"
+        )
     outputs = {}
     for name in results[0].outputs:
         parts = [result.outputs[name] for result in results]
         if len({array.shape[1:] for array in parts}) > 1:
-            raise DataError(f"data: rows of different sizes have '{name}' of different sizes; predict them apart")
+            raise DataError(
+                f"data: the shape of output '{name}' differs between rows; predict rows of each size separately"
+            )
         outputs[name] = np.concatenate(parts)
     parameters: dict[str, Any] = {}
     for result in results:

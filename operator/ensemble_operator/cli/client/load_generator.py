@@ -138,7 +138,7 @@ async def _run(server: ServedModel, load: Load, on_progress: Callable[[float], N
             rotated = islice(cycle(requests), connection % len(requests), None)
             group.create_task(_send(server, rotated, recorder))
     if not recorder.latencies:
-        raise ServerRefusedError(f"no answer within {load.seconds:g} s; measure for longer")
+        raise ServerRefusedError(f"no response within {load.seconds:g} s; increase --seconds")
     return LoadResult(load, len(recorder.latencies), recorder.rejected, tuple(sorted(recorder.latencies)))
 
 

@@ -15,7 +15,7 @@ from urllib.parse import quote, urlsplit
 
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError, ServerUnreachableError
 from ensemble_operator.cli.manifest_file import read_manifest
-from ensemble_runtime.config import Datatype
+from ensemble_runtime.config import Datatype, TensorSpec
 
 API_KEY_VARIABLE = "ENSEMBLES_KEY"
 """Environment variable that holds the API key; an option would be visible in the process list."""
@@ -61,6 +61,8 @@ class ServedModel:
     """The plan's expected number of members per row, for a cascade."""
     classes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """Class names along the last dimension of each output, if reported."""
+    outputs: Mapping[str, TensorSpec] = field(default_factory=dict)
+    """The declaration of each output, if reported."""
 
     @property
     def infer_path(self) -> str:
@@ -93,9 +95,11 @@ def discover_model(url: str, model: str | None = None) -> ServedModel:
             (name.partition(".")[2], text) for name, text in parameters.items() if name.startswith("classes.")
         )
         classes = {output: tuple(json.loads(text or "[]")) for output, text in class_lists}
-        return ServedModel(base, model, inputs, int(settings["max_batch_size"]), rate, members, classes)
+        specs = (_parse_output(text) for name, text in parameters.items() if name.startswith("output."))
+        outputs = {spec.name: spec for spec in specs if spec is not None}
+        return ServedModel(base, model, inputs, int(settings["max_batch_size"]), rate, members, classes, outputs)
     except (LookupError, TypeError, ValueError, AttributeError) as error:
-        raise ServerRefusedError(f"{base}{path}: the answer is not a model's metadata ({error!r})") from error
+        raise ServerRefusedError(f"{base}{path}: the response is not model metadata ({error!r})") from error
 
 
 def cascade_counts(server: ServedModel) -> tuple[int, int]:
@@ -108,6 +112,13 @@ def cascade_counts(server: ServedModel) -> tuple[int, int]:
         return max(rows, default=0), sum(n * len(stage["members"]) for n, stage in zip(rows, stages, strict=True))
     except (LookupError, TypeError, ValueError, AttributeError):
         return 0, 0  # other servers may report different statistics
+
+
+def _parse_output(text: str | None) -> TensorSpec | None:
+    try:
+        return TensorSpec.model_validate_json(text or "")
+    except ValueError:
+        return None  # a newer server may have further fields; the output is then printed as plain values
 
 
 def _parse_tensor(document: Mapping[str, Any], parameters: Mapping[str, str | None]) -> TensorMetadata:
@@ -131,7 +142,7 @@ def get_json(base: str, path: str) -> Any:
     try:
         return json.loads(body)
     except ValueError as error:
-        raise ServerRefusedError(f"GET {base}{path}: the answer is no JSON; is this an inference server?") from error
+        raise ServerRefusedError(f"GET {base}{path}: the response is not JSON; is this an inference server?") from error
 
 
 def auth_headers() -> dict[str, str]:
@@ -142,7 +153,7 @@ def auth_headers() -> dict[str, str]:
     """
     key = os.environ.get(API_KEY_VARIABLE, "").strip()
     if not (key.isascii() and key.isprintable()) or " " in key:
-        raise DataError(f"{API_KEY_VARIABLE}: expected one word of printable characters")
+        raise DataError(f"{API_KEY_VARIABLE}: expected printable ASCII characters without spaces")
     return {"Authorization": f"Bearer {key}"} if key else {}
 
 
@@ -158,7 +169,7 @@ def is_ready(base: str, *, own: bool = False) -> bool:
 def format_http_error(status: int, body: bytes) -> str:
     """Format an error response, with a hint about the API key for status 401."""
     return f"{status} {_error_message(body)}" + (
-        f"; set {API_KEY_VARIABLE} to it" if status == HTTPStatus.UNAUTHORIZED else ""
+        f"; set {API_KEY_VARIABLE} to your API key" if status == HTTPStatus.UNAUTHORIZED else ""
     )
 
 
@@ -201,7 +212,7 @@ def _get(base: str, path: str, context: ssl.SSLContext | None = None) -> tuple[i
         response = connection.getresponse()
         return response.status, response.read()
     except (OSError, HTTPException) as error:
-        raise ServerUnreachableError(f"no server answers at {base}: {error}") from error
+        raise ServerUnreachableError(f"cannot connect to {base}: {error}") from error
     finally:
         connection.close()
 
@@ -215,7 +226,7 @@ def resolve_server(address: str, port: int) -> ServedModel:
     if "://" in address:
         return discover_model(address)
     if not Path(address).exists():
-        raise DataError(f"got '{address}', expected http://HOST:PORT or the file of a manifest; there is no such file")
+        raise DataError(f"got '{address}', expected http://HOST:PORT or a manifest file; there is no such file")
     ensemble = read_manifest(Path(address)).ensemble
     scheme = "http" if ensemble.spec.serving.tls is None else "https"
     return discover_model(f"{scheme}://127.0.0.1:{port}", ensemble.metadata.name)

@@ -24,7 +24,7 @@ def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: 
         raise DataError(f"--rows: got {rows}, expected at most {server.max_rows}, the server's limit for one request")
     before = cascade_counts(server)
     with progress() as bar:
-        task = bar.add_task("loading", total=1, detail=f"{connections} connections, {rows} row(s) a request")
+        task = bar.add_task("loading", total=1, detail=f"{connections} connections, {rows} row(s) per request")
         result = generate_load(
             server, Load(connections, rows, seconds), lambda share: bar.update(task, completed=share)
         )
@@ -36,7 +36,7 @@ def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: 
         document["membersPerRow"] = member_rows / cascade_rows
         figures.append(
             [
-                "members asked for a row",
+                "members per row",
                 _format_members_per_row(member_rows / cascade_rows, server.predicted_members_per_row),
             ]
         )
@@ -44,16 +44,16 @@ def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: 
 
 
 def _format_members_per_row(members: float, expected: float | None) -> str:
-    return f"{members:.2f}" + (f", the plan counts on {expected:.2f}" if expected else "")
+    return f"{members:.2f}" + (f", planned {expected:.2f}" if expected else "")
 
 
 def _render(model: str, figures: list[list[str]], predicted_rate: float | None, in_flight: int) -> RenderableType:
     from rich.console import Group
 
-    table = titled_table(f"Load on '{model}'", ["", ""], figures)
+    table = titled_table(f"Load test of '{model}'", ["", ""], figures)
     caveat = (
-        f"The prediction is for members whose batches are always full; here {in_flight} row(s) were in flight. "
-        "Compare it with a run with more --rows."
+        f"The predicted throughput assumes full batches, but only {in_flight} row(s) were in flight. "
+        "Increase --rows to approach it."
     )
     return Group(table, caveat) if predicted_rate else table
 
@@ -67,11 +67,11 @@ def _result_rows(result: LoadResult, predicted_rate: float | None) -> list[list[
         ["requests", format_number(result.requests)],
     ]
     if result.rejected:
-        rows.append(["refused (503), sent again", format_number(result.rejected)])
+        rows.append(["rejected (503) and retried", format_number(result.rejected)])
     if predicted_rate:
         rows.append(
             [
-                "of the plan's prediction",
+                "share of predicted throughput",
                 f"{result.rows_per_second / predicted_rate:.0%} of {format_number(predicted_rate)} rows/s",
             ]
         )

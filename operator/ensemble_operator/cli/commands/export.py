@@ -19,11 +19,11 @@ def export_repositories(repositories: Sequence[str], to: Path) -> None:
     names = [repository.removeprefix("hf://").rstrip("/") for repository in repositories]
     folders = [to / Path(name.partition("@")[0]).name for name in names]
     if len(set(folders)) < len(folders):
-        raise ManifestError("two repositories have one name; export them into folders of their own, by `--to`")
+        raise ManifestError("two repositories have the same name; export them separately, with different --to folders")
     with progress() as bar:
         task = bar.add_task("exporting", total=len(names), detail="")
         for name, folder in zip(names, folders, strict=True):
             bar.update(task, detail=name)
             (written,) = run_runtime_command("export", document={"repository": name, "folder": str(folder)})
-            note(f"wrote {written['file']}, which puts out {written['output']}")
+            note(f"wrote {written['file']} with the output {written['output']}")
             bar.update(task, advance=1)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from glob import glob
 from itertools import zip_longest
 from pathlib import Path
 from urllib.parse import quote, unquote, urlsplit
@@ -16,6 +17,8 @@ from pydantic import TypeAdapter, ValidationError
 
 from ensemble_operator.api.ensemble import ServiceName
 from ensemble_operator.api.manifest import load_manifest
+from ensemble_operator.cli.data.files import TextFormat, read_rows
+from ensemble_operator.cli.data.images import ImageFolder
 from ensemble_operator.cli.init.manifest import MemberEntry, render_manifest
 from ensemble_operator.cli.init.preprocessing import (
     ImageGraph,
@@ -25,82 +28,125 @@ from ensemble_operator.cli.init.preprocessing import (
     is_image_graph,
     write_graphs,
 )
-from ensemble_operator.cli.init.signature import InspectedModel, infer_signature, require_runnable
+from ensemble_operator.cli.init.signature import infer_signature, require_runnable
+from ensemble_operator.cli.init.tasks import parse_task
+from ensemble_operator.cli.init.tensors import Hints, InspectedModel
 from ensemble_operator.cli.local.models import fetch_digests
 from ensemble_operator.cli.options import Normalization
-from ensemble_operator.cli.output import note, progress
+from ensemble_operator.cli.output import format_names, note, progress
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource
 from ensemble_runtime.config.formats import model_suffixes
 from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest, TokenizerInfo
 from ensemble_runtime.config.rules import installed_rules, rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnavailableError
+from ensemble_runtime.util.columns import is_text_column, match_columns
+from ensemble_runtime.util.tables import DataError
 
-_WEIGHTS_ONLY_HINT = "weights without a graph; `ensemblectl export` makes a model of them"
+_METADATA_FILES = ("config.json", "preprocessor_config.json", "tokenizer.json")
+"""Files beside a model that `init` reads."""
+_MAX_SKIPPED_NAMES = 200
 _GENERIC_FOLDER = re.compile(
     r"(models?|weights|checkpoints?|ckpts?|exports?|exported|onnx|folds?|build|dist|out|outputs?|artifacts|tmp|src|data)"
 )
 """Folder names that do not describe the models in them."""
 
 
-def find_model_files(arguments: Iterable[Path]) -> tuple[tuple[Path, ...], frozenset[Path]]:
-    """Expand paths into model files in natural order, and also return the subset that was found in folders.
+@dataclass(frozen=True)
+class ModelFile:
+    """A file that may become a member."""
 
-    Args:
-        arguments: Files, folders and globs. External weight files of a listed model are skipped.
+    path: Path
+    """For a URI, a pseudo-path from which names are derived."""
+    uri: str | None = None
+    is_from_folder: bool = False
+
+
+def find_model_files(arguments: Iterable[str]) -> tuple[list[ModelFile], dict[str, list[Path]]]:
+    """Expand files, folders, globs and URIs in the order given; a folder or a glob expands in natural order.
+
+    Returns:
+        The model files, and the skipped files by reason.
 
     Raises:
         ModelUnavailableError: A path does not exist, or a folder contains no models.
     """
-    named: dict[Path, None] = {}
-    from_folders: dict[Path, None] = {}
-    for path in arguments:
-        if path.is_dir():
-            from_folders |= dict.fromkeys(_models_in_folder(path))
-        elif path.exists():
-            named[path] = None
-        else:
-            matches = sorted(Path().glob(str(path)) if not path.is_absolute() else Path("/").glob(str(path)[1:]))
-            if not matches:
-                raise ModelUnavailableError(f"{path}: No such file or folder")
-            named |= dict.fromkeys(match for match in matches if match.is_file())
-    output = _redirected_stdout()
-    files = [
-        path for path in {**named, **from_folders} if not _is_external_data(path, named) and path.resolve() != output
-    ]
-    return tuple(sorted(files, key=_natural_key)), frozenset(from_folders.keys() - named.keys())
-
-
-def split_paths_and_uris(arguments: Iterable[str]) -> tuple[tuple[Path, ...], Mapping[Path, str]]:
-    """Split arguments into local paths and URIs; each URI is keyed by a pseudo-path for deriving names."""
-    paths, uris = [], {}
+    found: list[ModelFile] = []
+    skipped: dict[str, list[Path]] = defaultdict(list)
     for text in arguments:
-        address = urlsplit(text)
         if "://" in text:
-            uris[Path("/", address.hostname or "", unquote(address.path).strip("/"))] = text
-        else:
-            paths.append(Path(text))
-    return tuple(paths), uris
+            address = urlsplit(text)
+            found.append(ModelFile(Path("/", address.hostname or "", unquote(address.path).strip("/")), text))
+            continue
+        paths = [Path(text)] if Path(text).exists() else sorted(map(Path, glob(text, recursive=True)), key=_natural_key)  # noqa: PTH207
+        if not paths:
+            raise ModelUnavailableError(f"{text}: No such file or folder")
+        for path in paths:
+            found += _search_folder(path, skipped) if path.is_dir() else [ModelFile(path)]
+    files: dict[str | Path, ModelFile] = {}
+    output = _redirected_stdout()
+    for file in found:
+        key = file.uri or file.path.absolute()
+        if key in files:
+            skipped["listed twice"].append(file.path)
+        elif file.uri is None and _is_external_data(file.path, [other.path for other in found]):
+            skipped["external weights of a model"].append(file.path)
+        elif is_image_graph(file.path):
+            skipped["image preprocessing from an earlier run"].append(file.path)
+        elif file.path.resolve() != output:
+            files[key] = file
+    return list(files.values()), skipped
 
 
-def _models_in_folder(folder: Path) -> Iterator[Path]:
-    suffixes = model_suffixes()
-    files = [path for path in folder.rglob("*") if path.suffix.lower() in suffixes and path.is_file()]
-    if not files and any(folder.rglob("*.safetensors")):
-        raise ModelUnavailableError(f"{folder}: {_WEIGHTS_ONLY_HINT}")
-    if not files:
-        raise ModelUnavailableError(f"{folder}: no model in it; expected files named {', '.join(suffixes)}")
-    yield from (path for path in files if not any(part.startswith(".") for part in path.relative_to(folder).parts))
+def _search_folder(folder: Path, skipped: dict[str, list[Path]]) -> list[ModelFile]:
+    """Return the models in a folder and its subfolders, and add its other entries to `skipped`."""
+    suffixes, output = model_suffixes(), _redirected_stdout()
+    entries: list[Path] = []
+    for parent, folders, names in os.walk(folder):
+        here = Path(parent)
+        versions = [name for name in folders if name.isdecimal()] if "config.pbtxt" in names else []
+        for name in sorted([*folders, *names]):
+            if name.startswith("."):
+                skipped["hidden"].append(here / name)
+            elif name in versions and name != max(versions, key=int):
+                skipped["older version in a Triton model repository"].append(here / name)
+            elif name in folders and (here / name).is_symlink():
+                skipped["link to a folder; pass it as an argument"].append(here / name)
+            elif name not in folders:
+                entries.append(here / name)
+            else:
+                continue
+            if name in folders:
+                folders.remove(name)
+    entries.sort(key=_natural_key)
+    models = [path for path in entries if path.suffix.lower() in suffixes and path.is_file()]
+    others = [
+        path
+        for path in entries
+        if path not in models
+        and path.name not in _METADATA_FILES
+        and not _is_external_data(path, models)
+        and path.resolve() != output
+    ]
+    if not models and any(path.suffix == ".safetensors" for path in others):
+        raise ModelUnavailableError(f"{folder}: contains weights but no graph; convert them with `ensemblectl export`")
+    if not models:
+        listed = format_names(str(path.relative_to(folder)) for path in others) or "no files"
+        raise ModelUnavailableError(f"{folder}: no model found; expected {', '.join(suffixes)} files, got {listed}")
+    skipped[f"not a supported model file: {', '.join(suffixes)}"] += others
+    return [ModelFile(path, is_from_folder=True) for path in models]
 
 
-def _is_external_data(path: Path, named: Iterable[Path]) -> bool:
+def _is_external_data(path: Path, models: Iterable[Path]) -> bool:
     """Return whether a file holds another file's weights, as ``x.onnx.data`` does for ``x.onnx``."""
-    return any(path.parent == other.parent and re.match(rf"{re.escape(other.name)}[._]", path.name) for other in named)
+    return any(
+        path.parent == x.parent and re.fullmatch(rf"{re.escape(x.name)}[._]data[._\d]*", path.name) for x in models
+    )
 
 
 def _natural_key(path: Path) -> list[tuple[int, str]]:
     """Return a sort key that puts fold2 before fold10."""
-    return [(int(part), "") if part.isdigit() else (-1, part) for part in re.split(r"(\d+)", str(path)) if part]
+    return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", str(path)) if part]
 
 
 def derive_member_names(files: Sequence[Path]) -> tuple[str, ...]:
@@ -179,62 +225,94 @@ def write_manifest(
     arguments: Sequence[str],
     *,
     name: str | None,
-    rule: str,
+    hints: Hints,
     shapes: Mapping[str, Sequence[int]],
     images: ImageOptions | None = None,
     text: bool = False,
+    strict: bool = False,
 ) -> None:
-    """Print a manifest for an ensemble of the given model files.
+    """Print a manifest for an ensemble of the given model files, and report every decision on stderr.
 
     Args:
         arguments: Files, folders, globs and URIs.
         name: The ensemble name; by default derived from the folder.
-        rule: The combination rule.
+        hints: The rule, and the options that override the evidence in the models.
         shapes: Input shapes without the batch axis, for files that do not declare them.
         images: If given, the ensemble accepts raw images, and the preprocessing graphs are written next to the
             manifest.
         text: Whether the ensemble accepts text, which each model's own tokenizer encodes.
+        strict: Whether a guess is an error.
 
     Raises:
-        EnsembleError: A file is not a model, or the models are incompatible.
+        EnsembleError: A file is not a model, the models are incompatible, or `strict` forbids a guess.
     """
     if name is not None:
         _check_name(name)
-    paths, remote = split_paths_and_uris(arguments)
-    files, from_folders = find_model_files(paths)
-    files = (*(path for path in files if not is_image_graph(path)), *remote)
+    for task in hints.tasks.values():
+        parse_task(task)  # fail before the models are loaded
+    files, skipped = find_model_files(arguments)
+    for reason, paths in skipped.items():
+        if paths:
+            rest = len(paths) - _MAX_SKIPPED_NAMES
+            listed = ", ".join(map(str, paths[:_MAX_SKIPPED_NAMES])) + (f" and {rest} more" if rest > 0 else "")
+            note(f"skipped {listed} ({reason})")
     if len(files) > MAX_MEMBERS:
-        raise ManifestError(f"{len(files)} files, an ensemble has at most {MAX_MEMBERS} members")
-    models = list(_inspect_models({path: remote.get(path, str(path)) for path in files}, from_folders, shapes, text))
+        raise ManifestError(f"got {len(files)} files, expected at most {MAX_MEMBERS} members")
+    models = list(_inspect_models(files, shapes, text)) if files else []
     if not models:
-        raise ModelInvalidError("none of these files can be a member")
-    folder, inspected = manifest_folder(), [model for _, model, _ in models]
-    if images is None and len({model.images for model in inspected if model.images}) > 1:
-        note("the models were trained with images that were prepared in different ways; --image any does it for each")
+        raise ModelInvalidError("none of these files is a usable model")
+    folder, paths = manifest_folder(), [file.path for file, _, _ in models]
+    inspected = [
+        replace(model, name=own) for (_, model, _), own in zip(models, derive_member_names(paths), strict=True)
+    ]
     graphs: tuple[ImageGraph, ...] = ()
     if images:
-        signature, graphs = infer_image_signature(inspected, images.size, images.normalize)
+        signature, graphs = infer_image_signature(inspected, images.size, images.normalize, hints)
     else:
-        signature = infer_text_signature(inspected, shapes) if text else infer_signature(inspected)
+        signature = infer_text_signature(inspected, shapes, hints) if text else infer_signature(inspected, hints)
+    decisions = signature.decisions
+    if images is None and len({model.images for model in inspected if model.images}) > 1:
+        decisions.add("the models expect different image preprocessing; pass --image any to apply each model's own")
+    if versions := _find_possible_versions([file.path for file, _, _ in models if file.is_from_folder]):
+        message = (
+            f"{format_names(map(str, versions))} are all members; if they are versions of one model, list the files"
+        )
+        decisions.add(message, is_guess=True)
+    if strict and decisions.guesses:
+        raise ModelInvalidError("\n".join(f"--strict forbids this guess: {guess}" for guess in decisions.guesses))
     preprocessors = [(file_uri(folder / graph.file, folder), graph_digest(graph), ModelFormat.ONNX) for graph in graphs]
     preprocessors += [_tokenizer_source(model.tokenizer, folder) for model in inspected if text and model.tokenizer]
-    names = derive_member_names([path for path, _, _ in models])
     members = [
-        MemberEntry(
-            member, remote.get(path) or file_uri(path, folder), model.signature.format, digest, overrides, prepare
-        )
-        for member, (path, model, digest), overrides, prepare in zip_longest(
-            names, models, signature.overrides, preprocessors
-        )
+        MemberEntry(model.name, file.uri or file_uri(file.path, folder), model.signature.format, digest, own, prepare)
+        for model, (file, _, digest), own, prepare in zip_longest(inspected, models, signature.overrides, preprocessors)
     ]
     folds = _count_same_architecture([model.architecture for model in inspected])
-    manifest = render_manifest(
-        name or derive_ensemble_name([path for path, _, _ in models]), signature, members, rule, folds
-    )
-    # Validation reports a rule that does not support these outputs.
-    load_manifest(manifest, folder=str(folder), source="the manifest")
+    manifest = render_manifest(name or derive_ensemble_name(paths), signature, members, hints.rule, folds)
+    for line in (*decisions.notes, *(f"WARNING: this is a guess: {guess}" for guess in decisions.guesses)):
+        note(line)
+    load_manifest(manifest, folder=str(folder), source="the manifest")  # the rule may not support these outputs
     write_graphs(graphs, folder)
     sys.stdout.write(manifest)
+
+
+def _find_possible_versions(paths: Sequence[Path]) -> list[Path]:
+    """Return files such as `net/1/model.onnx` and `net/2/model.onnx`, which is how model servers store versions."""
+    numbered = [path for path in paths if re.fullmatch(r"[1-9]\d*", path.parent.name) and path.stem == "model"]
+    counts = Counter(path.parent.parent for path in numbered)
+    return [path for path in numbered if counts[path.parent.parent] > 1 and not (path.parent.parent / "0").exists()]
+
+
+def read_sample_table(file: Path, text_format: TextFormat, labels: str | None) -> dict[str, bool]:
+    """Return the column names of a table except `labels`, and whether each column is numeric.
+
+    Raises:
+        DataError: The file is unreadable or is not a table, or it has no column `labels`.
+    """
+    parsed = read_rows(file, text_format)
+    if isinstance(parsed, ImageFolder) or "" in parsed or any(array.ndim != 1 for array in parsed.values()):
+        raise DataError(f"--data: {file} has no named columns; expected a table such as CSV, Parquet or JSON records")
+    excluded = match_columns([labels], parsed) if labels else []
+    return {name: not is_text_column(name, array) for name, array in parsed.items() if name not in excluded}
 
 
 def _tokenizer_source(tokenizer: TokenizerInfo, folder: Path) -> tuple[str, str, ModelFormat]:
@@ -269,34 +347,35 @@ def parse_rule(text: str) -> str:
         choices = ", ".join(name for name in installed_rules() if not rule_traits(name).needs_model)
         raise ManifestError(f"--rule: got '{text}', expected one of {choices}")
     if rule_traits(rule).needs_model:
-        raise ManifestError(f"--rule: {rule} needs a model of its own; write the manifest without, then add both")
+        raise ManifestError(
+            f"--rule: {rule} needs a model of its own; run `init` without it, then add `rule` and `model`"
+        )
     return rule
 
 
 def _inspect_models(
-    files: Mapping[Path, str], from_folders: frozenset[Path], shapes: Mapping[str, Sequence[int]], text: bool
-) -> Iterator[tuple[Path, InspectedModel, str]]:
+    files: Sequence[ModelFile], shapes: Mapping[str, Sequence[int]], text: bool
+) -> Iterator[tuple[ModelFile, InspectedModel, str]]:
     """Yield each file with its description and digest. Non-models found in a folder are reported and skipped."""
     remote = [
-        Member(name=f"model-{i}", model=ModelSource(uri=file, format=ModelFormat.ONNX))
-        for i, file in enumerate(files.values())
-        if "://" in file
+        Member(name=f"model-{i}", model=ModelSource(uri=file.uri, format=ModelFormat.ONNX))
+        for i, file in enumerate(files)
+        if file.uri
     ]
     digests = fetch_digests(remote) if remote else {}
     request = DescriptionRequest(
-        files=tuple(files.values()),
+        files=tuple(file.uri or str(file.path) for file in files),
         digests={member.model.uri: digests[member.name] for member in remote},
         shapes={name: tuple(shape) for name, shape in shapes.items()},
         tokenizers=text,
     )
     with progress() as bar:
-        task = bar.add_task("looking", total=len(files), detail="")
-        for path, record in zip(
-            files, run_runtime_command("describe", document=request.model_dump(by_alias=True)), strict=True
-        ):
-            bar.update(task, advance=1, detail=path.name)
+        task = bar.add_task("inspecting", total=len(files), detail="")
+        records = run_runtime_command("describe", document=request.model_dump(by_alias=True))
+        for file, record in zip(files, records, strict=True):
+            bar.update(task, advance=1, detail=file.path.name)
             described = DescribedModel.model_validate(record)
-            if described.refused is not None and path in from_folders:
-                note(f"left out: {path}: {described.refused}")
+            if described.refused is not None and file.is_from_folder:
+                note(f"skipped {file.path} ({described.refused})")
                 continue
-            yield path, require_runnable(described), described.sha256 or ""
+            yield file, require_runnable(described), described.sha256 or ""

@@ -57,13 +57,14 @@ def serve(file: Path, host: str, port: int, profiles: Sequence[Path], *, verbose
 
 def ready_message(config: RuntimeConfig, url: str) -> str:
     """Return the message that announces a ready server, with example commands."""
-    location = f"{url}, also for a browser" if config.serving.page else url
-    key_hint = f", with a client's key in {API_KEY_VARIABLE}" if config.serving.api_keys else ""
+    location = f"{url}, with a web UI" if config.serving.page else url
+    key_hint = f", with an API key in {API_KEY_VARIABLE}" if config.serving.api_keys else ""
+    suffix = "csv" if any(x.text or x.columns for x in config.inputs) else "npy"
     lines = [
         "",
         f"'{config.name}' is ready at {location} (Ctrl-C stops it). In another terminal{key_hint}:",
         f"  ensemblectl bench {url}",
-        f"  ensemblectl predict {url} --data ROWS.{'csv' if any(x.text for x in config.inputs) else 'npy'}",
+        f"  ensemblectl predict {url} --data ROWS.{suffix}",
     ]
     if (request := _example_request(config)) is not None:
         lines.append(

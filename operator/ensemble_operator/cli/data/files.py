@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import csv
 import json
+import math
+import re
 import sys
+import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from io import BytesIO
@@ -36,6 +39,11 @@ if TYPE_CHECKING:
 _WRAPPER_KEYS = ("instances", "dataframe_records", "dataframe_split")
 """Keys under which TensorFlow Serving and MLflow requests hold their rows."""
 
+_FORMULA = re.compile(r"[\t\r]|\s*(?![+-]\d+(\.\d+)?\Z)[=+@-]")
+"""Matches the start of a text that a spreadsheet would evaluate; a signed number is harmless."""
+
+TABLE_SUFFIXES = (".csv", ".tsv", ".parquet", ".pq", ".json", ".jsonl", ".ndjson")
+"""The formats of `save_outputs` that hold named columns."""
 STDIN = Path("-")
 _FORMATS = {
     ".npy": "npy",
@@ -227,13 +235,16 @@ def write_parquet(path: str, names: Sequence[str], arrays: Mapping[str, NDArray[
     """
     arrow, parquet = _import_pyarrow()
     columns: dict[str, Any] = {"file": list(names)} if names else {}
-    columns |= {name: values if values.ndim == 1 else _to_lists(values) for name, values in arrays.items()}
+    columns |= {
+        name: values if values.ndim == 1 and not hasattr(values, "mask") else _to_lists(values)
+        for name, values in arrays.items()
+    }
     parquet.write_table(arrow.table(columns), path)
 
 
 def _to_lists(values: NDArray[Any]) -> list[Any]:
     """Convert rows into lists; one-dimensional rows keep their dtype."""
-    rows: list[Any] = list(values) if values.ndim == 2 else values.tolist()
+    rows: list[Any] = list(values) if values.ndim == 2 and not hasattr(values, "mask") else values.tolist()
     return rows
 
 
@@ -347,7 +358,7 @@ def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = ()) -> None:
 
     Args:
         file: The destination.
-        arrays: The outputs, batch axis first.
+        arrays: The outputs, batch axis first. Masked values are saved as missing where the format allows it.
         names: Optional row names, such as image file names.
 
     Raises:
@@ -370,29 +381,47 @@ def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = ()) -> None:
             case ".npy":
                 if len(arrays) != 1:
                     raise DataError(f"{file}: .npy holds one array, but the outputs are {', '.join(arrays)}; use .npz")
-                np.save(file, next(iter(arrays.values())), allow_pickle=False)
+                np.save(file, np.asarray(next(iter(arrays.values()))), allow_pickle=False)
             case _:
-                np.savez(file, allow_pickle=False, **dict(arrays))
+                np.savez(file, allow_pickle=False, **{name: np.asarray(x) for name, x in arrays.items()})
     except OSError as error:
         raise DataError(f"{file}: {error.strerror or error}") from error
 
 
 def _to_records(arrays: Arrays, names: Sequence[str]) -> Iterator[dict[str, Any]]:
     for i in range(len(next(iter(arrays.values())))):
-        yield ({"file": names[i]} if names else {}) | {name: values[i].tolist() for name, values in arrays.items()}
+        yield ({"file": names[i]} if names else {}) | {
+            name: values[i : i + 1].tolist()[0] for name, values in arrays.items()
+        }
 
 
 def _write_table(file: Path, arrays: Arrays, names: Sequence[str], delimiter: str) -> None:
-    """Write one column per value, named `y`, or `y_0`, `y_1` ... if a row has several."""
-    header: list[str] = ["file"] if names else []
-    columns: list[Sequence[str]] = [names] if names else []
+    """Write one column per value, named `y`, or `y_0`, `y_1` ... if a row has several. Masked values stay empty."""
+    import numpy as np
+
+    columns: list[list[str]] = [["file", *names]] if names else []
+    texts = set(range(len(columns)))
     for name, values in arrays.items():
-        single = values[0].size == 1
-        flat = values.reshape(len(values), -1).astype(str)
+        size = math.prod(values.shape[1:])
+        flat = np.ma.filled(values.reshape(len(values), size).astype(str), "")
         for i, index in enumerate(product(*map(range, values.shape[1:]))):
-            header.append(name if single else f"{name}_{'_'.join(map(str, index))}")
-            columns.append(flat[:, i].tolist())
+            if values.dtype.kind not in "biuf":
+                texts.add(len(columns))
+            columns.append([name if size == 1 else f"{name}_{'_'.join(map(str, index))}", *flat[:, i].tolist()])
+    escaped = 0
+    for i, column in enumerate(columns):
+        for row in range(len(column) if i in texts else 1):
+            if _FORMULA.match(unicodedata.normalize("NFKC", column[row])):
+                column[row], escaped = f"'{column[row]}", escaped + 1
     with file.open("w", newline="", encoding="utf-8") as opened:
-        writer = csv.writer(opened, delimiter=delimiter, lineterminator="\n")
-        writer.writerow(header)
-        writer.writerows(zip(*columns, strict=True))
+        # The csv module quotes a carriage return only if it is part of the line terminator.
+        has_returns = any("\r" in cell for i in texts for cell in columns[i])
+        quoting: Any = csv.QUOTE_ALL if has_returns else csv.QUOTE_MINIMAL
+        csv.writer(opened, delimiter=delimiter, lineterminator="\n", quoting=quoting).writerows(
+            zip(*columns, strict=True)
+        )
+    if escaped:
+        note(
+            f"{file}: prefixed {escaped} cells with ' so that spreadsheets do not run them as formulas; other formats "
+            "keep the text"
+        )

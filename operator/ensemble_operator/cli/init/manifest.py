@@ -8,7 +8,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from ensemble_operator.api.ensemble import API_VERSION
-from ensemble_operator.cli.init.signature import EnsembleSignature, EnsembleTensor, MemberOverrides
+from ensemble_operator.cli.init.signature import EnsembleSignature, MemberOverrides
+from ensemble_operator.cli.init.tensors import EnsembleTensor
 from ensemble_runtime.config import Precision, Predictions, TensorSpec
 from ensemble_runtime.config.rules import DEFAULT_RULE
 
@@ -60,7 +61,7 @@ def _architecture_comment(counts: Sequence[int], members: int) -> str:
     *others, last = map(str, counts)
     listed = f"{', '.join(others)} and {last}" if others else last
     total = "" if sum(counts) == members else f" of {members}"
-    return f"{listed}{total} are folds of one model{' each' if others else ''}"
+    return f"{listed}{total} share an architecture{' each' if others else ''}"
 
 
 def _tensor_line(tensor: EnsembleTensor) -> str:
@@ -75,6 +76,7 @@ def _tensor_line(tensor: EnsembleTensor) -> str:
         fields.append(f"examples: {_format_list(tensor.examples)}")
     if tensor.rule is not None:
         fields.append(f"rule: {tensor.rule}")
+    fields += (f"{key}: {_format_value(value)}" for key, value in tensor.fields.items())
     if tensor.classes:
         fields.append(f"classes: {_format_list(tensor.classes)}")
     return _with_comment(f"    - {{{', '.join(fields)}}}", tensor.comment)
@@ -96,15 +98,17 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
     if overrides.precision is not Precision.FP32:
         yield f"      precision: {overrides.precision.value}"
     if overrides.inputs:
-        yield f"      inputs: {_format_mapping(overrides.inputs)}"
+        yield f"      inputs: {_format_value(overrides.inputs)}"
     if overrides.outputs:
-        yield f"      outputs: {_format_mapping(overrides.outputs)}"
+        yield f"      outputs: {_format_value(overrides.outputs)}"
     if overrides.classes:
         yield f"      classes: {_format_list(overrides.classes)}"
     if overrides.predictions is not None:
-        yield _with_comment(
-            f"      predictions: {overrides.predictions.value}", "this one puts out scores, the others do not"
-        )
+        yield f"      predictions: {overrides.predictions.value}"
+    if overrides.columns:
+        yield f"      columns: {_format_list(overrides.columns)}"
+    if overrides.detection:
+        yield f"      detection: {_format_value(overrides.detection)}"
 
 
 def _combination_lines(signature: EnsembleSignature, rule: str) -> Iterator[str]:
@@ -115,7 +119,7 @@ def _combination_lines(signature: EnsembleSignature, rule: str) -> Iterator[str]
     if rule != DEFAULT_RULE:
         yield f"    rule: {rule}"
     if signature.predictions is not Predictions.PROBABILITIES:
-        yield _with_comment(f"    predictions: {signature.predictions.value}", signature.comment)
+        yield f"    predictions: {signature.predictions.value}"
 
 
 def _format_digest(digest: str) -> str:
@@ -123,18 +127,22 @@ def _format_digest(digest: str) -> str:
     return digest if set(digest) & set("abcdf") else json.dumps(digest)
 
 
-def _format_mapping(names: Mapping[str, str]) -> str:
-    fields = (f"{_format_string(name)}: {_format_string(member_name)}" for name, member_name in names.items())
-    return f"{{{', '.join(fields)}}}"
+def _format_value(value: object) -> str:
+    """Format a string, a number, or a sequence or mapping of them in YAML's flow style."""
+    if isinstance(value, Mapping):
+        return f"{{{', '.join(f'{_format_string(key)}: {_format_value(item)}' for key, item in value.items())}}}"
+    if isinstance(value, tuple):
+        return _format_list(value)
+    return _format_string(value) if isinstance(value, str) else json.dumps(value)
 
 
-def _format_list(names: Sequence[str]) -> str:
+def _format_list(names: Sequence[object]) -> str:
     """Format a flow sequence, wrapped if it is long: ImageNet has a thousand classes."""
-    joined = ", ".join(map(_format_string, names))
+    joined = ", ".join(map(_format_value, names))
     if len(joined) <= _WIDTH:
         return f"[{joined}]"
     lines = [""]
-    for name in map(_format_string, names):
+    for name in map(_format_value, names):
         if lines[-1] and len(lines[-1]) + len(name) > _WIDTH:
             lines.append("")
         lines[-1] += f"{name}, "

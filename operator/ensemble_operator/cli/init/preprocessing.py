@@ -9,7 +9,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ensemble_operator.cli.init.signature import EnsembleSignature, InspectedModel, infer_precision, infer_signature
+from ensemble_operator.cli.init.signature import EnsembleSignature, infer_precision, infer_signature
+from ensemble_operator.cli.init.tensors import NO_HINTS, Hints, InspectedModel
 from ensemble_operator.cli.options import MEAN_AND_STD, Normalization
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.model_description import ChannelValues, ImagePreprocessing, SampleOutput, TensorSignature
@@ -21,8 +22,8 @@ if TYPE_CHECKING:
 _GRAPH_FILE_NAME = re.compile(r"prepare-image-\d+x\d+-[a-z0-9-]+\.onnx")
 _TEXT_INPUT = TensorSignature(name="text", datatype=Datatype.BYTES, shape=(-1, 1))
 _TEXT_COMMENTS: dict[tuple[int, ...], str] = {
-    (1,): "at most maxLength tokens of it count; with shape [2] pairs of texts",
-    (2,): "a pair of texts, of which at most maxLength tokens count together",
+    (1,): "truncated to maxLength tokens; shape [2] takes pairs of texts",
+    (2,): "a pair of texts, truncated to maxLength tokens in total",
 }
 
 
@@ -195,7 +196,7 @@ def is_image_graph(path: Path) -> bool:
 
 
 def infer_image_signature(
-    models: Sequence[InspectedModel], size: int, normalize: Normalization | None
+    models: Sequence[InspectedModel], size: int, normalize: Normalization | None, hints: Hints = NO_HINTS
 ) -> tuple[EnsembleSignature, tuple[ImageGraph, ...]]:
     """Infer the signature of an image ensemble, and the preprocessing graph of each model.
 
@@ -203,14 +204,15 @@ def infer_image_signature(
         models: The members.
         size: Height and width of the input images; -1 accepts any size.
         normalize: Normalization for all models; by default each model's published one.
+        hints: The options that override the evidence.
 
     Raises:
         ModelInvalidError: A model does not accept RGB images, its preprocessing is unknown, or the models are
             incompatible.
     """
     wrapped = [_with_image_input(model, size, normalize) for model in models]
-    inferred = infer_signature([model for model, _ in wrapped])
-    comment = "any size up to maxLength" if size == -1 else "with shape [-1, -1, 3] images of any size"
+    inferred = infer_signature([model for model, _ in wrapped], hints)
+    comment = "any size up to maxLength" if size == -1 else "shape [-1, -1, 3] accepts any size"
     image = replace(inferred.inputs[0], comment=f"RGB from 0 to 255; {comment}")
     overrides = tuple(replace(o, precision=infer_precision(m)) for o, m in zip(inferred.overrides, models, strict=True))
     return replace(inferred, inputs=(image,), overrides=overrides), tuple(graph for _, graph in wrapped)
@@ -230,7 +232,7 @@ def _with_image_input(
     if len(row) != 3 or 3 not in (row[0], row[2]) or not is_float:
         found = ", ".join(f"'{x.name}' {x.datatype or ''} {list((x.shape or ())[1:])}" for x in model.inputs)
         raise ModelInvalidError(
-            f"{model.file}: --image is for models of colour images, which take fractions of shape [3, height, width] "
+            f"{model.file}: --image requires a model with one float input of shape [3, height, width] "
             f"or [height, width, 3]; this one takes {found}"
         )
     channels_last = row[0] != 3
@@ -247,18 +249,18 @@ def _choose_graph(
     preprocessing = model.images
     if normalize is None and preprocessing is None:
         raise ModelInvalidError(
-            f"{model.file}: no preprocessor_config.json beside it tells what images it was trained with; say it with "
-            "--normalize"
+            f"{model.file}: its preprocessing is unknown, because there is no preprocessor_config.json beside it; "
+            "pass --normalize"
         )
     if normalize is None and preprocessing is not None:
         height, width = (
-            published if overrides == -1 else overrides
-            for overrides, published in zip(model_size, (preprocessing.height, preprocessing.width), strict=True)
+            published if own == -1 else own
+            for own, published in zip(model_size, (preprocessing.height, preprocessing.width), strict=True)
         )
         return ImageGraph(height, width, _rescale_preprocessing(preprocessing, height, width), channels_last)
     if size == -1 and -1 in model_size:
-        raise ModelInvalidError(f"{model.file}: takes images of any size itself; say which it is to get: --image N")
-    height, width = (size if overrides == -1 else overrides for overrides in model_size)
+        raise ModelInvalidError(f"{model.file}: the model has no fixed image size; choose one with --image N")
+    height, width = (size if own == -1 else own for own in model_size)
     assert normalize is not None
     return ImageGraph(height, width, normalize, channels_last)
 
@@ -277,7 +279,7 @@ def write_graphs(graphs: Iterable[ImageGraph], folder: Path) -> None:
             with path.open("xb") as file:
                 file.write(content)
         except FileExistsError as error:
-            raise ModelUnavailableError(f"{path}: another file has this name, and is kept; move it away") from error
+            raise ModelUnavailableError(f"{path}: a different file with this name exists; move or delete it") from error
         except OSError as error:
             raise ModelUnavailableError(f"{path}: {error.strerror}") from error
 
@@ -287,18 +289,21 @@ def graph_digest(graph: ImageGraph) -> str:
     return hashlib.sha256(graph.content()).hexdigest()
 
 
-def infer_text_signature(models: Sequence[InspectedModel], shapes: Mapping[str, Sequence[int]]) -> EnsembleSignature:
+def infer_text_signature(
+    models: Sequence[InspectedModel], shapes: Mapping[str, Sequence[int]], hints: Hints = NO_HINTS
+) -> EnsembleSignature:
     """Infer the signature of a text ensemble with server-side tokenization.
 
     Args:
         models: The members.
         shapes: Shapes given by the user; the shape of `text` selects single texts or pairs.
+        hints: The options that override the evidence.
 
     Raises:
         ManifestError: The shape of `text` is neither [1] nor [2].
         ModelInvalidError: A model has no token inputs or no tokenizer, or the models are incompatible.
     """
-    inferred = infer_signature([_with_text_input(model) for model in models])
+    inferred = infer_signature([_with_text_input(model) for model in models], hints)
     longest = min((model.sample.max_length for model in models if model.sample.max_length), default=None)
     shape = tuple(shapes.get("text", (2 if any(model.pairs for model in models) else 1,)))
     if shape not in _TEXT_COMMENTS:
@@ -318,8 +323,7 @@ def _with_text_input(model: InspectedModel) -> InspectedModel:
     if any(not _is_token_input(tensor) for tensor in model.inputs):
         found = ", ".join(f"'{x.name}' {x.datatype or ''} {list((x.shape or ())[1:])}" for x in model.inputs)
         raise ModelInvalidError(
-            f"{model.file}: --text is for models of tokens, which take whole numbers of shape [-1]; "
-            f"this one takes {found}"
+            f"{model.file}: --text requires a model whose inputs are token ids of shape [-1]; this one takes {found}"
         )
     if model.tokenizer is None:
         raise ModelInvalidError(
@@ -329,8 +333,8 @@ def _with_text_input(model: InspectedModel) -> InspectedModel:
     outputs = tuple(map(_mask_per_token_output, model.sample.outputs))
     if not any(output.datatype for output in outputs):
         raise ModelInvalidError(
-            f"{model.file}: answers each token, and who sends text does not know these; leave out --text, or export "
-            "the model with an output a text"
+            f"{model.file}: returns one output per token, which requires client-side tokenization; omit --text, or "
+            "export the model with one output per text"
         )
     signature = model.signature.model_copy(update={"inputs": (_TEXT_INPUT,)})
     sample = model.sample.model_copy(update={"inputs": (_TEXT_INPUT.shape,), "outputs": outputs, "max_length": None})
@@ -346,4 +350,4 @@ def _mask_per_token_output(output: SampleOutput) -> SampleOutput:
     """Mark a per-token output as unusable; return other outputs unchanged."""
     if output.shape is None or -1 not in output.shape[1:]:
         return output
-    return output.model_copy(update={"datatype": None, "shape": None, "kind": "an answer a token"})
+    return output.model_copy(update={"datatype": None, "shape": None, "kind": "one value per token"})

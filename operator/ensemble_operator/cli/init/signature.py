@@ -1,73 +1,66 @@
-"""Infers an ensemble's inputs, outputs and prediction type from the signatures of its models. Pure."""
+"""Infers an ensemble's inputs and outputs, and each member's overrides, from the descriptions of its models. Pure."""
 
 from __future__ import annotations
 
 import re
-from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
-from ensemble_runtime.config import Datatype, Precision, Predictions
-from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.model_description import (
-    DescribedModel,
-    ImagePreprocessing,
-    Sample,
-    SampleOutput,
-    Signature,
-    TensorSignature,
-    TokenizerInfo,
+from ensemble_operator.cli.init.classes import align_classes
+from ensemble_operator.cli.init.inputs import infer_inputs
+from ensemble_operator.cli.init.tasks import (
+    CLASSIFYING_KINDS,
+    FLAG_EVIDENCE,
+    SCORE_NAME,
+    Detector,
+    Task,
+    find_class_axis,
+    find_detector,
+    find_mean,
+    find_predictions,
+    find_spread,
+    fit_task,
+    format_kind,
+    guess_task,
+    infer_task,
+    is_float,
+    is_single_value,
+    is_value_name,
+    parse_task,
+    row_shape,
 )
+from ensemble_operator.cli.init.tensors import (
+    NO_HINTS,
+    Decisions,
+    EnsembleTensor,
+    Hints,
+    InspectedModel,
+    Names,
+    map_names,
+    merge_tensors,
+    most_common,
+    require_equal,
+    sanitize_name,
+    with_fields,
+)
+from ensemble_operator.cli.output import format_names
+from ensemble_runtime.config import Datatype, Precision, Predictions, Rule
+from ensemble_runtime.config.base import DetectionLayout, OutputKind, Spread
+from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.model_description import DescribedModel, LastOperator, SampleOutput
+from ensemble_runtime.config.outputs import BOX_COLUMNS
 from ensemble_runtime.config.rules import LABEL_RULE
-from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.errors import ManifestError, ModelInvalidError
 
-ClassNames = tuple[str, ...]
-_VALUE_NAMES = re.compile(r"variable|value|regress|predict(ed|ion)|embed|feature|box|mask|depth", re.IGNORECASE)
-"""Output names that indicate plain values, even if the shape resembles class scores."""
-_SCORE_NAMES = re.compile(r"logit|prob|score", re.IGNORECASE)
-_Value = TypeVar("_Value", bound=Hashable)
-
-
-@dataclass(frozen=True)
-class InspectedModel:
-    """A runnable model file with its signature and the result of a sample run."""
-
-    file: str
-    """The path or URI as given on the command line."""
-    signature: Signature
-    sample: Sample
-    architecture: str | None = None
-    """Fingerprint shared by files that differ only in their weights."""
-    images: ImagePreprocessing | None = None
-    """The published image preprocessing, if any."""
-    tokenizer: TokenizerInfo | None = None
-    """The tokenizer found next to the model, if any."""
-    pairs: bool = False
-    """Whether the published configuration indicates text pairs as input."""
-
-    @property
-    def inputs(self) -> list[TensorSignature]:
-        """The inputs with the shapes used in the sample run."""
-        pairs = zip(self.signature.inputs, self.sample.inputs, strict=True)
-        return [tensor.model_copy(update={"shape": shape}) for tensor, shape in pairs]
+_Kind = OutputKind
+_DERIVED_KINDS = (_Kind.LABEL, _Kind.UNCERTAINTY)
+_INTERNAL_NAME = re.compile(r"hidden|feature|attention|past|present|pooler|state", re.IGNORECASE)
+"""Names of intermediate results, which are left out beside class scores."""
+_LABEL_NAME = re.compile(r"label|class|pred|mask|argmax|^$", re.IGNORECASE)
+_MAX_BOXES = 300
 
 
-@dataclass(frozen=True)
-class EnsembleTensor:
-    """An input or output of the ensemble."""
-
-    name: str
-    datatype: Datatype
-    shape: tuple[int, ...]
-    max_length: int | None = None
-    comment: str = ""
-    rule: str | None = None
-    classes: tuple[str, ...] = ()
-    examples: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True)
+@dataclass
 class MemberOverrides:
     """Fields in which a member differs from the ensemble."""
 
@@ -75,7 +68,9 @@ class MemberOverrides:
     outputs: Mapping[str, str] = field(default_factory=dict)
     predictions: Predictions | None = None
     precision: Precision = Precision.FP32
-    classes: tuple[str, ...] = ()
+    classes: Names = ()
+    columns: Names = ()
+    detection: Mapping[str, object] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -85,9 +80,8 @@ class EnsembleSignature:
     inputs: tuple[EnsembleTensor, ...]
     outputs: tuple[EnsembleTensor, ...]
     predictions: Predictions
-    comment: str
-    """Manifest comment that explains `predictions` if it was a guess."""
     overrides: tuple[MemberOverrides, ...]
+    decisions: Decisions = field(default_factory=Decisions)
 
 
 def require_runnable(described: DescribedModel) -> InspectedModel:
@@ -106,386 +100,28 @@ def require_runnable(described: DescribedModel) -> InspectedModel:
         images=described.images,
         tokenizer=described.tokenizer,
         pairs=described.pairs,
+        task=described.task,
+        classes=described.classes,
+        columns=described.columns,
     )
 
 
-def merge_class_orders(per_model: Sequence[ClassNames]) -> tuple[ClassNames, list[ClassNames]]:
-    """Return the ensemble's class list, and each model's own list if it differs.
-
-    The order is the most common one among the models with the most classes; remaining classes are appended.
-
-    Args:
-        per_model: Each model's class names in output order; empty if the file does not declare them.
-    """
-    empty: list[ClassNames] = [()] * len(per_model)
-    if not all(per_model):
-        return (), empty
-    per_model = _unify_case(per_model)
-    most = max(map(len, per_model))
-    first = Counter(names for names in per_model if len(names) == most).most_common(1)[0][0]
-    classes = tuple(dict.fromkeys([*first, *(name for names in per_model for name in names)]))
-    differing = [names if names != classes else () for names in per_model]
-    if not any(differing) and classes == tuple(map(str, range(len(classes)))):
-        return (), empty  # names that equal the indices add nothing
-    return classes, differing
-
-
-def reconcile_class_names(per_model: Sequence[ClassNames], columns: Sequence[int]) -> tuple[Sequence[ClassNames], str]:
-    """Return the models' class names in one spelling, and a comment on any assumption made.
-
-    A model without names but with the right number of scores is assumed to use the most common order. If two models
-    have equally many classes and no name in common, names are dropped and classes are matched by index.
-
-    Args:
-        per_model: Each model's class names in output order; empty if unknown.
-        columns: Each model's number of scores.
-    """
-    per_model = _unify_case(per_model)
-    declared = [names for names in per_model if names]
-    if not declared:
-        return per_model, ""
-    majority = Counter(declared).most_common(1)[0][0]
-    spelled = [majority if _are_same_classes(names, majority) else names for names in per_model]
-    if any(len(names) == len(majority) and not {*names} & {*majority} for names in spelled):
-        return [()] * len(per_model), "files differ in what they call the classes; taken as they stand"
-    if all(names or count == len(majority) for names, count in zip(spelled, columns, strict=True)) and not all(spelled):
-        return [names or majority for names in spelled], "not all files tell their classes; taken to have this order"
-    return spelled, ""
-
-
-def _are_same_classes(names: ClassNames, majority: ClassNames) -> bool:
-    """Return whether two lists differ only in case or in synonyms after a comma, as in ImageNet labels."""
-    first = [[name.partition(",")[0].strip().casefold() for name in each] for each in (names, majority)]
-    return first[0] == first[1]
-
-
-def _unify_case(per_model: Sequence[ClassNames]) -> Sequence[ClassNames]:
-    """Use the first spelling of each class name, so that NEGATIVE and negative are the same class."""
-    if any(len({name.casefold() for name in names}) < len(names) for names in per_model):
-        return per_model  # a model has classes that differ only in case
-    spelling: dict[str, str] = {}
-    return [tuple(spelling.setdefault(name.casefold(), name) for name in names) for names in per_model]
-
-
-def _select_outputs(model: InspectedModel) -> list[int]:
-    """Return the indices of the outputs to combine, preferring class scores to labels and features."""
-    outputs = model.sample.outputs
-    usable = [i for i, x in enumerate(outputs) if x.datatype is not None and x.shape is not None]
-    if not usable:
-        found = ", ".join(f"'{x.name or i}' is {x.kind}" for i, x in enumerate(outputs)) or "nothing"
-        raise ModelInvalidError(f"{model.file}: puts out nothing that can be combined: {found}")
-    numbers = [i for i in usable if (datatype := outputs[i].datatype) and datatype.fractions]
-    if not numbers:
-        if len(usable) == 1 and _is_label(outputs[usable[0]]):
-            return usable
-        raise ModelInvalidError(
-            f"{model.file}: puts out no fractions, and a mean of others says little; export it with its probabilities"
-        )
-    for candidates in (
-        [i for i in numbers if outputs[i].distributions],
-        [i for i in numbers if _SCORE_NAMES.search(outputs[i].name or "")],
-        [] if any(outputs[i].name for i in numbers) else numbers[:1],
-    ):
-        if len(candidates) == 1:
-            return [*candidates, *_box_outputs(outputs, candidates[0])]
-    return numbers
-
-
-def _box_outputs(outputs: Sequence[SampleOutput], scores: int) -> list[int]:
-    """Return the indices of a detector's bounding-box outputs that match its scores output."""
-    detections = (outputs[scores].shape or ())[1:-1]
-    if not detections or outputs[scores].distributions:
-        return []
-    return [i for i, x in enumerate(outputs) if "box" in (x.name or "") and (x.shape or ())[1:-1] == detections]
-
-
-def _label_outputs(models: Sequence[InspectedModel], chosen: Sequence[Sequence[int]]) -> list[tuple[int, ...]]:
-    """Return the index of each model's class-label output; the list is empty unless each has exactly one."""
-    found = [
-        tuple(i for i, output in enumerate(model.sample.outputs) if i not in indices and _is_label(output))
-        for model, indices in zip(models, chosen, strict=True)
-    ]
-    is_unique = all(len(indices) == 1 for indices in (*found, *chosen))
-    return found if is_unique else []
-
-
-def _is_label(output: SampleOutput) -> bool:
-    """Return whether an output is one class index or name per row."""
-    named = output.datatype in (Datatype.INT32, Datatype.INT64, Datatype.BYTES)
-    return named and output.shape is not None and output.shape[1:] in ((), (1,))
-
-
-def _prediction_kind(output: SampleOutput) -> Predictions:
-    """Classify an output as probabilities, logits or values, from its sample values and its name."""
-    if output.distributions:
-        return Predictions.PROBABILITIES
-    in_unit_range = (
-        output.lowest is not None and output.highest is not None and 0 <= output.lowest <= output.highest <= 1
-    )
-    classes = bool(output.classes) or (output.shape is not None and len(output.shape) == 2 and output.shape[1] > 1)
-    return (
-        Predictions.LOGITS
-        if classes and not in_unit_range and not _VALUE_NAMES.search(output.name or "")
-        else Predictions.VALUES
-    )
-
-
-def infer_signature(models: Sequence[InspectedModel]) -> EnsembleSignature:
+def infer_signature(models: Sequence[InspectedModel], hints: Hints = NO_HINTS) -> EnsembleSignature:
     """Infer the common signature of the models.
 
     Raises:
         ModelInvalidError: The models are incompatible; the message names a file and the difference.
+        ManifestError: An option does not fit the models.
     """
-    inputs, input_names = _infer_inputs(models)
-    chosen = [_select_outputs(model) for model in models]
-    kinds = [_prediction_kind(model.sample.outputs[indices[0]]) for model, indices in zip(models, chosen, strict=True)]
-    models, classes, own_classes, assumed = _align_classes(models, [indices[0] for indices in chosen])
-    labels = [] if Predictions.VALUES in kinds else _label_outputs(models, chosen)
-    outputs, output_names = _infer_outputs(
-        models, [[*indices, *more] for indices, more in zip(chosen, labels or [()] * len(models), strict=True)]
-    )
-    outputs = (
-        replace(outputs[0], classes=classes, comment="; ".join(filter(None, (outputs[0].comment, assumed)))),
-        *outputs[1:],
-    )
-    if labels or all(
-        _is_label(model.sample.outputs[indices[0]]) for model, indices in zip(models, chosen, strict=True)
-    ):
-        outputs = (*outputs[:-1], replace(outputs[-1], rule=LABEL_RULE))
-    predictions, comment = _infer_predictions(models, outputs[0], kinds)
+    decisions = Decisions()
+    inputs = infer_inputs(models, hints, decisions)
     overrides = tuple(
-        MemberOverrides(
-            inputs=names,
-            outputs=others,
-            predictions=kind if kind is not predictions and predictions is Predictions.PROBABILITIES else None,
-            precision=infer_precision(model),
-            classes=member_classes,
-        )
-        for model, names, others, kind, member_classes in zip(
-            models, input_names, output_names, kinds, own_classes, strict=True
-        )
+        MemberOverrides(inputs=names, columns=columns, precision=infer_precision(model))
+        for model, names, columns in zip(models, inputs.names, inputs.columns, strict=True)
     )
-    return EnsembleSignature(inputs, outputs, predictions, comment, overrides)
-
-
-def _infer_inputs(models: Sequence[InspectedModel]) -> tuple[tuple[EnsembleTensor, ...], list[dict[str, str]]]:
-    if any(tensor.name == "input_ids" for model in models for tensor in model.inputs):
-        _require_shared_vocabulary(models)
-    _require_equal(models, [len(model.inputs) for model in models], "takes", lambda count: f"{count} inputs")
-    names = _most_common(tuple(str(x.name) for x in model.inputs) for model in models)
-    input_indices = [_match_inputs(model, names) for model in models]
-    tensors = []
-    for i, name in enumerate(names):
-        column = [model.inputs[indices[i]] for model, indices in zip(models, input_indices, strict=True)]
-        tensors.append(_merge_tensors(models, column, name, "takes", _name_mismatch_comment(models, column, names)))
-    maps = [
-        _name_mapping([tensor.name for tensor in tensors], [x.name for x in model.inputs], indices)
-        for model, indices in zip(models, input_indices, strict=True)
-    ]
-    return tuple(tensors), maps
-
-
-def _require_shared_vocabulary(models: Sequence[InspectedModel]) -> None:
-    """Reject language models that cannot share token inputs.
-
-    Raises:
-        ModelInvalidError: The vocabularies or the numbers of inputs differ.
-    """
-    advice = "with --text they take text, which each one's own tokenizer reads"
-    if len({model.tokenizer.vocabulary for model in models if model.tokenizer}) > 1:
-        raise ModelInvalidError(f"no ensemble: the same tokens stand for other words in each of these models; {advice}")
-    names = [", ".join(str(tensor.name) for tensor in model.inputs) for model in models]
-    other = next((i for i, model in enumerate(models) if len(model.inputs) != len(models[0].inputs)), None)
-    if other is not None:
-        raise ModelInvalidError(
-            f"no ensemble: {models[0].file} takes {names[0]}, {models[other].file} {names[other]}; {advice}"
-        )
-
-
-def _name_mismatch_comment(
-    models: Sequence[InspectedModel], column: Sequence[TensorSignature], names: Sequence[str]
-) -> str:
-    """Return a warning if a model's input was matched by elimination rather than by name."""
-    for model, tensor in zip(models, column, strict=True):
-        if tensor.name not in names and {x.name for x in model.inputs} & {*names}:
-            return f"{model.file} has '{tensor.name}' in its place: see whether that means the same"
-    return ""
-
-
-def _match_inputs(model: InspectedModel, names: Sequence[str]) -> list[int]:
-    """Return a model's input indices in the ensemble's order: by name, or by position if no name matches."""
-    member_names = [str(x.name) for x in model.inputs]
-    if not set(member_names) & set(names):
-        return list(range(len(names)))
-    missing, unmatched = (
-        [n for n in names if n not in member_names],
-        [i for i, n in enumerate(member_names) if n not in names],
-    )
-    if len(missing) > 1:
-        raise ModelInvalidError(f"{model.file} takes {', '.join(member_names)}; the others take {', '.join(names)}")
-    return [member_names.index(name) if name in member_names else unmatched[0] for name in names]
-
-
-def _align_classes(
-    models: Sequence[InspectedModel], indices: Sequence[int]
-) -> tuple[Sequence[InspectedModel], tuple[str, ...], list[tuple[str, ...]], str]:
-    """Return the models widened to all classes, the class list, each model's own list, and a comment."""
-    found = [model.sample.outputs[index] for model, index in zip(models, indices, strict=True)]
-    per_model, assumed = reconcile_class_names([x.classes for x in found], [(x.shape or (0,))[-1] for x in found])
-    classes, overrides = merge_class_orders(per_model)
-    comment = assumed if classes or not any(per_model) else ""
-    if not any(overrides):
-        return models, classes, overrides, comment
-    widened = [_with_class_count(model, index, len(classes)) for model, index in zip(models, indices, strict=True)]
-    return widened, classes, overrides, comment
-
-
-def _with_class_count(model: InspectedModel, index: int, classes: int) -> InspectedModel:
-    outputs = list(model.sample.outputs)
-    outputs[index] = outputs[index].model_copy(update={"shape": (*(outputs[index].shape or ())[:-1], classes)})
-    return replace(model, sample=model.sample.model_copy(update={"outputs": tuple(outputs)}))
-
-
-def _infer_outputs(
-    models: Sequence[InspectedModel], chosen: Sequence[Sequence[int]]
-) -> tuple[tuple[EnsembleTensor, ...], list[dict[str, str]]]:
-    _require_equal(models, [len(indices) for indices in chosen], "puts out", lambda count: f"{count} predictions")
-    named = [
-        tuple(str(model.sample.outputs[p].name or "") for p in indices)
-        for model, indices in zip(models, chosen, strict=True)
-    ]
-    known = [names for names in named if all(names)]
-    names = _most_common(known) if known else ()
-    tensors, maps = [], []
-    for i in range(len(chosen[0])):
-        column = [model.sample.outputs[indices[i]] for model, indices in zip(models, chosen, strict=True)]
-        name = names[i] if names else _default_output_name(column, i)
-        unused = _unused_outputs_comment(models, chosen)
-        tensors.append(_merge_tensors(models, column, name, "puts out", unused if i == 0 else ""))
-    for model, indices in zip(models, chosen, strict=True):
-        maps.append(_name_mapping([tensor.name for tensor in tensors], [x.name for x in model.sample.outputs], indices))
-    return tuple(tensors), maps
-
-
-def _name_mapping(
-    ensemble_names: Sequence[str], member_names: Sequence[str | None], indices: Sequence[int]
-) -> dict[str, str]:
-    """Return the mapping from the ensemble's tensor names to a member's, for `members[].inputs` or `outputs`.
-
-    The mapping is empty if the runtime can match the tensors by name or by position.
-    """
-    by_order = not set(ensemble_names) & set(member_names) and (
-        len(indices) == len(member_names) or not any(member_names)
-    )
-    if by_order and list(indices) == list(range(len(indices))):
-        return {}
-    return {
-        name: member_names[i] or str(i)
-        for name, i in zip(ensemble_names, indices, strict=True)
-        if name != member_names[i]
-    }
-
-
-def _unused_outputs_comment(models: Sequence[InspectedModel], chosen: Sequence[Sequence[int]]) -> str:
-    """Return a comment that lists the first model's unused outputs."""
-    outputs = models[0].sample.outputs
-    others = [x.name or f"output {i}" for i, x in enumerate(outputs) if i not in chosen[0]]
-    return f"the models also put out {', '.join(others[:5])}, left out here" if others else ""
-
-
-def _default_output_name(column: Sequence[SampleOutput], index: int) -> str:
-    if index:
-        return f"output_{index}"
-    kinds = {_prediction_kind(output) for output in column}
-    return {Predictions.PROBABILITIES: "probabilities", Predictions.LOGITS: "logits"}.get(
-        next(iter(kinds)) if len(kinds) == 1 else Predictions.PROBABILITIES, "output"
-    )
-
-
-def _merge_tensors(
-    models: Sequence[InspectedModel], column: Sequence[TensorSignature], name: str, verb: str, comment: str = ""
-) -> EnsembleTensor:
-    """Merge the corresponding input or output of all models.
-
-    Raises:
-        ModelInvalidError: The shapes or datatypes are incompatible, or there is no batch axis.
-    """
-    rows = []
-    for model, tensor in zip(models, column, strict=True):
-        if not tensor.shape:
-            raise ModelInvalidError(f"{model.file}: '{tensor.name}' has no batch axis; every row needs its own")
-        rows.append(tensor.shape[1:])
-    exact = [row for model, row in zip(models, rows, strict=True) if verb == "takes" and not _can_reshape(model)]
-    shape = _common_shape(rows, exact)
-    if shape is None:
-        _require_equal(models, rows, verb, lambda row: f"'{name}' of shape {list(row)}")
-        raise AssertionError("shapes that are alike have one in common")
-    datatypes = [tensor.datatype or Datatype.FP32 for tensor in column]
-    _require_equal(models, list(map(_datatype_family, datatypes)), verb, lambda sort: f"{sort} as '{name}'")
-    longest = None
-    if -1 in shape:
-        longest = min(filter(None, (_max_length(model.sample, verb) for model in models)), default=None)
-        comment = "; ".join(
-            filter(None, (comment, "-1: any length up to maxLength, the same for all rows of a request"))
-        )
-    examples = next((tensor.examples for tensor in column if tensor.examples), ())
-    return EnsembleTensor(_sanitize_name(name), _most_common(datatypes), shape, longest, comment, examples=examples)
-
-
-def _max_length(sample: Sample, verb: str) -> int | None:
-    """Return the `maxLength` of a tensor. For audio models the output length is unknown until `up` measures it."""
-    if sample.samples is None:
-        return sample.max_length
-    return sample.samples if verb == "takes" else None
-
-
-def _datatype_family(datatype: Datatype) -> str:
-    return "text" if datatype is Datatype.BYTES else "fractions" if datatype.fractions else "whole numbers"
-
-
-def _can_reshape(model: InspectedModel) -> bool:
-    """Return whether the runtime adds and drops size-1 axes for a model, which needs declared shapes."""
-    return format_info(model.signature.format).reshapes_inputs
-
-
-def _common_shape(rows: Sequence[tuple[int, ...]], exact: Sequence[tuple[int, ...]]) -> tuple[int, ...] | None:
-    """Return a shape that all models accept; a dimension that is fixed in one model is fixed in the result.
-
-    Size-1 axes may differ, except among the shapes in `exact`, which the runtime cannot reshape.
-    """
-    plain = [tuple(size for size in row if size != 1) for row in rows]
-    if len({len(row) for row in plain}) > 1 or len({tuple(size == 1 for size in row) for row in exact}) > 1:
-        return None
-    fixed = [{size for size in sizes if size != -1} for sizes in zip(*plain, strict=True)]
-    if any(len(sizes) > 1 for sizes in fixed):
-        return None
-    sizes = iter([next(iter(sizes), -1) for sizes in fixed])
-    return tuple(1 if size == 1 else next(sizes) for size in _most_common(exact or rows))
-
-
-def _sanitize_name(name: str) -> str:
-    """Convert a model's tensor name into one that is valid in a manifest."""
-    return re.sub(r"[^A-Za-z0-9_.:/-]+", "_", name)[:128] or "tensor"
-
-
-def _infer_predictions(
-    models: Sequence[InspectedModel], output: EnsembleTensor, kinds: Sequence[Predictions]
-) -> tuple[Predictions, str]:
-    """Return the ensemble's prediction type, and a comment if it is a guess.
-
-    Raises:
-        ModelInvalidError: Some models return probabilities and others plain values.
-    """
-    if Predictions.PROBABILITIES in kinds:
-        plain = [kind is Predictions.VALUES for kind in kinds]
-        _require_equal(
-            models, plain, "puts out", lambda x: f"{'numbers that do not' if x else 'probabilities that'} sum to 1"
-        )
-        return Predictions.PROBABILITIES, ""
-    if Predictions.LOGITS in kinds:
-        return Predictions.LOGITS, "scores of classes: each member gets a softmax. For plain numbers say Values"
-    several = len(output.shape) == 1 and output.shape[0] != 1
-    return Predictions.VALUES, "plain numbers. For scores of classes say Logits" if several else ""
+    builder = _OutputBuilder(models, hints, decisions, overrides, inputs.tensors[0].shape)
+    outputs = builder.build()
+    return EnsembleSignature(inputs.tensors, outputs, builder.predictions, overrides, decisions)
 
 
 def infer_precision(model: InspectedModel) -> Precision:
@@ -495,21 +131,512 @@ def infer_precision(model: InspectedModel) -> Precision:
     return Precision.FP16 if half else Precision.FP32
 
 
-def _most_common(values: Iterable[_Value]) -> _Value:
-    """Return the most common value; the first one wins a tie."""
-    return Counter(values).most_common(1)[0][0]
+class _OutputBuilder:
+    """Matches the outputs of the models, decides their kinds, and fills in the members' overrides."""
+
+    def __init__(
+        self,
+        models: Sequence[InspectedModel],
+        hints: Hints,
+        decisions: Decisions,
+        overrides: Sequence[MemberOverrides],
+        input_shape: tuple[int, ...],
+    ) -> None:
+        self._models, self._hints, self._decisions = models, hints, decisions
+        self._overrides, self._input_shape = overrides, input_shape
+        self._flags = {name: parse_task(text) for name, text in hints.tasks.items()}
+        self._shared_flag = self._flags.pop("", None)
+        if self._shared_flag and self._shared_flag.kind in (None, _Kind.VARIANCE, *_DERIVED_KINDS):
+            raise ManifestError(
+                f"--task: '{hints.tasks['']}' applies to one output; pass --task OUTPUT={hints.tasks['']}"
+            )
+        self._indices: dict[str, list[int]] = {}
+        """Each model's output index, by the name of the ensemble's output that reads it."""
+        self._forms: dict[str, list[Predictions]] = {}
+        """Whether each model returns logits or probabilities, by the name of a classifying output."""
+        self.predictions = Predictions.VALUES
+        """The value of `combination.predictions`."""
+
+    def build(self) -> tuple[EnsembleTensor, ...]:
+        """Return the ensemble's outputs."""
+        if detectors := self._find_detectors():
+            return (self._build_detections(detectors),)
+        self._indices = _match_outputs(self._models, self._flags, self._decisions)
+        outputs = [self._build_output(name, task, of) for name, (task, of) in self._decide_tasks().items()]
+        outputs = self._assign_predictions(outputs)
+        replaced = self._add_labels(outputs)
+        self._add_requested(outputs)
+        names = [sanitize_name(name) for name in self._indices]
+        used = [[indices[i] for indices in self._indices.values()] for i in range(len(self._models))]
+        for model, own, indices in zip(self._models, self._overrides, used, strict=True):
+            own.outputs = map_names(names, [x.name for x in model.sample.outputs], indices)
+        self._report_unused([[*own, *replaced[i : i + 1]] for i, own in enumerate(used)])
+        return tuple(outputs)
+
+    def _column(self, name: str) -> list[SampleOutput]:
+        return [model.sample.outputs[i] for model, i in zip(self._models, self._indices[name], strict=True)]
+
+    def _decide_tasks(self) -> dict[str, tuple[Task | None, str | None]]:
+        """Return each output's task, or None for labels to vote on, and for a variance the name of its mean."""
+        names, shared = list(self._indices), self._shared_flag
+        flags = {name: flag for name in names if (flag := self._flags.pop(name, None))}
+        if shared and shared.kind is _Kind.MEAN_VARIANCE and len(names) > 1:
+            variances = [name for name in names if find_spread(name)] or names[1:2]
+            flags = {name: replace(shared, kind=_Kind.VARIANCE) for name in variances} | flags
+            shared = Task(_Kind.REGRESSION, FLAG_EVIDENCE)
+        tasks: dict[str, tuple[Task | None, str | None]] = {}
+        for name in names:
+            if (variance := self._find_variance(name, flags)) is not None:
+                tasks[name] = variance
+                tasks[variance[1]] = (
+                    flags.get(variance[1]) or replace(variance[0], kind=_Kind.REGRESSION, spread=None),
+                    None,
+                )
+        has_distribution = any(x.distributions for x in self._column(names[0]))
+        is_vote = self._hints.rule in (Rule.SOFT_VOTE, Rule.HARD_VOTE)
+        for name in names:
+            column, is_primary = self._column(name), name == names[0]
+            task = flags.get(name) or (shared if shared and (is_primary or shared.kind is _Kind.REGRESSION) else None)
+            holds_labels = all(
+                _is_label(x) or (self._hints.rule == LABEL_RULE and x.integral and is_single_value(x)) for x in column
+            )
+            if name in tasks or (task is None and holds_labels) or (task and task.kind is _Kind.LABEL):
+                tasks.setdefault(name, (None, None))
+                continue
+            task = task or infer_task(self._models, column, name, is_primary=is_primary)
+            if task is None and shared and not is_value_name(name):
+                task = shared
+            may_be_logits = not has_distribution or SCORE_NAME.search(name) is not None
+            tasks[name] = (
+                task or guess_task(column, name, expects_classes=is_vote and is_primary, may_be_logits=may_be_logits),
+                None,
+            )
+        return {name: tasks[name] for name in names}
+
+    def _find_variance(self, name: str, flags: Mapping[str, Task]) -> tuple[Task, str] | None:
+        """Return the task of an output that holds a variance, and the output that holds the mean."""
+        flag, spread, column = flags.get(name), find_spread(name), self._column(name)
+        if (flag.kind is not _Kind.VARIANCE) if flag else spread is None:
+            return None
+        candidates = [
+            other
+            for other in self._indices
+            if other != name
+            and (flags[other].kind is _Kind.REGRESSION if other in flags else not find_spread(other))
+            and [n for n in row_shape(self._column(other)[0]) if n != 1] == [n for n in row_shape(column[0]) if n != 1]
+            and not self._column(other)[0].distributions
+        ]
+        mean = find_mean(name, candidates)
+        spread = (flag and flag.spread) or spread or Spread.VARIANCE
+        is_negative = spread in (Spread.VARIANCE, Spread.STD_DEV) and any((x.lowest or 0) < 0 for x in column)
+        if flag and mean is None:
+            raise ManifestError(
+                f"--task: '{name}' is a variance, but {len(candidates)} outputs could be its mean; expected one of "
+                "the same shape"
+            )
+        if flag and is_negative:
+            raise ManifestError(
+                f"--task: '{name}' has negative values; for a logarithm pass --task {name}=variance:log-var or log-std"
+            )
+        if mean is None or is_negative:
+            return None
+        task = flag or Task(_Kind.VARIANCE, f"the names '{mean[0]}' and '{name}'", is_guess=not mean[1])
+        return replace(task, spread=spread), mean[0]
+
+    def _build_output(self, name: str, task: Task | None, mean: str | None) -> EnsembleTensor:
+        column = self._column(name)
+        if task is None:
+            self._decisions.add(
+                f"output '{name}': labels, combined by {LABEL_RULE}; evidence: the models return no scores for them; "
+                f"override: --task {name}=regression"
+            )
+            return replace(merge_tensors(self._models, column, name, is_input=False), rule=LABEL_RULE)
+        if task.kind in CLASSIFYING_KINDS:
+            return self._build_classifier(name, task, column)
+        tensor = merge_tensors(self._models, column, name, is_input=False)
+        task = fit_task(task, tensor.shape, column)
+        spread = None if task.spread is Spread.VARIANCE else task.spread
+        details = {
+            _Kind.REGRESSION: "plain values, no softmax",
+            _Kind.VARIANCE: f"{task.spread} of '{mean}', combined as a Gaussian mixture",
+            _Kind.MEAN_VARIANCE: f"mean and {task.spread or Spread.VARIANCE}, combined as a Gaussian mixture",
+            _Kind.QUANTILES: f"levels {','.join(map(str, task.quantiles or ()))}",
+            _Kind.EMBEDDING: "a mean requires members that share an embedding space; else use --rule Concatenate",
+        }
+        if task.kind not in details:
+            raise ManifestError(f"--task: output '{name}' of the models cannot be {task.kind}; give it a new name")
+        tensor = self._report(tensor, task, details[task.kind])
+        return with_fields(
+            tensor, of=mean and sanitize_name(mean), axis=task.axis, spread=spread, quantiles=task.quantiles
+        )
+
+    def _build_classifier(self, name: str, task: Task, column: Sequence[SampleOutput]) -> EnsembleTensor:
+        is_mask = not is_float(column[0])
+        if (
+            task.kind is _Kind.SEGMENTATION
+            and not is_mask
+            and row_shape(column[0]) == self._input_shape[1:]
+            and not column[0].distributions
+        ):
+            column = [x.model_copy(update={"shape": (-1, 1, *row_shape(x))}) for x in column]  # a squeezed channel
+        axis = find_class_axis(task, column, self._input_shape)
+        widths = [(row_shape(x) or (1,))[axis] for x in column]
+        has_softmax = [width != 1 and task.kind is not _Kind.MULTI_LABEL for width in widths]
+        classes: Names = ()
+        if not self._forms:  # a member's `classes` apply to every output that has classes
+            is_binary = [width == 1 and (len(row_shape(x)) < 2) for width, x in zip(widths, column, strict=True)]
+            counts = [
+                -1 if is_mask else 2 if binary else width for width, binary in zip(widths, is_binary, strict=True)
+            ]
+            declared = [
+                x.classes if x.classes and axis == -1 else model.classes if len(model.classes) == count else ()
+                for model, x, count in zip(self._models, column, counts, strict=True)
+            ]
+            classes, own = align_classes(self._models, declared, counts, self._hints, self._decisions)
+            for overrides, names in zip(self._overrides, own, strict=True):
+                overrides.classes = names
+        merged = list(column)
+        if {*widths} == {1, 2} and task.kind is not _Kind.MULTI_LABEL and all(len(row_shape(x)) < 2 for x in column):
+            merged, task = [x.model_copy(update={"shape": (-1, 2)}) for x in column], replace(task, kind=_Kind.BINARY)
+        elif classes and not is_mask and 1 not in widths:
+            merged = [_with_width(x, axis, len(classes)) for x in column]
+        tensor = merge_tensors(self._models, merged, name, is_input=False)
+        task = fit_task(replace(task, axis=axis), tensor.shape, column)
+        forms = self._forms[name] = [
+            find_predictions(task, model, x, has_sigmoid=not softmax or task.kind is _Kind.MULTI_LABEL)
+            for model, x, softmax in zip(self._models, column, has_softmax, strict=True)
+        ]
+        is_mask = Predictions.VALUES in forms
+        require_equal(
+            self._models,
+            [form is Predictions.VALUES for form in forms],
+            lambda x: f"returns {'labels' if x else 'scores'}",
+        )
+        functions = {
+            "softmax" if softmax and task.kind is not _Kind.MULTI_LABEL else "sigmoid"
+            for softmax, form in zip(has_softmax, forms, strict=True)
+            if form is Predictions.LOGITS
+        }
+        who = (
+            "each member"
+            if len(set(forms)) == 1
+            else format_names(m.file for m, form in zip(self._models, forms, strict=True) if form is Predictions.LOGITS)
+        )
+        detail = (
+            "label masks, voted per voxel"
+            if is_mask
+            else f"a {' or '.join(sorted(functions))} is applied to the logits of {who}"
+            if functions
+            else "probabilities"
+        )
+        has_axis = len(tensor.shape) > 1 and not is_mask
+        tensor = self._report(
+            replace(tensor, classes=classes), task, f"{detail}; classes on axis {axis}" if has_axis else detail
+        )
+        return with_fields(tensor, axis=axis if has_axis and (axis != -1 or task.kind is _Kind.SEGMENTATION) else None)
+
+    def _report(self, tensor: EnsembleTensor, task: Task, detail: str) -> EnsembleTensor:
+        """Record the decision on an output, and return the output with its kind."""
+        assert task.kind is not None
+        message = f"output '{tensor.name}': {task.kind} ({detail}); evidence: {task.evidence}; "
+        option = f"--task {tensor.name}="
+        if task.is_guess:
+            parameter = task.layout or task.spread or ",".join(map(str, task.quantiles or ()))
+            message += f"confirm: {option}{format_kind(task.kind)}{f':{parameter}' if parameter else ''}; "
+            tensor = replace(tensor, comment="; ".join(filter(None, ("the kind is a guess", tensor.comment))))
+        others = (
+            ("segmentation",)
+            if len(tensor.shape) > 2
+            else ("binary",)
+            if tensor.shape in ((), (1,))
+            else ("multi-class", "multi-label")
+        )
+        examples = ", ".join(kind for kind in ("regression", *others) if kind != format_kind(task.kind))
+        self._decisions.add(
+            f"{message}override: {option}KIND" + (f", e.g. {examples}" if task.is_guess else ""), is_guess=task.is_guess
+        )
+        return with_fields(tensor, kind=task.kind)
+
+    def _assign_predictions(self, outputs: Sequence[EnsembleTensor]) -> list[EnsembleTensor]:
+        """Declare logits and probabilities: for the ensemble, then for each output and member that differs."""
+        common = {
+            name: forms[0] if len(set(forms)) == 1 else Predictions.PROBABILITIES for name, forms in self._forms.items()
+        }
+        self.predictions = next(iter(common.values()), Predictions.VALUES)
+        for i, (model, overrides) in enumerate(zip(self._models, self._overrides, strict=True)):
+            if any(forms[i] is not common[name] for name, forms in self._forms.items()):
+                if any(forms[i] is not Predictions.LOGITS for forms in self._forms.values()):
+                    raise ModelInvalidError(
+                        f"incompatible models: {model.file} returns logits where others return probabilities, but not "
+                        "for all outputs; export the models alike, or leave an output out with --task OUTPUT=skip"
+                    )
+                overrides.predictions = Predictions.LOGITS
+        own = {
+            sanitize_name(name): form
+            for name, form in common.items()
+            if form is not self.predictions or form is Predictions.VALUES
+        }
+        return [with_fields(tensor, predictions=own.get(tensor.name)) for tensor in outputs]
+
+    def _add_labels(self, outputs: list[EnsembleTensor]) -> list[int]:
+        """Add an output for the labels that all models return beside their scores, and return the labels' indices."""
+        sources = _find_label_sources(outputs)
+        if len(sources) != 1:
+            return []
+        source, shape = sources[0], _label_shape(sources[0])
+        found = [
+            [
+                i
+                for i, x in enumerate(model.sample.outputs)
+                if x.datatype
+                and not is_float(x)
+                and (_is_label(x) if not shape else [n for n in row_shape(x) if n != 1] == list(shape))
+            ]
+            for model in self._models
+        ]
+        if any(len(own) != 1 for own in found):
+            return []
+        indices = [own[0] for own in found]
+        column = [model.sample.outputs[i] for model, i in zip(self._models, indices, strict=True)]
+        name = most_common(x.name or "label" for x in column)
+        flag = self._flags.pop(name, None)
+        if flag and flag.kind is None:
+            return []
+        count = max(2, (source.shape or (1,))[_class_axis(source)])
+        are_labels = all(
+            x.operator in (LastOperator.ARGMAX, LastOperator.CLASSIFIER) or _LABEL_NAME.search(x.name or "")
+            for x in column
+        )
+        are_indices = all(x.lowest is not None and 0 <= x.lowest <= (x.highest or 0) < count for x in column)
+        named = next((x.classes for x in self._column(next(iter(self._forms))) if x.classes), ())
+        if (flag and flag.kind is _Kind.LABEL) or (
+            not flag and are_labels and (are_indices or source.classes or named)
+        ):
+            is_text = any(x.datatype is Datatype.BYTES for x in column)
+            if is_text and not source.classes and len(named) == count:
+                outputs[outputs.index(source)] = source = replace(source, classes=tuple(map(str, range(count))))
+            datatype = (
+                Datatype.BYTES if is_text and source.classes else Datatype.INT64 if is_text else column[0].datatype
+            )
+            label = self._derive(name, Task(_Kind.LABEL, "the models return a label"), source)
+            outputs.append(
+                replace(label, datatype=datatype or Datatype.INT64, shape=most_common(map(row_shape, column)))
+            )
+            return indices
+        self._indices[name] = indices
+        outputs.append(self._build_output(name, flag, None))
+        if not flag:
+            self._decisions.add(
+                f"output '{name}' is voted on, and may contradict '{source.name}'; to derive it from the "
+                "probabilities, "
+                f"pass --task {name}=label --classes A,B,...",
+                is_guess=True,
+            )
+        return []
+
+    def _add_requested(self, outputs: list[EnsembleTensor]) -> None:
+        """Add the labels and uncertainty maps that `--task` requests, and reject the options that remain."""
+        known = dict.fromkeys(x.name or f"output_{i}" for m in self._models for i, x in enumerate(m.sample.outputs))
+        for name, flag in self._flags.items():
+            if flag.kind in _DERIVED_KINDS and (sources := _find_label_sources(outputs)):
+                outputs.append(self._derive(name, flag, sources[0]))
+            elif flag.kind in _DERIVED_KINDS:
+                raise ManifestError(
+                    f"--task: '{name}' is derived from class scores, but no output has any; declare its source, e.g. "
+                    "--task segmentation"
+                )
+            elif flag.kind is not None or name not in known:
+                raise ManifestError(
+                    f"--task: got output '{name}', expected one of {format_names(x.name for x in outputs)}"
+                )
+        if self._hints.classes and not self._forms:
+            raise ManifestError(
+                "--classes: no output has class scores; declare one with --task, e.g. --task multi-class"
+            )
+
+    def _derive(self, name: str, task: Task, source: EnsembleTensor) -> EnsembleTensor:
+        """Return a label or an uncertainty map that is computed from the combined probabilities of `source`."""
+        shape, datatype = _label_shape(source), Datatype.FP32
+        if task.kind is _Kind.LABEL:
+            has_names = not all(re.fullmatch(r"-?\d+", name) for name in source.classes)
+            is_small = (has_names or not source.classes) and 0 < (source.shape or (1,))[_class_axis(source)] < 255
+            datatype = (
+                Datatype.BYTES if has_names and not shape else Datatype.UINT8 if shape and is_small else Datatype.INT64
+            )
+        self._decisions.add(
+            f"output '{name}': {task.kind} (derived from the combined '{source.name}'); evidence: {task.evidence}; "
+            f"override: --task {name}=skip"
+        )
+        tensor = EnsembleTensor(sanitize_name(name), datatype, shape, source.max_length if -1 in shape else None)
+        return with_fields(tensor, kind=task.kind, of=source.name)
+
+    def _find_detectors(self) -> list[Detector]:
+        flags = [flag for flag in (self._shared_flag, *self._flags.values()) if flag and flag.kind]
+        flag = next((flag for flag in flags if flag.kind is _Kind.DETECTION), None)
+        if flags and flag is None:
+            return []
+        found = [find_detector(model, flag) for model in self._models]
+        require_equal(
+            self._models,
+            [x is not None for x in found],
+            lambda x: f"is {'a' if x else 'not a'} detector",
+            "; choose a kind with --task",
+        )
+        return [detector for detector in found if detector]
+
+    def _build_detections(self, detectors: Sequence[Detector]) -> EnsembleTensor:
+        """Return the only output of an ensemble of detectors."""
+        first = [
+            model.sample.outputs[next(iter(x.indices.values()))]
+            for model, x in zip(self._models, detectors, strict=True)
+        ]
+        name = most_common(
+            (x.name if "" in each.indices else None) or "detections" for x, each in zip(first, detectors, strict=True)
+        )
+        name = sanitize_name(next((key for key, flag in self._flags.items() if flag.kind is _Kind.DETECTION), name))
+        layouts = [detector.task.layout for detector in detectors]
+        settings: list[dict[str, object]] = [{"layout": layout} for layout in layouts]
+        relative = [layout in (DetectionLayout.DETR, DetectionLayout.DEFORMABLE_DETR) for layout in layouts]
+        if not all(relative) and len(self._input_shape) == 3 and -1 not in self._input_shape:
+            size = self._input_shape[:2] if self._input_shape[2] <= 4 else self._input_shape[1:]
+            settings = [own | {"imageSize": size} if x else own for own, x in zip(settings, relative, strict=True)]
+        common = settings[layouts.index(most_common(layouts))]
+        declared = [model.classes for model in self._models]
+        classes, orders = align_classes(self._models, declared, [-1] * len(declared), self._hints, self._decisions)
+        for model, overrides, detector, own, order in zip(
+            self._models, self._overrides, detectors, settings, orders, strict=True
+        ):
+            names = [x.name for x in model.sample.outputs]
+            keys = {key or name: i for key, i in detector.indices.items()}
+            overrides.outputs = {
+                key: names[i] or str(i) for key, i in keys.items() if names[i] != key and len(names) > 1
+            }
+            overrides.detection, overrides.classes = {} if own == common else own, order
+        counts = [row_shape(x)[0] for x, layout in zip(first, layouts, strict=True) if layout is DetectionLayout.BOXES]
+        tensor = EnsembleTensor(
+            name,
+            Datatype.FP32,
+            (max([_MAX_BOXES, *counts]), BOX_COLUMNS),
+            classes=classes,
+            comment="x1, y1, x2, y2, score, class",
+        )
+        task = next((x.task for x in detectors if x.task.is_guess), detectors[0].task)
+        tensor = self._report(
+            tensor, task, f"boxes in the layout {format_names(map(str, dict.fromkeys(layouts)))} are fused"
+        )
+        self._report_unused([list(detector.indices.values()) for detector in detectors])
+        return with_fields(tensor, detection=common)
+
+    def _report_unused(self, used: Sequence[Sequence[int]]) -> None:
+        files: dict[str, list[str]] = {}
+        for model, indices in zip(self._models, used, strict=True):
+            for i, output in enumerate(model.sample.outputs):
+                if i not in indices:
+                    reason = f" ({output.kind})" if output.kind else ""
+                    files.setdefault(f"'{output.name or f'output_{i}'}'{reason}", []).append(model.file)
+        for name, owners in files.items():
+            source = "the models" if len(owners) == len(self._models) else format_names(owners)
+            self._decisions.add(f"left out output {name} of {source}")
 
 
-def _require_equal(
-    models: Sequence[InspectedModel], values: Sequence[_Value], verb: str, describe: Callable[[_Value], str]
-) -> None:
-    """Require a property to be equal in all models.
+def _match_outputs(
+    models: Sequence[InspectedModel], flags: Mapping[str, Task], decisions: Decisions
+) -> dict[str, list[int]]:
+    """Return each model's index of every output that all models have. Outputs are matched by name where possible."""
+    selected = [_select_outputs(model, flags) for model in models]
+    keys = [tuple(own) for own in selected]
+    named = [own for own, model in zip(keys, models, strict=True) if any(x.name for x in model.sample.outputs)]
+    names = most_common(named or keys)
+    matches = []
+    for model, own in zip(models, selected, strict=True):
+        by_name = {key.lower(): i for key, i in own.items()} | own
+        found = {name: by_name[key] for name in names for key in (name.lower(), name) if key in by_name}
+        missing, spare = (
+            [name for name in names if name not in found],
+            [key for key in own if own[key] not in found.values()],
+        )
+        if missing and (not found or len(missing) == len(spare) == 1):
+            pairs = list(zip(missing, spare, strict=False))
+            found |= {name: own[key] for name, key in pairs}
+            if len(names) > 1 or len(own) > 1:
+                listed = ", ".join(f"'{key}' is taken as '{name}'" for name, key in pairs)
+                decisions.add(
+                    f"{model.file}: output names differ, so {listed}; to change that, edit the member's `outputs`",
+                    is_guess=True,
+                )
+        matches.append(found)
+    indices = {name: [found[name] for found in matches] for name in names if all(name in found for found in matches)}
+    if not indices:
+        require_equal(models, keys, lambda own: f"returns {', '.join(own)}")
+    if not named:
+        first, *_ = indices
+        column = [model.sample.outputs[i] for model, i in zip(models, indices[first], strict=True)]
+        name = first if first in flags or first != "output_0" else _default_output_name(column)
+        indices = {name: indices.pop(first), **indices}
+    return indices
 
-    Raises:
-        ModelInvalidError: The message names the first model that differs from the majority.
-    """
-    majority = _most_common(values)
-    for model, value in zip(models, values, strict=True):
-        if value != majority:
-            other = models[list(values).index(majority)].file
-            raise ModelInvalidError(f"no ensemble: {model.file} {verb} {describe(value)}, {other} {describe(majority)}")
+
+def _select_outputs(model: InspectedModel, flags: Mapping[str, Task]) -> dict[str, int]:
+    """Return the indices of a model's outputs to combine, by name. Class scores come first."""
+    outputs = model.sample.outputs
+    names = [x.name or f"output_{i}" for i, x in enumerate(outputs)]
+    kinds = [flags[name].kind if name in flags else "" for name in names]
+    usable = [i for i, x in enumerate(outputs) if x.datatype and x.shape is not None and kinds[i] is not None]
+    floats = [i for i in usable if is_float(outputs[i])]
+    if not floats:
+        if len(usable) == 1 and (
+            _is_label(outputs[usable[0]]) or len(row_shape(outputs[usable[0]])) > 1 or kinds[usable[0]]
+        ):
+            return {names[usable[0]]: usable[0]}
+        found = ", ".join(f"'{name}' ({x.kind or x.datatype})" for name, x in zip(names, outputs, strict=True))
+        raise ModelInvalidError(
+            f"{model.file}: returns {found or 'nothing'}, expected floats, a label or a mask; export it with its "
+            "probabilities"
+        )
+    scores = [i for i in floats if outputs[i].distributions] or [i for i in floats if SCORE_NAME.search(names[i])]
+    primary = (scores or floats)[0]
+
+    def is_auxiliary(i: int) -> bool:
+        output = outputs[i]
+        is_duplicate = outputs[primary].distributions and "logit" in names[i] and output.shape == outputs[primary].shape
+        is_map = not output.name and len(row_shape(output)) > max(1, len(row_shape(outputs[primary])))
+        return not kinds[i] and (is_duplicate or is_map or bool(scores and _INTERNAL_NAME.search(names[i])))
+
+    return {names[i]: i for i in (primary, *(i for i in floats if i != primary and not is_auxiliary(i)))}
+
+
+def _default_output_name(column: Sequence[SampleOutput]) -> str:
+    if any(output.distributions for output in column):
+        return "probabilities"
+    return "logits" if guess_task(column, "", expects_classes=False).kind is _Kind.MULTI_CLASS else "output"
+
+
+def _is_label(output: SampleOutput) -> bool:
+    """Return whether an output is one class index or name per row."""
+    return output.datatype in (Datatype.INT32, Datatype.INT64, Datatype.BYTES) and is_single_value(output)
+
+
+def _with_width(output: SampleOutput, axis: int, width: int) -> SampleOutput:
+    shape = list(row_shape(output))
+    shape[axis] = width
+    return output.model_copy(update={"shape": (-1, *shape)})
+
+
+def _find_label_sources(outputs: Sequence[EnsembleTensor]) -> list[EnsembleTensor]:
+    return [
+        x
+        for x in outputs
+        if x.fields.get("kind") in CLASSIFYING_KINDS and x.fields.get("predictions") is not Predictions.VALUES
+    ]
+
+
+def _class_axis(source: EnsembleTensor) -> int:
+    axis = source.fields.get("axis")
+    return axis if isinstance(axis, int) else -1
+
+
+def _label_shape(source: EnsembleTensor) -> tuple[int, ...]:
+    shape = list(source.shape)
+    if shape and source.fields.get("kind") is not _Kind.MULTI_LABEL:
+        del shape[_class_axis(source)]
+    return tuple(shape)

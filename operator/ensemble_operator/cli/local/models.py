@@ -10,18 +10,22 @@ import hashlib
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
-from ensemble_operator.cli.output import note, progress
+from ensemble_operator.cli.output import format_names, note, progress
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.manifests.replica import STACKING
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
 from ensemble_operator.profiles.store import get_default_root, replace_file
-from ensemble_runtime.config import DeviceKind, Member, Schema, TensorSpec
+from ensemble_runtime.config import DeviceKind, Member, Rule, Schema, TensorSpec
+from ensemble_runtime.config.base import format_path
+from ensemble_runtime.config.outputs import find_warnings
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import ModelInvalidError
 
 if TYPE_CHECKING:
@@ -54,6 +58,25 @@ def fetch_missing(members: Iterable[Member]) -> None:
     remote = [m for m in members if m.model.sha256 and any(not s.uri.startswith("file://") for s in m.sources)]
     if remote:
         _fetch(remote, "--missing")
+
+
+def warn_about_spec(spec: EnsembleSpec) -> None:
+    """Print a warning for each valid setting that probably does not do what its author intends."""
+    for path, message in find_warnings(spec.outputs, spec.combination):
+        _warn_once(f"{format_path(path)}: {message}")
+    weights = {member.name: member.weight for member in spec.members if not member.shadow}
+    rules = {x.name: spec.combination.of(x, spec.outputs).rule for x in spec.outputs if not x.is_derived}
+    for name, rule in rules.items():
+        traits = rule_traits(rule)
+        if len(set(weights.values())) > 1 and not traits.weighted:
+            listed = format_names(f"{member} {weight:g}" for member, weight in weights.items())
+            remedy = f"set `combination.rule: {traits.weighted_variant or Rule.WEIGHTED_MEAN}`, or remove the weights"
+            _warn_once(f"members[].weight: rule {rule} ignores the weights ({listed}) for output '{name}'; {remedy}")
+
+
+@cache
+def _warn_once(message: str) -> None:
+    note(f"warning: {message}")
 
 
 def members_to_load(ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan) -> list[Member]:
@@ -137,7 +160,7 @@ def _with_input_limit(index: int, spec: TensorSpec, member: str, limit: int) -> 
             f"inputs[{index}].maxLength: got {spec.max_length}, but member '{member}' takes at most {limit}; "
             f"set maxLength: {limit}"
         )
-    note(f"'{spec.name}' has at most {limit} elements: member '{member}' takes no more (maxLength: {limit})")
+    note(f"input '{spec.name}' is limited to the length that member '{member}' accepts (maxLength: {limit})")
     return spec.model_copy(update={"max_length": limit})
 
 
