@@ -14,7 +14,6 @@ import numpy as np
 import onnx
 import pytest
 import torch
-from ensemble_runtime.combine.outputs import combine_outputs
 from torch import nn
 from typer.testing import CliRunner
 
@@ -24,6 +23,7 @@ from ensemble_operator.cli.commands import init as init_command
 from ensemble_operator.cli.main import app
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.backends.base import default_cpu_device
+from ensemble_runtime.combine.outputs import combine_outputs
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.members.loader import load_member
@@ -113,7 +113,13 @@ def save(file: str, net: nn.Module, outputs: Sequence[str] = ("y",), x: Any = X,
         else:
             axes = {name: {0: "rows"} for name in ("x", *outputs)}
             torch.onnx.export(
-                net.eval(), example, file, input_names=["x"], output_names=outputs, dynamic_axes=axes, dynamo=False
+                net.eval(),
+                example,
+                file,
+                input_names=["x"],
+                output_names=list(outputs),
+                dynamic_axes=axes,
+                dynamo=False,
             )
             model = onnx.load(file)
             onnx.helper.set_model_props(model, metadata)
@@ -259,9 +265,7 @@ def test_quantiles_and_embeddings(init: Init) -> None:
     assert_mean(found.predict(X)["y"], [nn.functional.normalize(nets[0].run() + nets[1].run())])
 
 
-def test_hard_vote_of_masks_matches_monai(init: Init) -> None:
-    from monai.transforms import VoteEnsemble
-
+def test_hard_vote_of_masks_is_the_majority_per_voxel(init: Init) -> None:
     x = torch.randn(2, 1, 3, 3, 3)
     nets = [Net(lambda z: (9 * z).softmax(1), layer=nn.Conv3d(1, 3, 3, padding=1)) for _ in range(3)]
     found = init(
@@ -269,7 +273,7 @@ def test_hard_vote_of_masks_matches_monai(init: Init) -> None:
     )
     assert found.kinds == {"y": "Segmentation", "mask": "Label", "entropy": "Uncertainty"}
     masks = torch.stack([net.run(x)[0].argmax(0, keepdim=True) for net in nets])
-    expected = np.asarray(VoteEnsemble(num_classes=3)(masks.float()))[0]
+    expected = masks.mode(0).values[0].numpy()
     has_majority = ((masks.numpy() == expected).sum(0) >= 2)[0]
     assert has_majority.mean() > 0.5 and (found.predict(x)["mask"][0] == expected)[has_majority].all()
 
