@@ -462,8 +462,22 @@ def evaluate(
         str | None,
         typer.Option(
             metavar="COLUMN|FILE",
-            help="The ground truth: a column of the data, or a file. Without it, members are compared with the "
-            "ensemble.",
+            help="The ground truth: a column of the data, several separated by commas, a file, or a folder of masks or "
+            "YOLO labels. Without it, members are compared with the ensemble.",
+        ),
+    ] = None,
+    metric: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="The metric that ranks members and that weights optimize, e.g. auc, logLoss or mae. Default: by the "
+            "output's kind.",
+        ),
+    ] = None,
+    target: Annotated[
+        str | None,
+        typer.Option(
+            metavar="OUTPUT", help="The output to evaluate. Default: the first with class scores, or else the first."
         ),
     ] = None,
     profiles: ProfilesOption = None,
@@ -521,6 +535,8 @@ def evaluate(
         profiles or [],
         data,
         labels=labels,
+        metric=metric,
+        target=target,
         options=options,
         html=html,
         write=write,

@@ -196,6 +196,15 @@ def test_hugging_face_problem_type_selects_the_activation(init: Init, config: di
     assert_mean(found.predict(X)["logits"], [activate(net.run()) for net in nets])
 
 
+def test_regression_targets_are_matched_by_name(init: Init) -> None:
+    nets = {"a": (Net(), "xyz"), "b": (Net(), "zxy")}
+    for folder, (net, names) in nets.items():
+        save(f"{folder}/model.onnx", net, ["logits"])
+        config = {"problem_type": "regression", "id2label": dict(enumerate(names))}
+        Path(folder, "config.json").write_text(json.dumps(config))
+    assert_mean(init(*nets, "--strict").predict(X)["logits"], [nets["a"][0].run(), nets["b"][0].run()[:, [1, 2, 0]]])
+
+
 def test_binary_members_may_return_a_logit_a_probability_or_two_columns(init: Init) -> None:
     logit, one, two = Net(width=1), Net(torch.sigmoid, 1), Net(lambda z: z.softmax(1), 2)
     found = init(*save_all([logit, one, two]), "--strict")
@@ -413,6 +422,29 @@ def test_float64_model_keeps_its_precision(init: Init) -> None:
     x, net = X.astype(np.float64), Net(lambda z: z - 210_000.123456, 1).double()
     found = init(save("m.pt", net, x=x))
     np.testing.assert_allclose(found.predict(x)["output"], net.run(x), rtol=0, atol=1e-8)
+
+
+class Potential(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.layer = nn.Linear(4, 1)
+
+    def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
+        x = x.detach().requires_grad_(True)
+        energy = self.layer(x).tanh()
+        slope = torch.autograd.grad([energy.sum()], [x])[0]
+        assert slope is not None
+        return {"energy": energy.detach(), "forces": -slope}
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+def test_forces_from_gradients_are_averaged_as_plain_values(init: Init) -> None:
+    nets = [Potential(), Potential()]
+    for i, net in enumerate(nets):
+        torch.jit.script(net.eval()).save(f"m{i}.pt")
+    found = init("m0.pt", "m1.pt", "--shape", "x=4").predict(X)
+    for name in ("energy", "forces"):
+        assert_mean(found[name], [net(torch.from_numpy(X))[name] for net in nets])
 
 
 def test_every_skipped_file_is_named(init: Init) -> None:

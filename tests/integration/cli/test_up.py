@@ -485,3 +485,31 @@ def test_digest_mismatch_exits_before_loading(ensemblectl: Run, tmp_path: Path) 
     assert done.returncode == 67
     assert digest in done.stderr
     assert "0" * 64 in done.stderr
+
+
+def test_table_is_predicted_by_column_name_from_init_to_csv(up: Up, ensemblectl: Run, tmp_path: Path) -> None:
+    import pandas as pd
+    from skl2onnx import to_onnx
+    from sklearn.linear_model import LogisticRegression
+
+    table = pd.DataFrame(np.random.default_rng(0).normal(size=(30, 3)).astype("f4"), columns=["rooms", "area", "age"])
+    x = table.to_numpy(copy=True)
+    table["band"] = np.array(["high", "low", "=mid"])[x.argmax(axis=1)]
+    model = LogisticRegression().fit(x, table["band"])
+    (tmp_path / "m.onnx").write_bytes(to_onnx(model, x[:1]).SerializeToString())
+    table.to_csv(tmp_path / "train.csv", index=False)
+    table.loc[1, "area"] = np.nan
+    table[["band", "age", "area", "rooms"]].to_csv(tmp_path / "rows.csv", index=False)
+    done = ensemblectl("init", tmp_path / "m.onnx", "--data", tmp_path / "train.csv", "--labels", "band", "--strict")
+    document = yaml.safe_load(done.stdout)
+    document["spec"]["members"][0] |= {"batchSizes": [32]}
+    document["spec"]["members"][0]["model"]["uri"] = (tmp_path / "m.onnx").as_uri()
+    (tmp_path / "ensemble.yaml").write_text(yaml.safe_dump(document))
+    with up(tmp_path / "ensemble.yaml") as served:
+        saved = ensemblectl("predict", served.url, "--data", tmp_path / "rows.csv", "--save", tmp_path / "out.csv")
+        printed = ensemblectl("predict", served.url, "--data", tmp_path / "rows.csv", "--members", "--disagreement")
+        served.send_signal_and_wait(signal.SIGTERM)
+    assert "NaN for 1 of 30 rows" in saved.stderr and "ignored columns: band" in saved.stderr
+    expected = [label.replace("=", "'=") for label in model.predict(x)]
+    assert pd.read_csv(tmp_path / "out.csv")["output_label"].fillna("").tolist() == [expected[0], "", *expected[2:]]
+    assert f"{model.predict(x)[0]} {model.predict_proba(x)[0].max():.3g}" in printed.stdout, printed.stderr

@@ -154,6 +154,7 @@ class _OutputBuilder:
         """Each model's output index, by the name of the ensemble's output that reads it."""
         self._forms: dict[str, list[Predictions]] = {}
         """Whether each model returns logits or probabilities, by the name of a classifying output."""
+        self._has_aligned = False
         self.predictions = Predictions.VALUES
         """The value of `combination.predictions`."""
 
@@ -192,7 +193,8 @@ class _OutputBuilder:
                     flags.get(variance[1]) or replace(variance[0], kind=_Kind.REGRESSION, spread=None),
                     None,
                 )
-        has_distribution = any(x.distributions for x in self._column(names[0]))
+        first = self._column(names[0])
+        is_first_logits = not any(x.distributions or is_single_value(x) for x in first)
         is_vote = self._hints.rule in (Rule.SOFT_VOTE, Rule.HARD_VOTE)
         for name in names:
             column, is_primary = self._column(name), name == names[0]
@@ -206,7 +208,7 @@ class _OutputBuilder:
             task = task or infer_task(self._models, column, name, is_primary=is_primary)
             if task is None and shared and not is_value_name(name):
                 task = shared
-            may_be_logits = not has_distribution or SCORE_NAME.search(name) is not None
+            may_be_logits = is_first_logits or SCORE_NAME.search(name) is not None
             tasks[name] = (
                 task or guess_task(column, name, expects_classes=is_vote and is_primary, may_be_logits=may_be_logits),
                 None,
@@ -254,6 +256,9 @@ class _OutputBuilder:
         if task.kind in CLASSIFYING_KINDS:
             return self._build_classifier(name, task, column)
         tensor = merge_tensors(self._models, column, name, is_input=False)
+        if task.kind is _Kind.REGRESSION and any(x.classes for x in column):  # named targets
+            counts = [row_shape(x)[-1] for x in column]
+            tensor = replace(tensor, classes=self._align_classes(name, [x.classes for x in column], counts))
         task = fit_task(task, tensor.shape, column)
         spread = None if task.spread is Spread.VARIANCE else task.spread
         details = {
@@ -282,19 +287,14 @@ class _OutputBuilder:
         axis = find_class_axis(task, column, self._input_shape)
         widths = [(row_shape(x) or (1,))[axis] for x in column]
         has_softmax = [width != 1 and task.kind is not _Kind.MULTI_LABEL for width in widths]
-        classes: Names = ()
-        if not self._forms:  # a member's `classes` apply to every output that has classes
-            is_binary = [width == 1 and (len(row_shape(x)) < 2) for width, x in zip(widths, column, strict=True)]
-            counts = [
-                -1 if is_mask else 2 if binary else width for width, binary in zip(widths, is_binary, strict=True)
-            ]
-            declared = [
-                x.classes if x.classes and axis == -1 else model.classes if len(model.classes) == count else ()
-                for model, x, count in zip(self._models, column, counts, strict=True)
-            ]
-            classes, own = align_classes(self._models, declared, counts, self._hints, self._decisions)
-            for overrides, names in zip(self._overrides, own, strict=True):
-                overrides.classes = names
+        is_binary = [width == 1 and len(row_shape(x)) < 2 for width, x in zip(widths, column, strict=True)]
+        counts = [-1 if is_mask else 2 if binary else width for width, binary in zip(widths, is_binary, strict=True)]
+        is_first = not self._forms
+        declared = [
+            (x.classes if axis == -1 else ()) or (model.classes if is_first and len(model.classes) == count else ())
+            for model, x, count in zip(self._models, column, counts, strict=True)
+        ]
+        classes = self._align_classes(name, declared, counts)
         merged = list(column)
         if {*widths} == {1, 2} and task.kind is not _Kind.MULTI_LABEL and all(len(row_shape(x)) < 2 for x in column):
             merged, task = [x.model_copy(update={"shape": (-1, 2)}) for x in column], replace(task, kind=_Kind.BINARY)
@@ -334,6 +334,21 @@ class _OutputBuilder:
             replace(tensor, classes=classes), task, f"{detail}; classes on axis {axis}" if has_axis else detail
         )
         return with_fields(tensor, axis=axis if has_axis and (axis != -1 or task.kind is _Kind.SEGMENTATION) else None)
+
+    def _align_classes(self, name: str, declared: Sequence[Names], counts: Sequence[int]) -> Names:
+        """Return an output's classes. Only the first output can be reordered, because a member has one `classes`."""
+        if self._has_aligned:
+            named = [i for i, names in enumerate(declared) if names]
+            if named:
+                models, lists = [self._models[i] for i in named], [declared[i] for i in named]
+                remedy = f"; export them in one order, or pass --task {name}=skip"
+                require_equal(models, lists, lambda names: f"has the classes {format_names(names)} in '{name}'", remedy)
+            return ()
+        self._has_aligned = True
+        classes, own = align_classes(self._models, declared, counts, self._hints, self._decisions)
+        for overrides, names in zip(self._overrides, own, strict=True):
+            overrides.classes = names
+        return classes
 
     def _report(self, tensor: EnsembleTensor, task: Task, detail: str) -> EnsembleTensor:
         """Record the decision on an output, and return the output with its kind."""
@@ -449,7 +464,7 @@ class _OutputBuilder:
                 raise ManifestError(
                     f"--task: got output '{name}', expected one of {format_names(x.name for x in outputs)}"
                 )
-        if self._hints.classes and not self._forms:
+        if self._hints.classes and not self._has_aligned:
             raise ManifestError(
                 "--classes: no output has class scores; declare one with --task, e.g. --task multi-class"
             )
@@ -502,16 +517,14 @@ class _OutputBuilder:
             settings = [own | {"imageSize": size} if x else own for own, x in zip(settings, relative, strict=True)]
         common = settings[layouts.index(most_common(layouts))]
         declared = [model.classes for model in self._models]
-        classes, orders = align_classes(self._models, declared, [-1] * len(declared), self._hints, self._decisions)
-        for model, overrides, detector, own, order in zip(
-            self._models, self._overrides, detectors, settings, orders, strict=True
-        ):
+        classes = self._align_classes(name, declared, [-1] * len(declared))
+        for model, overrides, detector, own in zip(self._models, self._overrides, detectors, settings, strict=True):
             names = [x.name for x in model.sample.outputs]
             keys = {key or name: i for key, i in detector.indices.items()}
             overrides.outputs = {
                 key: names[i] or str(i) for key, i in keys.items() if names[i] != key and len(names) > 1
             }
-            overrides.detection, overrides.classes = {} if own == common else own, order
+            overrides.detection = {} if own == common else own
         counts = [row_shape(x)[0] for x, layout in zip(first, layouts, strict=True) if layout is DetectionLayout.BOXES]
         tensor = EnsembleTensor(
             name,
