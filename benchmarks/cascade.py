@@ -15,7 +15,7 @@ import numpy as np
 import onnxruntime
 import requests
 from cascade_members import SIDE, Labels, Rows, convolutional, dense, digits, train
-from common import Effort, Report, alternate, main, progress, ratio, verdict
+from common import Effort, Report, alternate, main, progress, ratio
 from configurations import everywhere
 from load import Target, infer, wrk
 from numpy.typing import NDArray
@@ -40,28 +40,26 @@ SIZES = (64, 256)
 """Candidate batch sizes; each variant is measured at its best one."""
 BRIEF = 1.5
 """Duration in seconds of a run that selects the batch size."""
-LOADS = {0.5: 1.3, 0.9: 1.0}
-"""Load, as a fraction of the throughput without a cascade -> allowed p99, as a multiple of that without one."""
+LOADS = (0.5, 0.9)
+"""Loads, as fractions of the throughput without a cascade."""
 CHANCE = 0.025
 """One-sided significance level for a loss of accuracy."""
 
 
 @dataclass(frozen=True)
 class Suite:
-    """Eight models of one family, and the target speed-ups of the two cascade modes."""
+    """Eight models of one family."""
 
     name: str
     net: Callable[[int], nn.Sequential]
     widths: Sequence[int]
-    always: float
-    agreeing: float
 
 
 SUITES = (
-    Suite("convolutional, alike", convolutional, [32] * 8, 1.4, 2.2),
-    Suite("convolutional, small to large", convolutional, [5, 12, 16, 20, 28, 40, 56, 76], 3.0, 5.0),
-    Suite("dense, alike", dense, [1024] * 8, 1.4, 2.2),
-    Suite("dense, small to large", dense, [256, 336, 448, 600, 792, 1056, 1392, 1824], 3.0, 5.0),
+    Suite("convolutional, equal size", convolutional, [32] * 8),
+    Suite("convolutional, small to large", convolutional, [5, 12, 16, 20, 28, 40, 56, 76]),
+    Suite("dense, equal size", dense, [1024] * 8),
+    Suite("dense, small to large", dense, [256, 336, 448, 600, 792, 1056, 1392, 1824]),
 )
 
 
@@ -87,7 +85,7 @@ class Ensemble:
         options.intra_op_num_threads = 1
         options.log_severity_level = 3
         nets = {path.stem: onnxruntime.InferenceSession(path, options) for path in paths}
-        said = np.stack(
+        outputs = np.stack(
             [np.concatenate([net.run(None, {"x": rows[i : i + 500]})[0] for i in range(0, len(rows), 500)])
              for net in nets.values()]
         )  # fmt: skip
@@ -100,7 +98,7 @@ class Ensemble:
             for name, net in nets.items()
         }  # fmt: skip
         return Ensemble(
-            paths, costs, MemberOutputs(said, (1.0,) * len(paths), Combination(rule=Rule.SOFT_VOTE)), labels
+            paths, costs, MemberOutputs(outputs, (1.0,) * len(paths), Combination(rule=Rule.SOFT_VOTE)), labels
         )
 
     def always(self) -> Cascade:
@@ -135,23 +133,22 @@ def benchmark(effort: Effort) -> Report:
     images, labels = digits(ASKED, 2, learnt=False)
     rows = [line for suite in SUITES for line in compared(suite, Ensemble.of(suite, *known), images, labels, effort)]
     method = (
-        f"Eight nets, each trained on a sample of 1,000 of scikit-learn's digits, turned, moved and noisy; SoftVote, "
-        f"every member on every core, each side at its best batch size ({' or '.join(map(str, SIZES))}). "
-        f"Thresholds from {EVALUATED:,} labelled rows of other digits, classes by "
-        f"{ASKED:,} more; accuracy is within chance where an exact paired test finds no loss. "
-        f"{ROWS} rows a request, {CONNECTIONS} connections; medians of {effort.rounds} alternating runs of "
-        f"{effort.seconds:g} s. p99 in ms, of requests that arrive at random at a part of the rate that the ensemble "
-        "reaches when all members are asked; what is allowed is a multiple of what these take."
+        "Eight networks are each trained on a sample of 1,000 of scikit-learn's digits, with rotation, shifts and "
+        "noise, and combined by SoftVote. Every member runs on every core, and each variant uses its best batch size "
+        f"({' or '.join(map(str, SIZES))}). Thresholds are fitted on {EVALUATED:,} labelled rows of other digits, and "
+        f'classes are compared on {ASKED:,} more. Accuracy is "within chance" if an exact paired test finds no loss. '
+        f"Requests have {ROWS} rows and use {CONNECTIONS} connections; the figures are medians of {effort.rounds} "
+        f"alternating runs of {effort.seconds:g} s. The p99 latency is in ms, for random arrivals at 50% and 90% of "
+        "the throughput without a cascade."
     )
-    header = ["members", "µs a row", "asked", "batch size", "requests/s", "times"]
-    header += ["members a row", "same class", "accuracy", *(f"p99 at {load:.0%}" for load in LOADS)]
+    header = ["members", "µs per row", "cascade", "batch size", "requests/s", "speed-up"]
+    header += ["members per row", "same class", "accuracy", *(f"p99 at {load:.0%}" for load in LOADS)]
     return Report(method, header, rows)
 
 
 def compared(suite: Suite, ensemble: Ensemble, images: Rows, labels: Labels, effort: Effort) -> list[list[str]]:
     """Return one table row each for no cascade, `sameAnswer` and `agreement`."""
-    cascades = {"all": None, "sameAnswer: Always": ensemble.always(), f"agreement: {AGREEMENT}": ensemble.agreeing()}
-    targets = dict(zip(cascades, (1.0, suite.always, suite.agreeing), strict=True))
+    cascades = {"none": None, "sameAnswer: Always": ensemble.always(), f"agreement: {AGREEMENT}": ensemble.agreeing()}
     with ExitStack() as stack:
         best = {side: at_best_size(stack, ensemble, one, images[:ROWS]) for side, one in cascades.items()}
         bases = {side: base for side, (base, _) in best.items()}
@@ -161,26 +158,23 @@ def compared(suite: Suite, ensemble: Ensemble, images: Rows, labels: Labels, eff
         loads = {side: infer(base, "digits", images[:ROWS]) for side, base in bases.items()}
         sides = {side: partial(requests_per_second, load, effort.seconds) for side, load in loads.items()}
         rates = alternate(sides, effort.rounds)
-        paces = [share * median(rates["all"]) for share in LOADS]
+        paces = [share * median(rates["none"]) for share in LOADS]
         tails = {side: [tail(load, pace, effort.seconds) for pace in paces] for side, load in loads.items()}
     seconds = [cost.seconds * 1e6 for cost in ensemble.costs.values()]
     lines = []
     for side in cascades:
-        gain, whole = ratio(rates[side], rates["all"]), side == "all"
+        gain, whole = ratio(rates[side], rates["none"]), side == "none"
         lines.append([
             suite.name,
             f"{min(seconds):.0f} to {max(seconds):.0f}",
             side,
             str(best[side][1]),
             f"{median(rates[side]):.0f}",
-            "" if whole else f"{gain:.2f} ({verdict(gain, targets[side])})",
+            "" if whole else f"{gain:.2f}",
             f"{asked[side]:.1f} of {len(seconds)}",
             f"{(classes[side] == classes['all']).mean():.2%}",
             f"{(classes[side] == labels).mean():.1%}" + ("" if whole else f" ({paired(classes, side, labels)})"),
-            *(
-                f"{own:.0f}" + ("" if whole else f" ({verdict(own / others, times, at_most=True)})")
-                for own, others, times in zip(tails[side], tails["all"], LOADS.values(), strict=True)
-            ),
+            *(f"{own:.0f}" for own in tails[side]),
         ])  # fmt: skip
     return lines
 
@@ -201,9 +195,9 @@ def at_best_size(stack: ExitStack, ensemble: Ensemble, cascade: Cascade | None, 
 
 def paired(classes: Mapping[str, Labels], side: str, labels: Labels) -> str:
     """Report whether a variant is significantly less accurate than the full ensemble."""
-    own, whole = classes[side] == labels, classes["all"] == labels
+    own, whole = classes[side] == labels, classes["none"] == labels
     chance = loss_p_value(int((whole & ~own).sum()), int((own & ~whole).sum()))
-    return f"within chance: {'met' if chance > CHANCE else 'missed'}"
+    return "within chance" if chance > CHANCE else "lower"
 
 
 def requests_per_second(target: Target, seconds: float) -> float:

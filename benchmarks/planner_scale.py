@@ -18,7 +18,7 @@ from ensemble_operator.planner.solve import make_plan
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--members", type=int, default=100)
-    parser.add_argument("--nodes", type=int, default=200, help="of 5 GPUs of one type each")
+    parser.add_argument("--nodes", type=int, default=200, help="nodes, each with 5 GPUs of one type")
     parser.add_argument("--runs", type=int, default=10)
     options = parser.parse_args()
     print("seed  rows/s     bound  gap %   gain  seconds  cells  nodes  nodes/member")
@@ -35,7 +35,7 @@ def main() -> None:
         spans = len({(d.node, m) for d, m, _ in plan.cells}) / len(problem.members)
         print(
             f"{seed:4d} {plan.rate:8.1f} {plan.bound:9.1f} {100 * plan.gap:6.3f} {plan.gain:6.2f} {spent:8.2f} "
-            f"({processor:.2f} on the processor) {len(plan.cells):6d} {len(nodes):6d} {spans:8.2f}"
+            f"({processor:.2f} of CPU time) {len(plan.cells):6d} {len(nodes):6d} {spans:8.2f}"
         )
 
 

@@ -22,7 +22,7 @@ from ensemble_runtime.errors import OutOfMemoryError
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--count", type=int, default=300, help="instances, of up to 8 devices and 12 members")
-    parser.add_argument("--first", type=int, default=0, help="seed of the first")
+    parser.add_argument("--first", type=int, default=0, help="first seed")
     parser.add_argument("--nodes", type=int, default=200, help="branch-and-bound nodes for each")
     options = parser.parse_args()
     gaps, seconds, gains, refused, open_ = [], [], [], 0, 0

@@ -213,7 +213,7 @@ def _describe_bottleneck(instance: Instance, state: Steady) -> str:
     members = [(float(p) / state.seconds, _member_name(instance, m)) for m, p in enumerate(state.member_price)]
     time = ", ".join(f"{name} {share:.0%}" for share, name in sorted(names, reverse=True) if share >= 0.005)
     rows = ", ".join(f"{name} {share:.0%}" for share, name in sorted(members, reverse=True)[:3] if share >= 0.005)
-    return f"limiting device types: {time}; members that use most of their time: {rows}"
+    return f"bottleneck by device type: {time}; by member: {rows}"
 
 
 def _explain_cells(instance: Instance, matrix: Matrix, state: Steady) -> Iterator[CellReason]:

@@ -158,7 +158,7 @@ dl div{border-left:3px solid var(--fill);padding-left:.7rem}dt,small{color:var(-
 dd{margin:0;font-size:1.3rem;font-variant-numeric:tabular-nums}dd small{display:block}
 .wide{overflow-x:auto;position:relative;left:50%;transform:translateX(-50%);width:max-content;min-width:100%;
 max-width:calc(100vw - 2rem)}.wide:focus-visible{outline:3px solid var(--fill)}
-table{border-collapse:collapse}caption{text-align:left;color:var(--soft)}
+table{border-collapse:collapse}caption{padding-top:.8rem;text-align:left;color:var(--soft)}
 th,td{padding:.3rem .9rem .3rem 0;text-align:left;vertical-align:top;font-weight:normal;
 border-bottom:1px solid var(--line);font-variant-numeric:tabular-nums}thead th{color:var(--soft)}
 th:first-child{position:sticky;left:0;background:var(--paper);z-index:1}th small{display:block}

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 _COLD, _HOT = (27, 38, 59), (168, 67, 11)
 """White text is legible on both colors and on every blend of them."""
 _MAX_TABLE_ROWS = 500
+_REASON = '<div style="min-width:14rem">{}</div>'
 
 
 def heat(share: float) -> str:
@@ -124,7 +125,10 @@ def html(
         f"The predicted throughput is {round_figure(plan.rate)} rows/s for {members} member{'s' * (members > 1)} "
         f"on {devices} device{'s' * (devices > 1)} (plan {plan.digest})."
     )
-    remarks = [f"Bottleneck ({explanation.bottleneck}).", *(f"Members {x}." for x in describe_skipped_fusion(plan))]
+    remarks = [
+        f"{explanation.bottleneck[0].upper()}{explanation.bottleneck[1:]}.",
+        *(f"Members {x}." for x in describe_skipped_fusion(plan)),
+    ]
     if change:
         changes = ", ".join(f"{abs(n)} {'more' if n > 0 else 'fewer'} {type_}" for type_, n in change.items())
         remarks.insert(0, f"This is a what-if plan for {changes}, not for the actual devices.")
@@ -176,7 +180,7 @@ def _device_table(explanation: Explanation) -> str:
 
 def _reason_table(explanation: Explanation) -> str:
     lines = [
-        (escape(c.device), escape(c.member), str(c.batch_size), round_figure(c.rate), escape(c.reason))
+        (escape(c.device), escape(c.member), str(c.batch_size), round_figure(c.rate), _REASON.format(escape(c.reason)))
         for c in sorted(explanation.cells, key=lambda cell: natural(cell.device))[:_MAX_TABLE_ROWS]
     ]
     heads = ["device", "member", "batch size", "rows/s", "reason"]

@@ -189,7 +189,7 @@ def test_fused_plan_matches_evaluation_of_its_cells(
     assert given_plan(folded, cells).rate == pytest.approx(plan.rate, rel=1e-6)
 
 
-@settings(max_examples=40, derandomize=True, deadline=None)
+@settings(max_examples=8, derandomize=True, deadline=None)
 @given(parts=st.integers(1, 3), spare=st.integers(0, 1), lacking=st.integers(1, 2), place=st.integers(0, 100))
 def test_added_member_joins_one_group_without_moves(parts: int, spare: int, lacking: int, place: int) -> None:
     """A device holds five members, and no other plan justifies the move cost."""

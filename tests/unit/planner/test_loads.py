@@ -122,6 +122,7 @@ def test_latency_sums_stages_reached() -> None:
     assert many.quantile(0.1) == pytest.approx(0.05), "of 8 rows one at least goes on"
 
 
+@pytest.mark.extended
 def test_all_objectives_account_for_loads(draw: Draw) -> None:
     problem = draw(2)
     loads = [1.0 if i < 2 else 0.1 for i in range(len(problem.members))]

@@ -35,6 +35,7 @@ def test_lower_rate_gives_lower_latency(problem: Problem, fastest: Plan) -> None
     assert calm.p99_seconds < busy.p99_seconds
 
 
+@pytest.mark.extended
 def test_goodput_meets_limit_and_grows_with_it(problem: Problem, fastest: Plan) -> None:
     strict = planned(problem, goal=Goal.GOODPUT, p99_ms=150)
     lenient = planned(problem, goal=Goal.GOODPUT, p99_ms=1000)

@@ -71,6 +71,7 @@ def test_stages_are_recovered_from_cells(draw: Draw, seed: int) -> None:
     assert first(again) == first(plan) and again.rate == pytest.approx(plan.rate)
 
 
+@pytest.mark.extended
 def test_latency_goal_may_use_single_stage(draw: Draw) -> None:
     """Sequential stages add latency, and at this rate the devices have capacity for all members."""
     problem = draw(2, max_devices=6, max_members=4)

@@ -80,9 +80,9 @@ def measure_profiles(
             try:
                 for profile in _profile_member(spec, member, devices, want):
                     store.save(profile)
-                    measured[want, profile.points[0].batch_size] = profile
-                    if len(measured) == 1:  # only once a model is known to match the manifest
+                    if not measured:  # only once a model is known to match the manifest
                         note_if_no_tty(f"profiling {', '.join(names)}")
+                    measured[want, profile.points[0].batch_size] = profile
                     bar.update(task, completed=len(measured))
             except RuntimeCommandError as error:
                 # A model that cannot be partitioned is also profiled whole, which reveals whether it is broken.
