@@ -22,8 +22,8 @@ _LINE_END = re.compile(r"(?=\r?\n|\Z)")
 _PROVENANCE = re.compile(r"(?:[ \t]*#|,) from [\d,]+ held-out rows")
 
 
-def set_weights(text: str, weights: Mapping[str, int], rule: str, rows: int) -> str:
-    """Return the manifest with new member weights and combination rule, and a comment with the evaluated row count."""
+def set_weights(text: str, weights: Mapping[str, int], rule: str | None, rows: int) -> str:
+    """Return the manifest with new weights, a new rule unless it is None, and a comment with the row count."""
     editor = _Editor(text)
     comment: str | None = f"from {rows:,} held-out rows"
     for member in _entries(editor.spec)["members"][1].value:
@@ -31,7 +31,8 @@ def set_weights(text: str, weights: Mapping[str, int], rule: str, rows: int) -> 
         if name.value in weights:
             editor.set(member, ["weight"], weights[name.value], None if member.flow_style else comment, after=name)
             comment = None
-    editor.set(editor.spec, ["combination", "rule"], rule)
+    if rule is not None:
+        editor.set(editor.spec, ["combination", "rule"], rule)
     return editor.apply()
 
 

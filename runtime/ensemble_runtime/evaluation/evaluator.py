@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from pydantic import Field
 
-from ensemble_runtime.config import Combination, Predictions, Schema, TensorSpec
+from ensemble_runtime.combine.outputs import combine_outputs
+from ensemble_runtime.config import Combination, OutputKind, Predictions, Schema, TensorSpec
 from ensemble_runtime.config.combination import can_cascade, default_stages
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import ManifestError
@@ -21,19 +23,16 @@ from ensemble_runtime.evaluation.cascade_search import (
     rows_needed,
     simulate_exact_cascade,
 )
-from ensemble_runtime.evaluation.metrics import (
-    Accuracy,
-    Array,
-    Losses,
-    Metric,
-    RootMeanSquaredError,
-    calibration,
-    is_within_chance,
-    predicted_classes,
-)
-from ensemble_runtime.evaluation.selection import MemberOutputs, find_frontier, find_weights
+from ensemble_runtime.evaluation.metrics import Array, Metric, calibration
+from ensemble_runtime.evaluation.selection import MIN_ROWS, MemberOutputs, find_frontier, fit_weights
+from ensemble_runtime.evaluation.tasks import make_task
 from ensemble_runtime.members.postprocess import softmax
+from ensemble_runtime.util.tables import DataError
 
+_BOX_WORK = 100
+"""How much longer fusing and scoring takes per value for boxes than for class scores, as an order of magnitude."""
+_MAX_MISMATCH = 0.01
+"""The share of recombined values that may differ from the served ones, because rounding breaks ties differently."""
 _AGREEMENTS = (0.999, 0.995, 0.99, 0.98, 0.95)
 """The target agreements for which the report lists a cascade."""
 
@@ -59,11 +58,14 @@ class EvaluationRequest(Schema):
     """The input of an evaluation.
 
     `arrays` is an .npz file with `members` (members, rows, *shape), `answers` (rows, *shape) as served, and
-    optionally `truth`: class indices, or values of the output's shape.
+    optionally `truth`; see `make_task`. A separate variance is in `memberVariances` and `variances`.
     """
 
     output: TensorSpec
-    combination: Combination
+    dependents: tuple[TensorSpec, ...] = Field((), description="The outputs whose `of` names the evaluated one.")
+    combination: Combination = Field(description="The output's own combination; see `Combination.of`.")
+    metric: str | None = Field(None, description="The metric to rank by and to optimise, instead of the kind's own.")
+    reweighted: bool = Field(False, description="The weights differ from the served ones, so `answers` is recomputed.")
     members: tuple[EvaluatedMember, ...] = Field(min_length=1)
     arrays: Path
     agreement: float | None = Field(None, gt=0.5, lt=1, description="Target agreement of the cascade to find.")
@@ -77,103 +79,137 @@ def evaluate(request: EvaluationRequest) -> dict[str, Any]:
             arrays = {name: file[name] for name in file.files}
     except (OSError, ValueError) as error:
         raise ManifestError(f"{request.arrays}: {error}") from error
-    return _Evaluation(request, arrays["members"], arrays["answers"], arrays.get("truth")).report()
+    usable = _find_finite_rows(arrays)
+    if not usable.any():
+        raise DataError(f"data: output '{request.output.name}' is NaN in every row; fill in the missing values")
+    if not usable.all():
+        arrays = {name: x[:, usable] if name.startswith("member") else x[usable] for name, x in arrays.items()}
+    return _Evaluation(request, arrays).report() | {"nanRows": int((~usable).sum())}
+
+
+def _find_finite_rows(arrays: Mapping[str, Array]) -> Array:
+    """Return a mask of the rows in which neither the ensemble nor a member has NaN or infinity."""
+    results = [arrays["answers"], *arrays["members"], *arrays.get("memberVariances", ())]
+    usable: Array = np.logical_and.reduce([np.isfinite(x).reshape(len(x), -1).all(axis=1) for x in results])
+    return usable
 
 
 class _Evaluation:
-    def __init__(self, request: EvaluationRequest, values: Array, predictions: Array, truth: Array | None) -> None:
+    def __init__(self, request: EvaluationRequest, arrays: Mapping[str, Array]) -> None:
         self._names = [member.name for member in request.members]
         self._costs = [member.seconds for member in request.members]
         self._targets = None if request.agreement is None else (request.agreement, request.eased)
         self._member_costs = [member.cost for member in request.members]
-        combination = request.combination
-        self._members = MemberOutputs(values, tuple(member.weight for member in request.members), combination)
-        self._output = request.output
-        self._predictions = predictions
-        self._labelled = truth is not None
-        self._scored = combination.predictions is not Predictions.VALUES
-        self._voted = not self._scored and request.output.labels and rule_traits(combination.rule).votes
-        # Logits need a softmax before a member is scored on its own.
-        self._logits = combination.predictions is Predictions.LOGITS
-        self._metric = self._choose_metric(truth)
-        self._losses = self._metric.losses(predictions)
+        self._rule, self._truth = request.combination, arrays.get("truth")
+        self._members = MemberOutputs(arrays["members"], tuple(m.weight for m in request.members), self._rule)
+        self._outputs = [request.output, *(x for x in request.dependents if x.kind is OutputKind.VARIANCE)][:2]
+        self._values = [arrays[name] for name in ("members", "memberVariances") if name in arrays]
+        self._work = self._values[0].size * (_BOX_WORK if request.output.kind is OutputKind.DETECTION else 1)
+        self._served = [arrays[name] for name in ("answers", "variances") if name in arrays]
+        if request.reweighted:
+            self._served = combine_outputs(self._outputs, self._rule, self._members.weights, self._values)
+        self._task = make_task([request.output, *request.dependents], self._rule, self._truth, self._served[0])
+        self._predictions = self._task.arrange(self._served)
+        self._metrics = self._task.metrics or [self._task.comparison.to_metric(self._predictions)]
+        self._metric = self._choose_metric(request.metric)
+        self._objective = (None if request.metric else self._task.surrogate) or self._metric
+        self._statistics = self._metric.measure(self._predictions)
+        if math.isnan(self._metric.reduce(self._statistics)):
+            raise DataError(f"--labels: {self._metric.name} is undefined, because all labels are of one class or empty")
 
     def report(self) -> dict[str, Any]:
         """Return the report."""
+        obstacle = self._explain_fixed_members()
         found: dict[str, Any] = {
             "rows": len(self._predictions),
-            "labelled": self._labelled,
-            "measure": self._metric.name if self._labelled else self._unlabelled_metric_name,
-            "ensemble": self._score(self._predictions, self._losses) | {"secondsPerRow": sum(self._costs)},
-            "members": [self._member(i) for i in range(len(self._names))],
+            "labelled": self._truth is not None,
+            "measure": self._metric.name,
+            "ensemble": self._score(self._predictions) | {"secondsPerRow": sum(self._costs)},
+            "members": [self._member(i, can_leave_out=obstacle is None) for i in range(len(self._names))],
             "disagreement": self._disagreement(),
         }
-        if self._members.combinable:
-            found["frontier"] = self._frontier()
-            if len(self._names) > 1 and can_cascade(self._members.combination, self._output):
-                found["cascade"] = self._cascade()
-                search = CascadeSearch(self._members, self._member_costs, self._true_classes)
-                staged = (self._describe_cascade(search.find(agreement), agreement) for agreement in _AGREEMENTS)
-                found["cascades"] = [cascade for cascade in staged if cascade]
-                if self._targets is not None:
-                    found["wanted"] = self._requested_cascade(search, *self._targets)
-            if self._labelled and (weights := self._weights()) is not None:
-                found["weights"] = weights
+        if obstacle is not None:
+            return found | {"subsetsSkipped": obstacle}
+        found["frontier"] = self._frontier()
+        if len(self._names) > 1 and can_cascade(self._rule, self._outputs[0]):
+            found["cascade"] = self._cascade()
+            search = CascadeSearch(self._members, self._member_costs, self._truth)
+            staged = (self._describe_cascade(search.find(agreement), agreement) for agreement in _AGREEMENTS)
+            found["cascades"] = [cascade for cascade in staged if cascade]
+            if self._targets is not None:
+                found["wanted"] = self._requested_cascade(search, *self._targets)
+        return found | (self._weights() if self._truth is not None else {})
+
+    def _choose_metric(self, name: str | None) -> Metric:
+        valid = {metric.name: metric for metric in self._metrics if metric.higher_is_better is not None}
+        if name is not None and name not in valid:
+            raise DataError(f"--metric: got {name}, expected one of {', '.join(valid)} for '{self._outputs[0].name}'")
+        return self._metrics[0] if name is None else valid[name]
+
+    def _explain_fixed_members(self) -> str | None:
+        """Return why other sets of members cannot be combined as the server would, or None if they can."""
+        traits = rule_traits(self._rule.rule)
+        if traits.per_row or traits.needs_all_members:
+            return f"rule {self._rule.rule} is evaluated only with all members"
+        again = self._combine(range(len(self._names)))
+        if np.mean(~np.isclose(again, self._predictions, rtol=1e-2, atol=1e-3)) > _MAX_MISMATCH:
+            return f"rule {self._rule.rule} does not reproduce the served result from the members' outputs"
+        return None
+
+    def _combine(self, chosen: Sequence[int]) -> Array:
+        """Return the predictions of the chosen members, with their weights."""
+        weights = [self._members.weights[member] for member in chosen]
+        values = [array[list(chosen)] for array in self._values]
+        return self._task.arrange(combine_outputs(self._outputs, self._rule, weights, values))
+
+    def _predict_alone(self, member: int) -> Array:
+        own = [array[member] for array in self._values]
+        return self._task.arrange([softmax(own[0])] if self._rule.predictions is Predictions.LOGITS else own)
+
+    def _score(self, predictions: Array) -> dict[str, Any]:
+        scores = {metric.name: metric.score(predictions) for metric in self._metrics}
+        found = {"score": scores[self._metric.name], "metrics": {k: v for k, v in scores.items() if math.isfinite(v)}}
+        if self._task.is_classifier and self._truth is not None and (bins := calibration(predictions, self._truth)):
+            found |= {"calibrationError": bins.error, "calibration": [list(place) for place in bins.bins]}
         return found
 
-    @property
-    def _unlabelled_metric_name(self) -> str:
-        return "agreement" if self._scored or self._voted else "distance"
-
-    def _choose_metric(self, truth: Array | None) -> Metric:
-        """Return the metric against the labels, or against the full ensemble's predictions if there are none."""
-        if self._scored:
-            return Accuracy(predicted_classes(self._predictions) if truth is None else truth, scored=True)
-        if self._voted:
-            return Accuracy(self._predictions if truth is None else truth, scored=False)
-        return RootMeanSquaredError(self._predictions if truth is None else truth)
-
-    def _score(self, predictions: Array, losses: Losses) -> dict[str, Any]:
-        found: dict[str, Any] = {"score": self._metric.score(losses)}
-        if self._labelled and isinstance(self._metric, Accuracy) and self._scored:
-            reliability = calibration(predictions, self._metric.truth)
-            if reliability is not None:
-                found |= {
-                    "calibrationError": reliability.error,
-                    "calibration": [list(place) for place in reliability.bins],
-                }
-        return found
-
-    def _member(self, member: int) -> dict[str, Any]:
-        own = self._members.values[member]
-        predictions = softmax(own) if self._logits else own
+    def _member(self, member: int, *, can_leave_out: bool) -> dict[str, Any]:
         found = {"name": self._names[member], "secondsPerRow": self._costs[member]}
-        found |= self._score(predictions, self._metric.losses(predictions))
+        found |= self._score(self._predict_alone(member))
         others = [i for i in range(len(self._names)) if i != member]
-        if others and self._members.combinable:
-            found["without"] = self._compare(self._metric.losses(self._members.combined(others)))
+        if others and can_leave_out:
+            found["without"] = self._compare(self._metric.measure(self._combine(others)))
         return found
 
-    def _compare(self, losses: Losses) -> dict[str, Any]:
-        """Compare the losses of a variant with those of the full ensemble."""
-        return {"score": self._metric.score(losses), "withinChance": is_within_chance(losses, self._losses)}
+    def _compare(self, statistics: Array) -> dict[str, Any]:
+        """Compare the statistics of a variant with those of the full ensemble."""
+        is_chance = self._metric.is_within_chance(statistics, self._statistics)
+        return {"score": self._metric.reduce(statistics), "withinChance": is_chance}
 
     def _disagreement(self) -> dict[str, Any]:
-        """Return the pairwise disagreement: the share of differing classes, or the RMS distance of values."""
-        values = self._members.values
-        if self._scored or self._voted:
-            labels = np.stack([predicted_classes(v) if self._scored else np.rint(v) for v in values])
-            rows = (labels != labels[0]).reshape(len(labels), labels.shape[1], -1).any(axis=(0, 2))
-            pairs = [[float((one != other).mean()) for other in labels] for one in labels]
-            return {"rows": float(rows.mean()), "pairs": pairs}
-        numbers = values.astype(np.float64)
-        return {"pairs": [[float(np.sqrt(((one - other) ** 2).mean())) for other in numbers] for one in numbers]}
+        """Return the pairwise disagreement, and for decisions the share of rows on which any two members differ."""
+        comparison, count = self._task.comparison, len(self._names)
+        summaries = [comparison.summarize(self._predict_alone(member)) for member in range(count)]
+        pairs = np.zeros((count, count))
+        for i, j in zip(*np.triu_indices(count, 1), strict=True):
+            pairs[i, j] = pairs[j, i] = comparison.disagreement(summaries[i], summaries[j])
+        found = {"measure": comparison.name, "pairs": pairs.tolist()}
+        if comparison.name != "agreement":
+            return found
+        differs = np.any([comparison.compare(summaries[0], other) < 1 for other in summaries], axis=0)
+        return found | {"rows": float(differs.mean())}
 
     def _frontier(self) -> Sequence[dict[str, Any]]:
+        subsets = find_frontier(
+            lambda chosen: self._metric.loss(self._metric.measure(self._combine(chosen))),
+            lambda chosen: self._objective.loss(self._objective.measure(self._combine(chosen))),
+            self._costs,
+            self._work,
+        )
         return [
-            {"members": [self._names[i] for i in subset.members], "secondsPerRow": subset.cost}
-            | self._compare(subset.losses)
-            for subset in find_frontier(self._members, self._metric, self._costs)
+            {"members": [self._names[i] for i in subset], "secondsPerRow": sum(self._costs[i] for i in subset)}
+            | self._compare(self._metric.measure(self._combine(subset)))
+            for subset in subsets
         ]
 
     def _cascade(self) -> dict[str, Any]:
@@ -186,11 +222,6 @@ class _Evaluation:
         )
         seconds = float(ran.mean(axis=1) @ np.array(self._costs))
         return {"membersPerRow": float(ran.sum(axis=0).mean()), "secondsPerRow": seconds}
-
-    @property
-    def _true_classes(self) -> Array | None:
-        """The true classes, if they are known."""
-        return self._metric.truth if self._labelled and isinstance(self._metric, Accuracy) else None
 
     def _describe_cascade(self, found: CalibratedCascade | None, agreement: float) -> dict[str, Any] | None:
         """Describe the cascade that was found for an agreement."""
@@ -211,23 +242,42 @@ class _Evaluation:
             "membersPerRow": sum(len(s) * share for s, share in zip(found.stages, found.reached, strict=True)),
             "secondsPerRow": seconds,
             "underLoad": None if found.eased is None else list(found.eased),
-        } | self._compare(self._metric.losses(predictions))
+        } | self._compare(self._metric.measure(self._task.arrange([predictions])))
 
     def _requested_cascade(self, search: CascadeSearch, agreement: float, eased: float | None) -> dict[str, Any]:
         """Describe the requested cascade, or the number of rows needed to find it."""
         # If both targets are equal, only the under-load thresholds were requested.
-        keep_accuracy = agreement != eased and self._true_classes is not None
+        keep_accuracy = agreement != eased and self._truth is not None
         found = self._describe_cascade(search.find(agreement, eased, keep_accuracy=keep_accuracy), agreement)
         if found is None:
             return {"agreement": agreement, "rowsNeeded": rows_needed(agreement)}
         return found | {"keepsAccuracy": keep_accuracy}
 
-    def _weights(self) -> dict[str, Any] | None:
-        weighted = self._members.weighted()
-        found = None if weighted is None else find_weights(weighted, self._metric)
-        if found is None:
-            return None
-        return {
-            "rule": str(self._members.weighted_rule),
-            "members": dict(zip(self._names, found.counts, strict=True)),
-        } | self._compare(found.losses)
+    def _weights(self) -> dict[str, Any]:
+        """Return the fitted weights with their cross-validated score, or the reason why there are none."""
+        traits = rule_traits(self._rule.rule)
+        name = self._rule.rule if traits.weighted else traits.weighted_variant
+        if name is None:
+            return {"weightsSkipped": f"rule {self._rule.rule} has no weights"}
+        if len(self._predictions) < MIN_ROWS:
+            return {"weightsSkipped": f"cross-validation needs at least {MIN_ROWS} labelled rows"}
+        rule, values = self._rule.model_copy(update={"rule": name}), self._values
+        outputs = [output.model_copy(update={"rule": None}) for output in self._outputs]
+        is_linear = rule_traits(name).linear
+        if is_linear and rule.predictions is Predictions.LOGITS:  # convert once, and not for each trial
+            rule, values = rule.model_copy(update={"predictions": Predictions.PROBABILITIES}), [softmax(values[0])]
+            outputs = [outputs[0].model_copy(update={"predictions": None})]
+
+        def combine(counts: Sequence[int]) -> Array:
+            chosen = [i for i, count in enumerate(counts) if count or not is_linear]
+            arrays = [array[chosen] for array in values]
+            return self._task.arrange(combine_outputs(outputs, rule, [counts[i] for i in chosen], arrays))
+
+        rows = len(self._predictions)
+        *folds, (fitted, _) = fit_weights(combine, self._objective, len(self._names), rows, self._work)
+        statistics = self._statistics.copy()
+        for counts, held_out in folds:
+            statistics[held_out] = self._metric.measure(combine(counts))[held_out]
+        members = dict(zip(self._names, fitted, strict=True))
+        found = {"rule": str(name), "members": members, "objective": self._objective.name}
+        return {"weights": found | self._compare(statistics)}

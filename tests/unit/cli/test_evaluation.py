@@ -18,7 +18,12 @@ from ensemble_operator.cli.commands.evaluate import run_evaluation, write_cascad
 from ensemble_operator.cli.data.inputs import DataOptions
 from ensemble_operator.cli.manifest_editor import set_cascade, set_weights
 from ensemble_operator.cli.output import OutputFormat
-from ensemble_operator.cli.reports.evaluation import _conclusions, has_better_weights, render_evaluation_html
+from ensemble_operator.cli.reports.evaluation import (
+    _conclusions,
+    has_better_weights,
+    parse_metric,
+    render_evaluation_html,
+)
 from ensemble_runtime.config import Cascade
 
 MANIFEST = """\
@@ -182,9 +187,9 @@ def test_invalid_agreement_is_rejected_before_reading_data(changes: dict[str, An
 def test_cascade_is_not_written_with_too_few_rows_or_members(tmp_path: Path) -> None:
     file = tmp_path / "m.yaml"
     file.write_text(MANIFEST)
-    with pytest.raises(DataError, match=r"500 rows are too few .* send at least 798, or ask for less"):
+    with pytest.raises(DataError, match=r"500 rows are too few .* at least 798"):
         write_cascade(file, report(wanted={"agreement": 0.995, "rowsNeeded": 798}), CASCADE)
-    with pytest.raises(DataError, match="a cascade takes two members or more"):
+    with pytest.raises(DataError, match="two or more members"):
         write_cascade(file, report(), CASCADE)
     assert file.read_text() == MANIFEST
 
@@ -214,7 +219,7 @@ def test_aliased_weights_raise_and_leave_file_unchanged(tmp_path: Path) -> None:
     text = MANIFEST.replace("weight: 2.5", "weight: &w 2.5").replace("{name: c,", "{name: c, weight: *w,")
     file.write_text(text)
     weights = {"rule": "SoftVote", "members": {"a": 4, "b": 2, "c": 2}, "score": 0.95, "withinChance": False}
-    with pytest.raises(DataError, match="cannot be edited; set the weights yourself: a 2, b 1, c 1"):
+    with pytest.raises(DataError, match="by hand: a 2, b 1, c 1"):
         write_weights(file, report(weights=weights))
     assert file.read_text() == text
 
@@ -239,13 +244,24 @@ def report(**changes: Any) -> dict[str, Any]:
 
 def test_conclusions_summarize_the_evaluation() -> None:
     text = " ".join(_conclusions(report()))
-    assert "agree on 90.0% of the rows" in text and "a: as right, within chance, and 67% cheaper" in text
-    assert "a row would need 1.4 of 2 members and 50% of the device time" in text
-    assert "Weights a 4, b 2 with rule SoftVote: 95.0%" in text
+    assert all(term in text for term in ("90.0%", "only a saves 67%", "1.4 of 2", "50%", "a 4, b 2", "95.0%"))
     wanted = TUNED | {"stages": [["b"], ["a"]], "membersPerRow": 1.2}
     kept, plain = (" ".join(_conclusions(report(wanted=wanted | {"keepsAccuracy": keeps}))) for keeps in (True, False))
-    assert "agreement of 0.99, and no more wrong answers than chance explains, a row needs 1.2 of 2 members" in kept
-    assert "agreement of 0.99 a row needs 1.2 of 2 members: b, then a, by thresholds of the margin" in plain
+    assert "loss of accuracy" in kept and "loss of accuracy" not in plain
+    assert "1.2 of 2 members" in plain and "b, then a" in plain
+
+
+def test_metric_names_are_parsed_leniently() -> None:
+    assert [parse_metric(x) for x in ("AUC", "log-loss", "mae")] == ["auc", "logLoss", "meanAbsoluteError"]
+    with pytest.raises(DataError, match="--metric"):
+        parse_metric("r2")
+
+
+def test_weights_are_not_written_if_the_outputs_own_rule_ignores_them(tmp_path: Path) -> None:
+    (file := tmp_path / "m.yaml").write_text(text := MANIFEST.replace("shape: [3]", "shape: [3], rule: Mean"))
+    with pytest.raises(DataError, match="rule: SoftVote"):
+        write_weights(file, report())
+    assert file.read_text() == text
 
 
 @pytest.mark.parametrize(("score", "chance", "measure"), [(0.95, True, "accuracy"), (0.8, False, "accuracy")])
@@ -257,7 +273,7 @@ def test_insignificant_weights_are_not_written(
     assert not has_better_weights(evaluated)
     (tmp_path / "m.yaml").write_text(MANIFEST)
     write_weights(tmp_path / "m.yaml", evaluated)
-    assert (tmp_path / "m.yaml").read_text() == MANIFEST and "stays as it is" in capsys.readouterr().err
+    assert (tmp_path / "m.yaml").read_text() == MANIFEST and "unchanged" in capsys.readouterr().err
 
 
 def test_weights_are_reduced_and_file_keeps_encoding_and_mode(tmp_path: Path) -> None:
@@ -302,12 +318,13 @@ def test_failed_write_leaves_manifest_and_folder_unchanged(tmp_path: Path, monke
     assert file.read_text() == MANIFEST and list(tmp_path.iterdir()) == [file]
 
 
-def test_evaluation_html_escapes_names_and_is_self_contained() -> None:
-    html = render_evaluation_html("<script>alert(1)</script>", report())
-    cascade = {"agreement": 0.995, "secondsPerRow": 1e-3, "score": 0.9}
-    sets = [{"members": ["a"], "secondsPerRow": 1e-3 * i, "score": 0.8 + i / 20, "withinChance": True} for i in (1, 2)]
-    assert 'class="cascade"' in render_evaluation_html("plain", report(frontier=sets, cascades=[cascade]))
-    assert "<script" not in html and "&lt;b&gt;" in html and "http" not in html
+def test_evaluation_html_leads_with_the_result_and_is_self_contained() -> None:
+    cascades = [TUNED | {"secondsPerRow": 1e-3, "membersPerRow": 1.2, "score": 0.9, "withinChance": True}]
+    html = render_evaluation_html("<script>alert(1)</script>", report(cascades=cascades))
+    assert "<script" not in html and "&lt;b&gt;" in html and "<b>" not in html and "http" not in html
+    assert "90.0%" in html.partition("</h1>")[2].partition("</p>")[0]
+    charts = "".join(part.partition("</svg>")[0] for part in html.split("<svg")[1:])
+    assert all(label in charts for label in ("Accuracy (%)", "Device time (%", "Confidence (%)", ">cascades<"))
     assert render_evaluation_html(
         "plain", report(frontier=[], weights=None) | {"ensemble": {"score": 0.9, "secondsPerRow": 0}}
     )

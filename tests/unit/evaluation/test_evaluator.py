@@ -8,14 +8,16 @@ from typing import Any
 
 import numpy as np
 import pytest
+from ensemble_runtime.combine.outputs import combine_outputs
 from hypothesis import given
 from hypothesis import strategies as st
+from sklearn import metrics as sk
 
 from ensemble_runtime.config import Combination, Datatype, Predictions, Rule, TensorSpec
-from ensemble_runtime.evaluation import selection
 from ensemble_runtime.evaluation.evaluator import EvaluationRequest, evaluate
-from ensemble_runtime.evaluation.metrics import Accuracy, RootMeanSquaredError, calibration, is_within_chance
-from ensemble_runtime.evaluation.selection import MemberOutputs, find_frontier
+from ensemble_runtime.evaluation.metrics import Metric, auc, calibration
+from ensemble_runtime.evaluation.selection import find_frontier
+from ensemble_runtime.util.tables import DataError
 
 CLASSES = 4
 SCORES = TensorSpec(name="y", datatype=Datatype.FP32, shape=(CLASSES,))
@@ -30,11 +32,15 @@ def scores(truth: np.ndarray, right: float, seed: int) -> np.ndarray:
 
 
 def report(tmp_path: Path, members: np.ndarray, truth: np.ndarray | None = None, **changes: Any) -> dict[str, Any]:
-    """Evaluate members whose mean is served."""
-    arrays = {"members": members, "answers": members.mean(axis=0)} | ({} if truth is None else {"truth": truth})
+    """Evaluate members that are served by their rule, unless `served` is given."""
+    output = changes.get("output", SCORES)
+    combination = changes.pop("combination", Combination()).of(output)
+    if (served := changes.pop("served", None)) is None:
+        (served,) = combine_outputs([output], combination, [1.0] * len(members), [members])
+    arrays = {"members": members, "answers": served} | ({} if truth is None else {"truth": truth})
     np.savez(tmp_path / "arrays.npz", **arrays)
     named = [{"name": f"m{i}", "seconds": 1e-3 * (i + 1)} for i in range(len(members))]
-    request = {"output": SCORES, "combination": Combination(), "members": named, "arrays": tmp_path / "arrays.npz"}
+    request = {"output": SCORES, "combination": combination, "members": named, "arrays": tmp_path / "arrays.npz"}
     return evaluate(EvaluationRequest.model_validate(request | changes))
 
 
@@ -113,38 +119,25 @@ def test_values_are_scored_by_rmse(tmp_path: Path) -> None:
     assert found["disagreement"]["pairs"][0][1] == pytest.approx(0.2, rel=1e-4)
 
 
-@pytest.mark.parametrize("rule", [rule for rule in Rule if rule is not Rule.STACKING])
-@pytest.mark.parametrize("predictions", [Predictions.PROBABILITIES, Predictions.LOGITS])
-def test_subset_equals_ensemble_of_those_members(rule: Rule, predictions: Predictions) -> None:
-    values = np.random.default_rng(1).random((4, 30, CLASSES)).astype(np.float32)
-    members = MemberOutputs(values, (1.0, 2.0, 3.0, 4.0), Combination(rule=rule, predictions=predictions))
-    alone = MemberOutputs(values[[1, 3]], (2.0, 4.0), members.combination)
-    np.testing.assert_allclose(members.combined((1, 3)), alone.combined((0, 1)), rtol=1e-6)
-    if (weighted := members.weighted()) is not None and rule is not Rule.MEAN:
-        np.testing.assert_allclose(weighted.combined((0, 2, 0, 4)), members.combined((1, 3)), rtol=1e-4, atol=1e-6)
-
-
 @given(st.integers(1, 5), st.integers(0, 10**6))
 def test_frontier_is_pareto_optimal(count: int, seed: int) -> None:
     random = np.random.default_rng(seed)
-    truth = random.integers(0, CLASSES, 40)
-    members = MemberOutputs(random.random((count, 40, CLASSES)), (1.0,) * count, Combination())
-    costs, measure = random.random(count).tolist(), Accuracy(truth, scored=True)
-    found = find_frontier(members, measure, costs)
-    everything = [chosen for size in range(1, count + 1) for chosen in combinations(range(count), size)]
-    for chosen in everything:
-        cost, loss = sum(costs[i] for i in chosen), measure.losses(members.combined(chosen)).mean()
-        assert any(one.cost <= cost and one.loss <= loss for one in found)
-    assert [one.cost for one in found] == sorted(one.cost for one in found)
-    assert [one.loss for one in found] == sorted((one.loss for one in found), reverse=True)
+    costs = random.random(count).tolist()
+    losses = {x: random.integers(5) for size in range(1, count + 1) for x in combinations(range(count), size)}
+    found = [(sum(costs[i] for i in x), losses[x]) for x in find_frontier(losses.get, losses.get, costs, 1)]
+    for chosen, loss in losses.items():
+        assert any(cost <= sum(costs[i] for i in chosen) and lowest <= loss for cost, lowest in found)
+    assert found == sorted(found) and [loss for _, loss in found] == sorted({loss for _, loss in found}, reverse=True)
 
 
-def test_large_ensemble_uses_backward_elimination(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(selection, "_MAX_EXHAUSTIVE_VALUES", 1000)
-    truth = np.random.default_rng(0).integers(0, CLASSES, 300)
-    values = np.stack([scores(truth, 0.9 if i < 3 else 0.1, i) for i in range(12)])
-    found = find_frontier(MemberOutputs(values, (1.0,) * 12, Combination()), Accuracy(truth, scored=True), [1.0] * 12)
-    assert set(found[-1].members) >= {0, 1, 2} and len(found[-1].members) < 12
+def test_large_ensemble_uses_backward_elimination() -> None:
+    tried = []
+
+    def loss(chosen: tuple[int, ...]) -> float:
+        tried.append(chosen)
+        return sum(-1 if member < 3 else 1 for member in chosen)
+
+    assert find_frontier(loss, loss, [1.0] * 12, 10**9)[-1] == (0, 1, 2) and len(tried) < 200
 
 
 def test_calibration_error_detects_overconfidence() -> None:
@@ -159,14 +152,191 @@ def test_calibration_error_detects_overconfidence() -> None:
 
 
 def test_significance_needs_enough_rows() -> None:
-    better, worse = np.zeros(1000), np.zeros(1000)
+    better, worse, mean = np.zeros(1000), np.zeros(1000), Metric("loss", np.asarray, False)
     worse[::10] = 1.0
-    assert not is_within_chance(better, worse)
-    assert is_within_chance(better[:5], worse[:5])
-    assert is_within_chance(better, better)
+    assert not mean.is_within_chance(better, worse)
+    assert mean.is_within_chance(better[:5], worse[:5])
+    assert mean.is_within_chance(better, better)
 
 
-def test_single_probability_is_of_positive_class() -> None:
-    predictions = np.array([[0.2], [0.7], [0.9]])
-    assert Accuracy(np.array([0, 1, 0]), scored=True).losses(predictions).tolist() == [0, 0, 1]
-    assert RootMeanSquaredError(np.zeros((3, 1))).score(np.array([1.0, 1.0, 1.0])) == 1.0
+def test_jackknife_separates_real_differences_in_auc_from_noise() -> None:
+    random = np.random.default_rng(0)
+    metric = auc(truth := random.integers(0, 2, 400))
+
+    def draw(signal: float) -> np.ndarray:
+        return metric.measure((signal * truth + random.normal(size=400))[:, None])
+
+    assert sum(metric.is_within_chance(draw(1), draw(1)) for _ in range(20)) >= 16
+    assert not any(metric.is_within_chance(draw(2), draw(1)) for _ in range(5))
+
+
+def declare(kind: str, shape: list[int], **fields: Any) -> TensorSpec:
+    return TensorSpec.model_validate({"name": "y", "datatype": "FP32", "shape": shape, "kind": kind} | fields)
+
+
+def noisy_probabilities(truth: np.ndarray, signals: tuple[float, ...]) -> np.ndarray:
+    """Return each member's probability of 1, rounded so that there are ties."""
+    random = np.random.default_rng(1)
+    logits = np.stack([signal * (2.0 * truth - 1) + random.normal(size=truth.shape) for signal in signals])
+    return (1 / (1 + np.exp(-logits))).round(2).clip(0.01, 0.99).astype(np.float32)
+
+
+def test_multi_class_log_loss_matches_scikit_learn_on_any_axis(tmp_path: Path) -> None:
+    truth = np.arange(40) % CLASSES
+    members = np.stack([scores(truth, 0.7, seed) for seed in range(2)])
+    expected = {"accuracy": sk.accuracy_score(truth, members[0].argmax(1)), "logLoss": sk.log_loss(truth, members[0])}
+    logits = report(tmp_path, np.log(members), truth, combination=Combination(predictions=Predictions.LOGITS))
+    first = report(tmp_path, members[..., None], truth[:, None], output=declare("MultiClass", [CLASSES, 1], axis=0))
+    for found in (logits, first):
+        assert found["members"][0]["metrics"] == pytest.approx(expected, rel=1e-5)
+
+
+@pytest.mark.parametrize("shape", [[], [1], [2]])
+def test_binary_metrics_match_scikit_learn(shape: list[int], tmp_path: Path) -> None:
+    truth = np.random.default_rng(0).integers(0, 2, 300)
+    positive = noisy_probabilities(truth, (2, 0, 0))
+    members = np.stack([1 - positive, positive], axis=-1) if shape == [2] else positive.reshape(3, -1, *shape)
+    label = declare("Label", [], name="label", datatype="INT64", of="y", threshold=0.605)
+    found = report(tmp_path, members, truth, output=declare("Binary", shape), dependents=[label])
+    for entry, p in ((found["members"][0], positive[0]), (found["members"][1], positive[1])):
+        expected = [sk.accuracy_score(truth, p > 0.605), sk.roc_auc_score(truth, p), sk.log_loss(truth, p)]
+        assert [entry["metrics"][name] for name in ("accuracy", "auc", "logLoss")] == pytest.approx(expected, rel=1e-5)
+    weights = found["weights"]
+    assert weights["objective"] == "logLoss" and not weights["withinChance"]
+    assert weights["members"]["m0"] > weights["members"]["m1"] + weights["members"]["m2"]
+    assert ("cascade" in found) is (shape == [2])
+
+
+def test_multi_label_metrics_match_scikit_learn(tmp_path: Path) -> None:
+    truth = np.random.default_rng(0).random((200, 3)) < (0.1, 0.3, 0.6)
+    members = noisy_probabilities(truth, (1, 0))
+    found = report(tmp_path, members, truth, output=declare("MultiLabel", [3]))
+    expected = [sk.f1_score(truth, members[0] > 0.5, average=average) for average in ("micro", "macro")]
+    expected.append(sk.average_precision_score(truth, members[0]))
+    assert list(found["members"][0]["metrics"].values())[:3] == pytest.approx(expected)
+    assert found["weights"]["members"]["m0"] > found["weights"]["members"]["m1"] and "cascade" not in found
+
+
+def test_weights_optimise_the_chosen_metric(tmp_path: Path) -> None:
+    """One member is exact except for outliers, and the other is always off by 1."""
+    truth = np.zeros((200, 1))
+    members = np.stack([np.where(np.arange(200)[:, None] % 20, 0, 10), truth + 1]).astype(np.float32)
+    output = declare("Regression", [1])
+    squared = report(tmp_path, members, truth, output=output)
+    absolute = report(tmp_path, members, truth, output=output, metric="meanAbsoluteError")
+    assert squared["weights"]["members"]["m1"] > squared["weights"]["members"]["m0"]
+    assert absolute["weights"]["members"] == {"m0": 1, "m1": 0}
+    assert absolute["ensemble"]["score"] == pytest.approx(sk.mean_absolute_error(truth, members.mean(axis=0)))
+    assert squared["ensemble"]["score"] == pytest.approx(sk.root_mean_squared_error(truth, members.mean(axis=0)))
+    with pytest.raises(DataError, match="--metric: got auc"):
+        report(tmp_path, members, truth, output=output, metric="auc")
+
+
+def test_gaussian_metrics_match_torch_distributions(tmp_path: Path) -> None:
+    import torch
+    from torch import distributions
+
+    random = np.random.default_rng(0)
+    truth, members = random.normal(size=100) * 2, random.normal(size=(3, 100, 2)).astype(np.float32)
+    found = report(tmp_path, members, truth, output=declare("MeanVariance", [2], spread="LogStdDev"))
+    for entry, chosen in ((found["members"][0]["without"], [1, 2]), (found["ensemble"], [0, 1, 2])):
+        means, logarithms = torch.from_numpy(members[chosen]).permute(2, 1, 0)
+        equal = distributions.Categorical(torch.ones_like(means))
+        mixture = distributions.MixtureSameFamily(equal, distributions.Normal(means, logarithms.exp()))
+        served = distributions.Normal(mixture.mean, mixture.stddev)
+        assert entry["score"] == pytest.approx(-served.log_prob(torch.from_numpy(truth)).mean().item(), rel=1e-5)
+    inside = (served.cdf(torch.from_numpy(truth)) - 0.5).abs() <= 0.45
+    assert found["ensemble"]["metrics"]["coverage90"] == pytest.approx(inside.double().mean().item())
+
+
+def test_pinball_loss_matches_scikit_learn(tmp_path: Path) -> None:
+    random, levels = np.random.default_rng(0), [0.1, 0.5, 0.9]
+    truth, members = random.normal(size=(60, 2)), random.normal(size=(2, 60, 3, 2)).astype(np.float32)
+    found = report(tmp_path, members, truth, output=declare("Quantiles", [3, 2], axis=0, quantiles=levels))
+    served = np.sort(members.mean(axis=0), axis=1)
+    pinball = np.mean([sk.mean_pinball_loss(truth, served[:, i], alpha=level) for i, level in enumerate(levels)])
+    coverage = ((served[:, 0] <= truth) & (truth <= served[:, 2])).mean()
+    assert found["ensemble"]["metrics"] == pytest.approx({"pinballLoss": pinball, "coverage80": coverage})
+
+
+@pytest.mark.parametrize("form", ["scores", "masks", "regions"])
+def test_dice_and_iou_match_monai(form: str, tmp_path: Path) -> None:
+    import torch
+    from monai.metrics import DiceMetric, MeanIoU
+
+    random = np.random.default_rng(0)
+    truth = random.integers(0, 3, (4, 5, 6, 7)) % np.array([3, 3, 2, 1]).reshape(4, 1, 1, 1)  # some classes are absent
+    hot = np.eye(3, dtype=np.float32)[truth]
+    members = (random.random((2, *hot.shape)) * 0.7 + 0.3 * hot).astype(np.float32)
+    predicted = members[0] > 0.5 if form == "regions" else np.eye(3)[members[0].argmax(-1)]
+    values, labels, output = {
+        "scores": (np.moveaxis(members, -1, 2), truth, declare("Segmentation", [3, 5, 6, 7])),
+        "masks": (members.argmax(-1).astype(np.uint8), truth, declare("Segmentation", [5, 6, 7], datatype="UINT8")),
+        "regions": (np.moveaxis(members, -1, 2), hot > 0, declare("MultiLabel", [3, 5, 6, 7], axis=0)),
+    }[form]
+    found = report(tmp_path, values, labels, output=output)
+    for name, reference in (("dice", DiceMetric), ("iou", MeanIoU)):
+        metric = reference(include_background=form == "regions")
+        metric(*(torch.from_numpy(np.moveaxis(x, -1, 1)).float() for x in (predicted, hot)))
+        assert found["members"][0]["metrics"][name] == pytest.approx(metric.aggregate().item(), rel=1e-5)
+    assert "frontier" in found
+
+
+@pytest.mark.parametrize("count", [12, 330])
+def test_mean_average_precision_matches_pycocotools(count: int, tmp_path: Path) -> None:
+    from pycocotools.coco import COCO
+    from pycocotools.cocoeval import COCOeval
+
+    random = np.random.default_rng(count)
+    corners = random.uniform(0, 60, (8, 6, 2))
+    flags = np.stack([random.random((8, 6)) < 0.2, random.integers(-1, 3, (8, 6))], axis=-1)
+    truth = np.concatenate([corners, corners + random.uniform(20, 40, (8, 6, 2)), flags], axis=-1)
+    boxes = truth[:, random.integers(0, 6, count)] + random.normal(size=(8, count, 6)) * [2, 2, 2, 2, 0, 0]
+    boxes[..., 4], boxes[..., 5] = random.uniform(-0.1, 1, (8, count)).clip(0), boxes[..., 5].clip(0)
+    boxes = boxes.astype(np.float32)
+    found = report(tmp_path, boxes[None], truth, output=declare("Detection", [count, 6]))["members"][0]["metrics"]
+
+    def annotate(rows: np.ndarray, key: str) -> list[dict[str, Any]]:
+        return [
+            {"id": 1 + image * 999 + i, "image_id": image, "category_id": int(c), "area": 1, key: extra}
+            | {"bbox": [x1, y1, x2 - x1, y2 - y1]}
+            for image, row in enumerate(rows.tolist())
+            for i, (x1, y1, x2, y2, extra, c) in enumerate(row)
+            if c >= 0 and (extra or key != "score")
+        ]
+
+    coco = COCO()
+    coco.dataset = {"info": {}, "annotations": annotate(truth, "iscrowd")}
+    coco.dataset |= {"images": [{"id": i} for i in range(8)], "categories": [{"id": i} for i in range(3)]}
+    coco.createIndex()
+    reference = COCOeval(coco, coco.loadRes(annotate(boxes, "score")), "bbox")
+    reference.evaluate(), reference.accumulate(), reference.summarize()
+    assert list(found.values()) == pytest.approx(reference.stats[:2].tolist()) and 0.1 < reference.stats[0] < 0.9
+
+
+def test_embeddings_are_compared_by_cosine_or_across_spaces(tmp_path: Path) -> None:
+    random = np.random.default_rng(0)
+    first, rotation = random.normal(size=(80, 8)), np.linalg.qr(random.normal(size=(8, 8)))[0]
+    members = np.stack([first, first @ rotation, random.normal(size=(80, 8))]).astype(np.float32)
+    pairs = report(tmp_path, members, output=declare("Embedding", [8]))["disagreement"]["pairs"]
+    assert pairs[0][1] == pytest.approx(sk.pairwise.cosine_distances(*members[:2]).diagonal().mean(), abs=1e-5)
+    joined = report(tmp_path, members, output=declare("Embedding", [8], rule="Concatenate"))
+    assert joined["disagreement"]["pairs"][0][1] < 1e-4 < 0.8 < joined["disagreement"]["pairs"][0][2]
+    assert "subsetsSkipped" in joined
+
+
+def test_nan_rows_are_counted_and_excluded(tmp_path: Path) -> None:
+    truth = np.arange(12) % CLASSES
+    members = np.stack([scores(truth, 1.0, seed) for seed in range(2)])
+    members[1, 5] = np.nan
+    found = report(tmp_path, members, truth)
+    assert (found["rows"], found["nanRows"], found["ensemble"]["score"]) == (11, 1, 1.0)
+    with pytest.raises(DataError, match="NaN in every row"):
+        report(tmp_path, members * np.nan, truth)
+
+
+def test_subsets_are_skipped_if_the_served_result_cannot_be_reproduced(tmp_path: Path) -> None:
+    truth = np.arange(60) % CLASSES
+    members = np.stack([scores(truth, 0.5, seed) for seed in range(3)])
+    found = report(tmp_path, members, truth, served=members[0])
+    assert "reproduce" in found["subsetsSkipped"] and not {"frontier", "weights"} & found.keys()

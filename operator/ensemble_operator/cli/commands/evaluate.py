@@ -19,7 +19,6 @@ from ensemble_operator.cli.data.labels import (
     HeldOutSet,
     check_zero_based,
     encode_text_output,
-    evaluated_output,
     has_class_scores,
     match_member_spelling,
     read_held_out,
@@ -30,12 +29,19 @@ from ensemble_operator.cli.local.planning import find_best_plans, prepare_planni
 from ensemble_operator.cli.local.serving import serve_privately
 from ensemble_operator.cli.manifest_editor import set_cascade, set_weights, to_flow_yaml
 from ensemble_operator.cli.manifest_file import read_manifest, read_text, replace_content
-from ensemble_operator.cli.output import OutputFormat, emit, note, progress, save_html
-from ensemble_operator.cli.reports.evaluation import has_better_weights, render_evaluation, render_evaluation_html
+from ensemble_operator.cli.output import OutputFormat, emit, format_names, note, progress, save_html
+from ensemble_operator.cli.reports.evaluation import (
+    has_better_weights,
+    parse_metric,
+    render_evaluation,
+    render_evaluation_html,
+)
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.planner.plan import Plan
-from ensemble_runtime.config import Cascade, Certainty, SameAnswer
+from ensemble_runtime.config import Cascade, Certainty, OutputKind, SameAnswer, TensorSpec
 from ensemble_runtime.config.combination import check_cascade
+from ensemble_runtime.config.outputs import combined_spec
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import ManifestError
 
 _ROWS_PER_REQUEST = 256
@@ -52,17 +58,22 @@ def run_evaluation(
     write: bool,
     agreement: float | None,
     output: OutputFormat,
+    metric: str | None = None,
+    target: str | None = None,
 ) -> None:
     """Evaluate an ensemble on the rows of a file, and print each member's contribution.
 
-    If `agreement` is given, or the manifest sets one, also tune the stages and thresholds of a cascade.
+    If `agreement` is given, or the manifest sets one, also tune the stages and thresholds of a cascade. `metric`
+    replaces the main metric of the output's kind, and `target` names the output if there are several.
 
     Raises:
         EnsembleError: The manifest, a model or a device is invalid or missing, or the data does not match the inputs.
     """
     ensemble = read_manifest(file, to_evaluate=True).ensemble
     requested = _requested_cascade(ensemble.spec, agreement)
-    held_out = read_held_out(ensemble, data, labels, options)
+    metric = None if metric is None else parse_metric(metric)
+    held_out = read_held_out(ensemble, data, labels, options, target)
+    _check_output(ensemble.spec, held_out.output, is_chosen=target is not None)
     prepared = prepare_planning(file, profiles, to_evaluate=True)
     uncascaded = prepared.ensemble.model_copy(update={"spec": _without_cascade(prepared.ensemble.spec)})
     prepared = replace(prepared, ensemble=uncascaded)
@@ -71,17 +82,61 @@ def run_evaluation(
     fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
     with serve_privately(prepared, plan) as server:
         result = _predict_with_members(server, held_out)
-    report = _evaluate(prepared.ensemble.spec, plan, result, held_out, requested)
+    report = _evaluate(prepared.ensemble.spec, plan, result, held_out, requested, metric)
+    if report["nanRows"]:
+        note(
+            f"warning: {report['nanRows']:,} of {report['rows'] + report['nanRows']:,} rows have a NaN result, "
+            "probably from missing input values, and are excluded from all scores"
+        )
+    is_binary = _has_undeclared_logits(ensemble.spec, held_out, result)
     emit(output, report, lambda: render_evaluation(report))
     if html is not None:
         save_html(html, render_evaluation_html(ensemble.metadata.name, report))
     if write:
+        if is_binary:
+            raise DataError(f"--write: {file} is unchanged; set the `kind` of output '{held_out.output.name}' first")
         weighted = labels is not None and write_weights(file, report)
         if requested is not None:
             if weighted:  # thresholds depend on the weights
                 spec = read_manifest(file, to_evaluate=True).ensemble.spec
-                report = _evaluate(_without_cascade(spec), plan, result, held_out, requested)
+                report = _evaluate(_without_cascade(spec), plan, result, held_out, requested, metric, reweighted=True)
             write_cascade(file, report, requested)
+
+
+def _check_output(spec: EnsembleSpec, output: TensorSpec, *, is_chosen: bool) -> None:
+    """Check that the output can be evaluated, and name it if there are others to choose from.
+
+    Raises:
+        DataError: The rule changes the output's shape, so its meaning is unknown.
+    """
+    combination = spec.combination.of(output, spec.outputs)
+    shape = combined_spec(output, combination, sum(not member.shadow for member in spec.members)).shape
+    if shape != output.shape and output.kind is not OutputKind.EMBEDDING:
+        raise DataError(
+            f"cannot evaluate output '{output.name}': rule {combination.rule} changes its shape from "
+            f"{list(output.shape)} to {list(shape)}; evaluate a copy of the manifest with another rule"
+        )
+    others = [x.name for x in spec.outputs if x.name != output.name and (x.of is None or (x.is_derived and x.rule))]
+    if others and not is_chosen:
+        note(f"evaluating output '{output.name}'; use --target for {format_names(others)}")
+
+
+def _has_undeclared_logits(spec: EnsembleSpec, held_out: HeldOutSet, result: InferenceResult) -> bool:
+    """Warn if a float output without a kind is scored as a regression on 0/1 labels; return whether it has logits."""
+    import numpy as np
+
+    output, predictions = held_out.output, result.outputs[held_out.output.name]
+    if output.kind is not None or not output.datatype.fractions or has_class_scores(spec, output):
+        return False
+    if (targets := held_out.targets(spec, predictions)) is None or not np.isin(targets, (0, 1)).all():
+        return False
+    has_logits = bool(np.nanmin(predictions) < 0 or np.nanmax(predictions) > 1)
+    kind = "Binary" if predictions[0].size == 1 else "MultiLabel"
+    note(
+        f"warning: all labels are 0 or 1, but output '{output.name}' has no `kind` and is scored as a regression; set "
+        f"`kind: {kind}` and `predictions: {'Logits' if has_logits else 'Probabilities'}` on it, or `kind: Regression`"
+    )
+    return has_logits
 
 
 def _requested_cascade(spec: EnsembleSpec, agreement: float | None) -> Cascade | None:
@@ -142,29 +197,43 @@ def _predict_with_members(server: ServedModel, held_out: HeldOutSet) -> Inferenc
             ),
         )
     if missing := result.parameters.get("members_missing"):
-        raise DataError(f"some answers are partial, so that nothing can be compared; missing: {missing}")
+        raise DataError(f"cannot evaluate partial responses; these members failed or timed out: {missing}")
     return result
 
 
 def _evaluate(
-    spec: EnsembleSpec, plan: Plan, result: InferenceResult, held_out: HeldOutSet, requested: Cascade | None
+    spec: EnsembleSpec,
+    plan: Plan,
+    result: InferenceResult,
+    held_out: HeldOutSet,
+    requested: Cascade | None,
+    metric: str | None,
+    *,
+    reweighted: bool = False,
 ) -> dict[str, Any]:
     import numpy as np
 
-    output = evaluated_output(spec)
+    output = held_out.output
+    dependents = [other for other in spec.outputs if other.of == output.name]
     combination = spec.combination.of(output, spec.outputs)
     members = [member for member in spec.members if not member.shadow]
     predictions = result.outputs[output.name]
     arrays = {"answers": predictions, "members": np.stack([result.outputs[f"{output.name}@{m.name}"] for m in members])}
-    if (targets := held_out.targets(spec, predictions.shape)) is not None:
+    if variance := next((other.name for other in dependents if other.kind is OutputKind.VARIANCE), None):
+        arrays["variances"] = result.outputs[variance]
+        arrays["memberVariances"] = np.stack([result.outputs[f"{variance}@{m.name}"] for m in members])
+    if (targets := held_out.targets(spec, predictions)) is not None:
         arrays["truth"] = match_member_spelling(targets, arrays["members"]) if output.text else targets
-        if has_class_scores(spec, output):
+        if has_class_scores(spec, output) and targets.shape == predictions.shape[:-1] and output.scores:
             check_zero_based(targets, predictions)
     if output.text:
         output, arrays = encode_text_output(output, arrays)
     costs = plan.seconds_per_row
     request: dict[str, Any] = {
         "output": output.model_dump(mode="json", by_alias=True),
+        "dependents": [other.model_dump(mode="json", by_alias=True) for other in dependents],
+        "metric": metric,
+        "reweighted": reweighted,
         "combination": combination.model_dump(mode="json", by_alias=True),
         "members": [
             {"name": m.name, "weight": m.weight, "seconds": costs[m.name]} | _batch_costs(plan, m.name) for m in members
@@ -179,7 +248,7 @@ def _evaluate(
         (report,) = run_runtime_command("evaluate", document=request | {"arrays": str(file)})
     if "cascade" in report and (error := _cascade_error(spec, Cascade(same_answer=SameAnswer.ALWAYS))):
         report["cascade"]["refused"] = error
-    return {"output": output.name, **report}
+    return {"output": output.name, **({"kind": output.kind.value} if output.kind else {}), **report}
 
 
 def _batch_costs(plan: Plan, member: str) -> dict[str, Any]:
@@ -199,17 +268,23 @@ def write_weights(file: Path, report: Mapping[str, Any]) -> bool:
         DataError: The manifest cannot be edited or written; it is unchanged.
     """
     if not has_better_weights(report):
-        note(f"{file} stays as it is: no weights do better beyond chance")
+        reason = report.get("subsetsSkipped") or report.get("weightsSkipped") or "no weights are significantly better"
+        note(f"{file} is unchanged: {reason}")
         return False
     fitted = report["weights"]
     divisor = math.gcd(*fitted["members"].values())
     weights = {name: count // divisor for name, count in fitted["members"].items()}
     old, encoding = read_text(file)
-    text = set_weights(old, weights, fitted["rule"], report["rows"])
+    listed = ", ".join(f"{name} {weight}" for name, weight in weights.items())
+    before = read_manifest(file, to_evaluate=True).ensemble.spec
+    output = next(output for output in before.outputs if output.name == report["output"])
+    is_weighted = rule_traits(before.combination.of(output, before.outputs).rule).weighted
+    if output.rule is not None and not is_weighted:
+        raise DataError(f"{file}: set `rule: {fitted['rule']}` on output '{output.name}', and the weights {listed}")
+    text = set_weights(old, weights, None if is_weighted else fitted["rule"], report["rows"])
     spec = _parse_edited(text, file)
     if spec is None or any(m.weight != weights.get(m.name, m.weight) for m in spec.members):
-        listed = ", ".join(f"{name} {weight}" for name, weight in weights.items())
-        raise DataError(f"{file}: written in a way that cannot be edited; set the weights yourself: {listed}")
+        raise DataError(f"{file}: cannot edit this YAML automatically; set the weights by hand: {listed}")
     replace_content(file, text.encode(encoding))
     note(f"wrote the weights to {file}")
     return True
@@ -223,11 +298,11 @@ def write_cascade(file: Path, report: Mapping[str, Any], requested: Cascade) -> 
     """
     tuned = report.get("wanted")
     if tuned is None:
-        raise DataError("a cascade takes two members or more; the manifest stays as it is")
+        raise DataError(f"cannot fit a cascade: {report.get('subsetsSkipped', 'it needs two or more members')}")
     if "rowsNeeded" in tuned:
         raise DataError(
-            f"{report['rows']:,} rows are too few to promise an agreement of {tuned['agreement']:g}; "
-            f"send at least {tuned['rowsNeeded']:,}, or ask for less"
+            f"{report['rows']:,} rows are too few to establish an agreement of {tuned['agreement']:g}; "
+            f"use at least {tuned['rowsNeeded']:,}, or lower the agreement"
         )
     cascade = _with_tuned_fields(requested, tuned)
     old, encoding = read_text(file)
@@ -236,7 +311,7 @@ def write_cascade(file: Path, report: Mapping[str, Any], requested: Cascade) -> 
     written = spec.combination.cascade if spec else None
     if written is None or written.model_dump() != cascade.model_dump():
         fields = to_flow_yaml(cascade.model_dump(mode="json", by_alias=True, exclude_defaults=True))
-        raise DataError(f"{file}: written in a way that cannot be edited; set the cascade yourself: {fields}")
+        raise DataError(f"{file}: cannot edit this YAML automatically; set the cascade by hand: {fields}")
     replace_content(file, text.encode(encoding))
     note(f"wrote the cascade to {file}")
 

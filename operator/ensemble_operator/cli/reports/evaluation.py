@@ -2,301 +2,329 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.output import format_number, titled_table
-from ensemble_operator.planner.page_parts import html_page, svg
+from ensemble_operator.planner.page_parts import ACCENT, MUTED, PRIMARY, SECONDARY, chart, figures, html_page, table
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.axis import Axis
     from rich.console import RenderableType
 
+Report = Mapping[str, Any]
+Table = tuple[str, list[str], list[list[str]]]
+"""The title, the column headers and the rows."""
 
-_TITLES = {
-    "accuracy": "Accuracy",
-    "agreement": "Agreement with the whole ensemble",
-    "rootMeanSquaredError": "Root mean squared error",
-    "distance": "Distance to the whole ensemble",
+
+class _Display(NamedTuple):
+    title: str
+    higher_is_better: bool
+    is_percentage: bool = False
+
+
+_METRICS = {
+    "accuracy": _Display("accuracy", True, True),
+    "auc": _Display("AUC", True),
+    "logLoss": _Display("log loss", False),
+    "brierScore": _Display("Brier score", False),
+    "f1Micro": _Display("micro F1", True),
+    "f1Macro": _Display("macro F1", True),
+    "meanAveragePrecision": _Display("mAP", True),
+    "meanAveragePrecision50": _Display("mAP50", True),
+    "rootMeanSquaredError": _Display("RMSE", False),
+    "meanAbsoluteError": _Display("MAE", False),
+    "negativeLogLikelihood": _Display("NLL", False),
+    "pinballLoss": _Display("pinball loss", False),
+    "dice": _Display("Dice", True),
+    "iou": _Display("IoU", True),
+    "calibrationError": _Display("calibration error", False, True),
+    "agreement": _Display("agreement", True, True),
+    "distance": _Display("RMS distance", False),
+    "cosineSimilarity": _Display("cosine similarity", True),
+    "similarityCorrelation": _Display("similarity correlation", True),
 }
-_RATIO_MEASURES = ("accuracy", "agreement")
 _MAX_SUBSETS = 12
-
-_WIDTH, _BAR_HEIGHT, _LEFT_MARGIN = 640, 26, 150
-_RIGHT_MARGIN = 48
-"""Space for the label of the last point."""
-
-
-def _measure_title(report: Mapping[str, Any]) -> str:
-    """Return the display name of the evaluation metric."""
-    return _TITLES[report["measure"]]
+_MAX_NAME_LENGTH = 18
+_MAX_CASCADE_COST = 0.95
+"""An exact cascade is mentioned if it needs less than this share of the device time."""
 
 
-def _format_score(report: Mapping[str, Any], value: float) -> str:
-    """Format a score as a percentage or an error value."""
-    return f"{value:.1%}" if report["measure"] in _RATIO_MEASURES else format_number(value)
+def parse_metric(text: str) -> str:
+    """Return the JSON name of a metric that is given by that name or by its title, in any case.
+
+    Raises:
+        DataError: There is no such metric.
+    """
+    known = {"f1": "f1Micro", "pinball": "pinballLoss"}
+    known |= {x.lower().replace(" ", ""): name for name, shown in _METRICS.items() for x in (name, shown.title)}
+    if (name := known.get(re.sub(r"[\W_]", "", text.lower()))) is None:
+        raise DataError(f"--metric: got '{text}', expected one of {', '.join(_METRICS)}")
+    return name
 
 
-def render_evaluation(report: Mapping[str, Any]) -> RenderableType:
-    """Render the members' scores, the Pareto frontier, the cascades and the conclusions."""
-    from rich.console import Group
-
-    parts: list[RenderableType] = [_members_table(report)]
-    if "frontier" in report:
-        parts.append(_frontier_table(report))
-    if report.get("cascades"):
-        parts.append(_cascades_table(report))
-    parts += _conclusions(report)
-    return Group(*parts)
+def _display(name: str) -> _Display:
+    return _METRICS.get(name) or _Display(f"coverage of {name.removeprefix('coverage')}% interval", True, True)
 
 
-def _conclusions(report: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the conclusions of an evaluation, one sentence each."""
-    if "rows" in report["disagreement"]:
-        yield f"All members agree on {1 - report['disagreement']['rows']:.1%} of the rows."
-    if (cascade := report.get("cascade")) is not None and report["ensemble"]["secondsPerRow"]:
-        share = cascade["secondsPerRow"] / report["ensemble"]["secondsPerRow"]
-        yield (
-            f"In a cascade a row would need {cascade['membersPerRow']:.1f} of {len(report['members'])} members and "
-            f"{share:.0%} of the device time, and get the same class (combination.cascade: {{sameAnswer: Always}})."
-        )
-        if "refused" in cascade:
-            yield f"As the manifest is, it can have no cascade: {cascade['refused']}."
-    if (requested := report.get("wanted")) is not None:
-        yield _describe_requested_cascade(requested, report)
-    if subset := _cheapest_equivalent_subset(report):
-        yield f"{subset[0]}: as right, within chance, and {subset[1]:.0%} cheaper than all members."
-    if (weights := report.get("weights")) is not None:
-        if has_better_weights(report):
-            chosen = ", ".join(f"{name} {count}" for name, count in weights["members"].items())
-            yield (
-                f"Weights {chosen} with rule {weights['rule']}: {_format_score(report, weights['score'])} on rows "
-                "that had no say in them; --write puts them into the manifest."
-            )
-        else:
-            yield "No weights do better than the present ones beyond chance."
+def _title(report: Report) -> str:
+    return _display(report["measure"]).title
 
 
-def _describe_requested_cascade(requested: Mapping[str, Any], report: Mapping[str, Any]) -> str:
-    """Describe the cascade that was tuned for the requested agreement."""
-    if "rowsNeeded" in requested:
-        return (
-            f"{report['rows']:,} rows are too few to promise an agreement of {requested['agreement']:g}: "
-            f"it takes {requested['rowsNeeded']:,}."
-        )
-    stages = ", then ".join(" + ".join(stage) for stage in requested["stages"])
-    accuracy = ", and no more wrong answers than chance explains," if requested["keepsAccuracy"] else ""
-    return (
-        f"With an agreement of {requested['agreement']:g}{accuracy} a row needs {requested['membersPerRow']:.1f} of "
-        f"{len(report['members'])} members: {stages}, by thresholds of the {requested['thresholdsOf'].lower()}; "
-        "--write puts that into the manifest."
-    )
+def _capitalize(text: str) -> str:
+    return text if text.startswith("mAP") else text[0].upper() + text[1:]
 
 
-def has_better_weights(report: Mapping[str, Any]) -> bool:
+def _format(name: str, value: float) -> str:
+    shown = _display(name)
+    if shown.is_percentage:
+        return f"{value:.1%}"
+    return f"{value:.3f}" if shown.higher_is_better or 0.1 <= abs(value) < 10 else format_number(value)
+
+
+def _format_variant(report: Report, variant: Report | None) -> str:
+    """Format the score of a changed ensemble, with a mark if the change is not significant."""
+    return "" if variant is None else _format(report["measure"], variant["score"]) + " ~" * variant["withinChance"]
+
+
+def _scores(report: Report, entry: Report) -> dict[str, float]:
+    """Return all metrics of the ensemble or a member, the main one first."""
+    calibration = {"calibrationError": entry["calibrationError"]} if "calibrationError" in entry else {}
+    return {report["measure"]: entry["score"], **entry.get("metrics", {}), **calibration}
+
+
+def has_better_weights(report: Report) -> bool:
     """Return whether the fitted weights are significantly better than the manifest's."""
     weights = report.get("weights")
     if weights is None or weights["withinChance"]:
         return False
     gain = weights["score"] - report["ensemble"]["score"]
-    return bool(gain > 0 if report["measure"] in _RATIO_MEASURES else gain < 0)
+    return bool(gain > 0 if _display(report["measure"]).higher_is_better else gain < 0)
 
 
-def _cheapest_equivalent_subset(report: Mapping[str, Any]) -> tuple[str, float] | None:
-    """Return the cheapest subset that is not significantly worse, and the fraction of cost saved."""
-    whole = report["ensemble"]["secondsPerRow"]
-    for subset in report.get("frontier", ()) if report["labelled"] and whole else ():
-        if subset["withinChance"] and len(subset["members"]) < len(report["members"]):
-            return " + ".join(subset["members"]), 1 - subset["secondsPerRow"] / whole
-    return None
+def render_evaluation(report: Report) -> RenderableType:
+    """Render the members' scores, the Pareto frontier, the cascades and the conclusions."""
+    from rich.console import Group
+
+    tables = [_members_table(report), _frontier_table(report), _cascades_table(report)]
+    shown = (titled_table(*parts) for parts in tables if parts[2])
+    return Group(*shown, _describe_result(report), *_conclusions(report))
 
 
-def _members_table(report: Mapping[str, Any]) -> RenderableType:
-    calibrated = "calibrationError" in report["ensemble"]
-    columns = ["", report["measure"] if report["measure"] in _RATIO_MEASURES else "error", "without it"]
-    columns += (["calibration error"] if calibrated else []) + ["µs a row"]
+def _describe_result(report: Report) -> str:
+    """Compare the ensemble with its best member."""
+    name, rows = report["measure"], f"{report['rows']:,} rows of output '{report['output']}'"
+    best = (max if _display(name).higher_is_better else min)(report["members"], key=lambda member: member["score"])
+    own = _format(name, best["score"])
+    if not report["labelled"]:
+        return f"Member {best['name']} is closest to the ensemble on {rows} ({_title(report)} {own}; no labels)."
+    whole = _format(name, report["ensemble"]["score"])
+    return f"The ensemble's {_title(report)} is {whole} on {rows}; the best member, {best['name']}, has {own}."
+
+
+def _conclusions(report: Report) -> Iterator[str]:
+    """Yield the conclusions of an evaluation, one paragraph each."""
+    if report.get("nanRows"):
+        yield f"Rows with a NaN result are excluded from all scores: {report['nanRows']:,}."
+    if has_better_weights(report):
+        weights = report["weights"]
+        chosen = ", ".join(f"{name} {count}" for name, count in weights["members"].items())
+        yield (
+            f"The weights {chosen} with rule {weights['rule']} reach a cross-validated {_title(report)} of "
+            f"{_format(report['measure'], weights['score'])}; --write stores them in the manifest."
+        )
+    elif report.get("weights"):
+        yield "The fitted weights are not significantly better than the current ones."
+    if "weightsSkipped" in report:
+        yield f"No weights were fitted: {report['weightsSkipped']}."
+    if "subsetsSkipped" in report:
+        yield f"No subsets or weights were evaluated: {report['subsetsSkipped']}."
+    whole, count = report["ensemble"]["secondsPerRow"], len(report["members"])
+    equal = (s for s in report.get("frontier", ()) if s["withinChance"] and len(s["members"]) < count)
+    if report["labelled"] and whole and (subset := next(equal, None)):
+        yield (
+            f"Using only {' + '.join(subset['members'])} saves {1 - subset['secondsPerRow'] / whole:.0%} of the "
+            f"device time, with no significant change in {_title(report)}."
+        )
+    if "rows" in report["disagreement"] and report["measure"] not in ("dice", "iou"):
+        yield f"All members agree on {1 - report['disagreement']['rows']:.1%} of the rows."
+    yield from _describe_cascades(report)
+    if "frontier" in report and count > 1:
+        yield "A score marked ~ is within two standard errors of the full ensemble's."
+
+
+def _describe_cascades(report: Report) -> Iterator[str]:
+    whole, count = report["ensemble"]["secondsPerRow"], len(report["members"])
+    if (cascade := report.get("cascade")) is not None and cascade["secondsPerRow"] < _MAX_CASCADE_COST * whole:
+        yield (
+            f"An exact cascade (combination.cascade: {{sameAnswer: Always}}) would run {cascade['membersPerRow']:.1f} "
+            f"of {count} members per row and use {cascade['secondsPerRow'] / whole:.0%} of the device time."
+        )
+        if "refused" in cascade:
+            yield f"This manifest does not allow a cascade: {cascade['refused']}."
+    if (wanted := report.get("wanted")) is None:
+        return
+    if "rowsNeeded" in wanted:
+        yield f"An agreement of {wanted['agreement']:g} needs {wanted['rowsNeeded']:,} rows, not {report['rows']:,}."
+        return
+    stages = ", then ".join(" + ".join(stage) for stage in wanted["stages"])
+    accuracy = " and no significant loss of accuracy" if wanted["keepsAccuracy"] else ""
+    yield (
+        f"A cascade with an agreement of {wanted['agreement']:g}{accuracy} runs {wanted['membersPerRow']:.1f} of "
+        f"{count} members per row: {stages}, with {wanted['thresholdsOf'].lower()} thresholds; --write stores it."
+    )
+
+
+def _members_table(report: Report) -> Table:
+    names = list(_scores(report, report["ensemble"]))
+    columns = ["model", *(_display(name).title for name in names), f"{_title(report)} without it", "µs per row"]
     rows = []
     for entry in ({"name": "ensemble"} | report["ensemble"], *report["members"]):
-        row = [
-            entry["name"],
-            _format_score(report, entry["score"]),
-            _format_leave_one_out(report, entry.get("without")),
-        ]
-        if calibrated:
-            row.append(f"{entry['calibrationError']:.1%}" if "calibrationError" in entry else "")
-        rows.append([*row, format_number(entry["secondsPerRow"] * 1e6)])
-    return titled_table(f"{_measure_title(report)} on {report['rows']:,} rows", columns, rows)
-
-
-def _format_leave_one_out(report: Mapping[str, Any], other: Mapping[str, Any] | None) -> str:
-    if other is None:
-        return ""
-    return _format_score(report, other["score"]) + (" (chance)" if other["withinChance"] else "")
-
-
-def _frontier_table(report: Mapping[str, Any]) -> RenderableType:
-    shown: Sequence[Mapping[str, Any]] = report["frontier"][-_MAX_SUBSETS:]
-    whole = report["ensemble"]["secondsPerRow"] or 1.0
-    rows = [
-        [" + ".join(s["members"]), _format_score(report, s["score"]), f"{s['secondsPerRow'] / whole:.0%}"]
-        for s in shown
-    ]
-    return titled_table(
-        "The best for their cost",
-        ["members", report["measure"] if report["measure"] in _RATIO_MEASURES else "error", "cost"],
+        scores, without = _scores(report, entry), _format_variant(report, entry.get("without"))
+        cells = (_format(name, scores[name]) if name in scores else "" for name in names)
+        rows.append([entry["name"], *cells, without, format_number(entry["secondsPerRow"] * 1e6)])
+    return (
+        f"Scores on {report['rows']:,} rows" + ("" if report["labelled"] else ", against the ensemble"),
+        columns,
         rows,
     )
 
 
-def _cascades_table(report: Mapping[str, Any]) -> RenderableType:
-    whole = report["ensemble"]["secondsPerRow"] or 1.0
+def _format_cost(report: Report, entry: Report) -> str:
+    return f"{entry['secondsPerRow'] / (report['ensemble']['secondsPerRow'] or 1.0):.0%}"
+
+
+def _frontier_table(report: Report) -> Table:
+    subsets = report.get("frontier", ())[-_MAX_SUBSETS:]
+    rows = [[" + ".join(s["members"]), _format_variant(report, s), _format_cost(report, s)] for s in subsets]
+    return "Best subsets for their cost (Pareto frontier)", ["members", _title(report), "device time"], rows
+
+
+def _cascades_table(report: Report) -> Table:
     rows = [
         [
             f"{cascade['agreement']:g}",
             f"{cascade['membersPerRow']:.1f} of {len(report['members'])}",
-            f"{cascade['secondsPerRow'] / whole:.0%}",
-            _format_score(report, cascade["score"]) + (" (chance)" if cascade["withinChance"] else ""),
+            _format_cost(report, cascade),
+            _format_variant(report, cascade),
             cascade["thresholdsOf"].lower(),
         ]
-        for cascade in report["cascades"]
+        for cascade in report.get("cascades", ())
     ]
-    headers = ["agreement", "members a row", "cost", report["measure"], "thresholds of"]
-    return titled_table("Cascades that keep an agreement with the whole ensemble", headers, rows)
+    columns = ["target", "members per row", "device time", _title(report), "confidence"]
+    return "Cascades by target agreement with the full ensemble", columns, rows
 
 
-def render_evaluation_html(name: str, report: Mapping[str, Any]) -> str:
+def render_evaluation_html(name: str, report: Report) -> str:
     """Render an evaluation as HTML."""
-    sections = [("Members", _scores_chart(report))]
-    if len(report.get("frontier", ())) > 1:
-        sections.append(("What more members bring for their cost", _frontier_chart(report)))
+    scores = _scores(report, report["ensemble"]) if report["labelled"] else {}
+    summary = figures((_capitalize(_display(key).title), _format(key, value), "") for key, value in scores.items())
+    conclusions = "".join(f"<p>{escape(sentence)}</p>" for sentence in _conclusions(report))
+    sections = [
+        ("Summary", summary + conclusions),
+        ("Members", _scores_chart(report) + _to_html(_members_table(report))),
+    ]
+    if report.get("frontier"):
+        tables = "".join(_to_html(parts) for parts in (_frontier_table(report), _cascades_table(report)) if parts[2])
+        sections.append((f"{_capitalize(_title(report))} by cost", frontier_chart(report) + tables))
     if "calibration" in report["ensemble"]:
         sections.append(("Calibration", _calibration_chart(report["ensemble"]["calibration"])))
     if len(report["members"]) > 1:
-        sections.append((_disagreement_title(report), _disagreement_matrix(report)))
-    intro = f"{_measure_title(report)}, output {report['output']}, {report['rows']:,} rows"
-    return html_page(name, intro, sections, _conclusions(report), _STYLE)
+        sections.append(("Disagreement between members", _disagreement_matrix(report)))
+    return html_page(f"Evaluation of {name}", _describe_result(report), sections)
 
 
-def _scores_chart(report: Mapping[str, Any]) -> str:
-    """Plot a bar for the ensemble and each member, with a mark at the leave-one-out score."""
-    entries = [{"name": "ensemble"} | report["ensemble"], *report["members"]]
-    values = [value for e in entries for value in (e["score"], e.get("without", e)["score"])]
-    least, most = _axis_range(values, is_ratio=report["measure"] in _RATIO_MEASURES)
-
-    def at(value: float) -> float:
-        return _LEFT_MARGIN + (_WIDTH - _LEFT_MARGIN - 70) * (value - least) / (most - least)
-
-    parts = []
-    for i, entry in enumerate(entries):
-        top, end = i * _BAR_HEIGHT, at(entry["score"])
-        kind = "whole" if i == 0 else "member"
-        parts.append(
-            f'<text x="{_LEFT_MARGIN - 8}" y="{top + 17}" text-anchor="end">{escape(_truncate(entry["name"]))}</text>'
-            f'<rect class="{kind}" x="{_LEFT_MARGIN}" y="{top + 4}" width="{max(end - _LEFT_MARGIN, 1):.1f}" '
-            f'height="{_BAR_HEIGHT - 8}"/>'
-            f'<text x="{end + 6:.1f}" y="{top + 17}">{_format_score(report, entry["score"])}</text>'
-        )
-        if "without" in entry:
-            x = at(entry["without"]["score"])
-            parts.append(
-                f'<line class="without" x1="{x:.1f}" y1="{top + 1}" x2="{x:.1f}" y2="{top + _BAR_HEIGHT - 1}"/>'
-            )
-    legend = "<p>A line marks the ensemble without the member.</p>" if len(entries) > 2 else ""
-    return svg(_WIDTH, len(entries) * _BAR_HEIGHT + 4, parts, "Scores of the ensemble and its members") + legend
+def _to_html(parts: Table) -> str:
+    title, columns, rows = parts
+    return table(columns, ([escape(cell) for cell in row] for row in rows), title)
 
 
-def _frontier_chart(report: Mapping[str, Any]) -> str:
-    subsets, cascades, whole = report["frontier"], report.get("cascades", ()), report["ensemble"]
-    least, most = _axis_range(
-        [s["score"] for s in (*subsets, *cascades, whole)], is_ratio=report["measure"] in _RATIO_MEASURES
+def _label_score_axis(report: Report, axis: Axis) -> None:
+    from matplotlib.ticker import MaxNLocator
+
+    shown = _display(report["measure"])
+    unit = " (%)" if shown.is_percentage else ""
+    axis.set_label_text(
+        f"{_capitalize(shown.title)}{unit}, {'higher' if shown.higher_is_better else 'lower'} is better"
     )
-    max_cost = max(s["secondsPerRow"] for s in (*subsets, *cascades, whole)) or 1.0
-    height, left = 240, 60
+    axis.set_major_locator(MaxNLocator(4, steps=[1, 2, 5, 10]))
+    axis.set_major_formatter(lambda value, _: f"{value * (100 if shown.is_percentage else 1):,.6g}")
 
-    def position(one: Mapping[str, Any]) -> tuple[float, float]:
-        return (
-            left + (_WIDTH - left - _RIGHT_MARGIN) * one["secondsPerRow"] / max_cost,
-            height - 30 - (height - 50) * (one["score"] - least) / (most - least),
-        )
 
-    points = [position(s) for s in subsets]
-    parts = [f'<polyline points="{" ".join(f"{x:.1f},{y:.1f}" for x, y in points)}"/>']
-    for number, (x, y) in enumerate(points, start=1):
-        parts.append(f'<circle cx="{x:.1f}" cy="{y:.1f}" r="4"/>')
-        parts.append(f'<text x="{x:.1f}" y="{y - 8:.1f}" text-anchor="middle">{number}</text>')
-    labelled = [("whole", "all", whole), *(("cascade", f"{cascade['agreement']:g}", cascade) for cascade in cascades)]
-    for kind, label, one in labelled:
-        x, y = position(one)
-        parts.append(f'<circle class="{kind}" cx="{x:.1f}" cy="{y:.1f}" r="4"/>')
-        parts.append(f'<text x="{x + 8:.1f}" y="{y + 12:.1f}">{label}</text>')
-    parts.append(
-        f'<text x="0" y="24">{_format_score(report, most)}</text>'
-        f'<text x="0" y="{height - 30}">{_format_score(report, least)}</text>'
-    )
-    parts.append(
-        f'<text x="{_WIDTH}" y="{height - 6}" text-anchor="end">{max_cost * 1e6:.3g} µs of a device a row</text>'
-    )
-    rows = "".join(
-        f"<tr><td>{i + 1}</td><th>{escape(' + '.join(s['members']))}</th><td>{_format_score(report, s['score'])}</td>"
-        f"<td>{s['secondsPerRow'] * 1e6:.3g}</td></tr>"
-        for i, s in enumerate(subsets)
-    )
-    headers = f"<tr><th></th><th>members</th><th>{escape(report['measure'])}</th><th>µs a row</th></tr>"
-    legend = "<p>In the other colour: cascades, by their agreement with the whole ensemble.</p>" if cascades else ""
-    return svg(_WIDTH, height, parts, "Score against cost") + legend + f"<table>{headers}{rows}</table>"
+def _scores_chart(report: Report) -> str:
+    """Plot the score of each member alone, and of the ensemble without it."""
+    members = report["members"]
+
+    def draw(axes: Axes) -> None:
+        axes.axvline(report["ensemble"]["score"], color=MUTED, linestyle="--", label="full ensemble")
+        axes.plot([m["score"] for m in members], range(len(members)), "o", color=PRIMARY, ms=8, label="member alone")
+        if without := [m["without"]["score"] for m in members if "without" in m]:
+            axes.plot(without, range(len(without)), "x", color=ACCENT, ms=8, mew=2, label="ensemble without it")
+        axes.set_yticks(range(len(members)), [_truncate(member["name"]) for member in members])
+        axes.set_ylim(len(members) - 0.5, -0.5)
+        _label_score_axis(report, axes.xaxis)
+
+    return chart("Scores of the ensemble and its members", draw, (400, 105 + 24 * len(members)))
+
+
+def frontier_chart(report: Report) -> str:
+    """Plot the scores of the best subsets and of the cascades against their device time."""
+    whole = report["ensemble"]
+
+    def draw(axes: Axes) -> None:
+        for entries, marker, colour, label in (
+            (report["frontier"], "o-", PRIMARY, "best subsets"),
+            (report.get("cascades"), "^", ACCENT, "cascades"),
+            ([whole], "D", MUTED, "full ensemble"),
+        ):
+            if entries:
+                costs = [100 * entry["secondsPerRow"] / (whole["secondsPerRow"] or 1.0) for entry in entries]
+                axes.plot(costs, [entry["score"] for entry in entries], marker, color=colour, label=label)
+        axes.set_xlabel("Device time (% of the full ensemble)")
+        axes.set_xlim(left=0)
+        _label_score_axis(report, axes.yaxis)
+
+    return chart("Score by device time", draw, (400, 320))
 
 
 def _calibration_chart(bins: Sequence[Sequence[float]]) -> str:
-    size, edge = 260, 34
+    def draw(axes: Axes) -> None:
+        confidence, accuracy, shares = ([100 * value for value in column] for column in zip(*bins, strict=True))
+        axes.plot((0, 100), (0, 100), "--", color=MUTED, label="perfect calibration")
+        sizes = [20 + 3 * share for share in shares]
+        axes.scatter(confidence, accuracy, sizes, SECONDARY, edgecolors=PRIMARY, clip_on=False, label="ensemble")
+        axes.set(xlabel="Confidence (%)", ylabel="Accuracy (%)")
 
-    def at(value: float) -> float:
-        return edge + (size - edge - 10) * value
-
-    parts = [f'<line class="even" x1="{at(0)}" y1="{size - at(0)}" x2="{at(1)}" y2="{size - at(1)}"/>']
-    parts += [
-        f'<circle cx="{at(confidence):.1f}" cy="{size - at(accuracy):.1f}" r="{3 + 9 * share**0.5:.1f}"/>'
-        for confidence, accuracy, share in bins
-    ]
-    parts.append(f'<text x="{size}" y="{size - 4}" text-anchor="end">confidence 0 to 100 %</text>')
-    parts.append('<text x="0" y="12">right</text>')
-    caption = (
-        "<p>On the line, answers of 80 % confidence are right in 80 of 100 cases; below it they promise too much.</p>"
-    )
-    return svg(size, size, parts, "Share of right answers against confidence", width=size) + caption
+    caption = "<p>Larger points hold more rows. Points below the line are overconfident.</p>"
+    return chart("Accuracy by confidence", draw, (400, 300)) + caption
 
 
-def _disagreement_title(report: Mapping[str, Any]) -> str:
-    return "How often members disagree" if "rows" in report["disagreement"] else "How far members are apart"
-
-
-def _disagreement_matrix(report: Mapping[str, Any]) -> str:
+def _disagreement_matrix(report: Report) -> str:
     """Render pairwise disagreement as a table, darker for higher values."""
-    names, pairs = [member["name"] for member in report["members"]], report["disagreement"]["pairs"]
-    most = max((value for row in pairs for value in row), default=0.0) or 1.0
-    is_ratio = "rows" in report["disagreement"]
-    body = ""
-    for name, row in zip(names, pairs, strict=True):
-        cells = "".join(
-            f'<td style="background:rgba(40,90,160,{0.35 * value / most:.2f})">'
-            f"{'' if other == name else f'{value:.1%}' if is_ratio else f'{value:.3g}'}</td>"
-            for other, value in zip(names, row, strict=True)
-        )
-        body += f"<tr><th>{escape(name)}</th>{cells}</tr>"
-    headers = "".join(f"<th>{escape(_truncate(name))}</th>" for name in names)
-    return f'<div class="wide"><table><tr><th></th>{headers}</tr>{body}</table></div>'
-
-
-def _axis_range(values: Sequence[float], *, is_ratio: bool) -> tuple[float, float]:
-    """Return an axis range that makes small differences in ratios visible; error axes start at 0."""
-    least, most = min(values), max(values)
-    begin = max(0.0, least - 0.5 * (most - least) - 0.01) if is_ratio else 0.0
-    return begin, max(most, begin + 1e-9)
+    names, found = [member["name"] for member in report["members"]], report["disagreement"]
+    measure = found.get("measure", "agreement")
+    most = max(max(row) for row in found["pairs"]) or 1.0
+    lines = [
+        [
+            escape(name),
+            *(
+                f'<div style="padding:0 .4rem;background:rgba(40,90,160,{0.4 * value / most:.2f})">'
+                f"{'' if other == name else _format(measure, value)}</div>"
+                for other, value in zip(names, row, strict=True)
+            ),
+        ]
+        for name, row in zip(names, found["pairs"], strict=True)
+    ]
+    shown = _display(measure)
+    caption = f"1 − {shown.title}" if shown.higher_is_better else shown.title
+    return table(["member", *map(_truncate, names)], lines, f"{caption}, for each pair")
 
 
 def _truncate(name: str) -> str:
-    return name if len(name) <= 20 else f"{name[:19]}…"
-
-
-_STYLE = """
-.cascade{fill:var(--mark)}.whole{fill:var(--fill)}.member{fill:var(--second)}.without{stroke:var(--mark);stroke-width:3}.even{stroke:var(--soft)}
-"""
+    """Shorten a name in the middle, because names of folds differ at the end."""
+    half = _MAX_NAME_LENGTH // 2
+    return name if len(name) <= _MAX_NAME_LENGTH else f"{name[: half - 1]}…{name[-half:]}"
