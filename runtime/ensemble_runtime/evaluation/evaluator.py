@@ -30,7 +30,7 @@ from ensemble_runtime.members.postprocess import softmax
 from ensemble_runtime.util.tables import DataError
 
 _BOX_WORK = 100
-"""How much longer fusing and scoring takes per value for boxes than for class scores, as an order of magnitude."""
+"""The rough factor by which a value of a box takes longer to combine and score than a class score."""
 _MAX_MISMATCH = 0.01
 """The share of recombined values that may differ from the served ones, because rounding breaks ties differently."""
 _AGREEMENTS = (0.999, 0.995, 0.99, 0.98, 0.95)

@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 import pytest
-from ensemble_runtime.combine.outputs import combine_outputs
 from hypothesis import given
 from hypothesis import strategies as st
 from sklearn import metrics as sk
 
+from ensemble_runtime.combine.outputs import combine_outputs
 from ensemble_runtime.config import Combination, Datatype, Predictions, Rule, TensorSpec
 from ensemble_runtime.evaluation.evaluator import EvaluationRequest, evaluate
 from ensemble_runtime.evaluation.metrics import Metric, auc, calibration
