@@ -108,8 +108,8 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
     ({"objective": {"goal": "FewestDevices", "p99Ms": 5}}, "spec.objective.rate", "goal FewestDevices needs it"),
     ({"objective": {"goal": "LowestCost"}}, "spec.objective.rate", "goal LowestCost needs it"),
     ({"objective": {"goal": "Goodput"}}, "spec.objective.p99Ms", "goal Goodput needs it"),
-    ({"objective": {"rate": 5}}, "spec.objective.rate", "makes no use of it"),
-    ({"objective": {"goal": "Latency", "rate": 5, "p99Ms": 5}}, "spec.objective.p99Ms", "makes no use of it"),
+    ({"objective": {"rate": 5}}, "spec.objective.rate", "does not use it"),
+    ({"objective": {"goal": "Latency", "rate": 5, "p99Ms": 5}}, "spec.objective.p99Ms", "does not use it"),
     ({"outputs": [{"name": "y", "datatype": "FP32", "shape": [0]}]}, "spec.outputs[0].shape", "holds nothing"),
     ({"members": members(partition={"objective": "Memory"})}, "spec.members[0].partition.latencyMs", "Memory needs it"),
     (
@@ -125,7 +125,7 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
         "spec.members[0].partition",
         "only ONNX",
     ),
-    ({"members": model(format="Tokenizer")}, "spec.members[0].model.format", "predicts nothing; it belongs into"),
+    ({"members": model(format="Tokenizer")}, "spec.members[0].model.format", "move it to `prepare`"),
     ({"members": prepared(format="TorchExport")}, "spec.members[0].prepare.format", "expected ONNX or Tokenizer"),
     ({"members": prepared(sha256=None)}, "spec.members[0].prepare", "needs the digests of both files"),
     (

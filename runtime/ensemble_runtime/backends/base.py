@@ -28,7 +28,7 @@ SumTerms = tuple[tuple[int, float], ...]
 UncheckedModel = Callable[[Sequence[Array]], list[tuple[str | None, Any]]]
 """Maps one array per input, in the file's order, to the model's raw outputs and their names."""
 
-NOT_A_MODEL = "no model; expected ONNX, torch.export or TorchScript"
+NOT_A_MODEL = "not a model; expected ONNX, torch.export or TorchScript"
 """The error message for a file in no recognized format."""
 
 _DTYPES = {datatype: np.dtype(datatype.numpy) for datatype in Datatype}
@@ -186,7 +186,7 @@ def cast_output(array: Array, spec: TensorSpec) -> Array:
     if not np.can_cast(array.dtype, wanted, "same_kind"):
         found = "text" if array.dtype.kind == "O" else array.dtype.name
         raise ModelInvalidError(
-            f"output '{spec.name}': the model gives {found}, the manifest says {spec.datatype.value}; "
+            f"output '{spec.name}': the model returns {found}, the manifest says {spec.datatype.value}; "
             f"change its `datatype`, or name another output in the member's `outputs`"
         )
     return array.astype(wanted)
@@ -200,8 +200,8 @@ def _encode_texts(array: NDArray[Any], spec: TensorSpec) -> NDArray[Any]:
     """
     if array.dtype.kind not in "OSU":
         raise ModelInvalidError(
-            f"output '{spec.name}': the model gives {array.dtype.name}, the manifest says {spec.datatype}; change its "
-            "`datatype`, or name another output in the member's `outputs`"
+            f"output '{spec.name}': the model returns {array.dtype.name}, the manifest says {spec.datatype}; change "
+            "its `datatype`, or name another output in the member's `outputs`"
         )
     texts = [text if isinstance(text, bytes) else str(text).encode() for text in array.ravel().tolist()]
     if (longest := max(map(len, texts), default=0)) > spec.itemsize:
@@ -300,8 +300,8 @@ def _match_remaining(
 def _warn_matched_by_elimination(field: str, manifest_name: str, model_name: str) -> None:
     """Warn, once per process, that two tensors were paired only because no others remained."""
     logger.warning(
-        "'%s' of the model stands for the manifest's '%s', since all others match by name; if that is something else, "
-        "say which is which in the member's `%s`",
+        "the model's '%s' is matched to the manifest's '%s', because all others match by name; if that is wrong, map "
+        "the names in the member's `%s`",
         *(model_name, manifest_name, field),
     )
 
@@ -313,7 +313,7 @@ def _mismatch_error(field: str, found: Sequence[str | None], specs: Sequence[Ten
     example = f"{field}: {{{specs[-1].name}: {found[-1] or len(found) - 1}}}"
     return ModelInvalidError(
         f"{counts}; the model's are {_format_model_names(found)}: "
-        f"say which is which in the member's `{field}`, e.g. {example}"
+        f"map the names in the member's `{field}`, e.g. {example}"
     )
 
 

@@ -65,13 +65,13 @@ def _warm_up_error(
     member: str, inputs: Sequence[TensorSpec], batch: Sequence[Array], error: Exception
 ) -> EnsembleError:
     shapes = ", ".join(f"{spec.name} {list(x.shape)}" for x, spec in zip(batch, inputs, strict=True))
-    found = f"member '{member}': fails on made-up rows ({shapes}, batch first): {summarize_error(error)}"
+    found = f"member '{member}': fails on synthetic inputs ({shapes}, batch first): {summarize_error(error)}"
     classified = classify_error(error, found)
     if not isinstance(classified, ModelInvalidError):  # other shapes would not help
         return classified
-    hint = "if it takes others, change `shape` and `datatype` of the `inputs`"
+    hint = "if it expects other inputs, change `shape` and `datatype` of the `inputs`"
     if any(spec.text for spec in inputs):
-        hint += ", or write texts that it knows into their `examples`"
+        hint += ", or list valid texts in their `examples`"
     return ModelInvalidError(f"{found}; {hint}")
 
 

@@ -26,7 +26,7 @@ ARCHITECTURE_DIGITS = 16
 _UNSUPPORTED_MAGIC = (
     (b"\x89HDF", "a Keras model; convert it with tf2onnx"),
     (b"\x80", "pickled; export the model to ONNX (scikit-learn: skl2onnx), or with torch.export"),
-    (b"version https://git-lfs", "a pointer of Git LFS; run `git lfs pull`"),
+    (b"version https://git-lfs", "a Git LFS pointer; run `git lfs pull`"),
 )
 
 BACKENDS: Registry[type[ModelBackend]] = Registry(BACKENDS_GROUP)
@@ -76,12 +76,12 @@ def _reject_unsupported(path: Path, header: bytes) -> None:
     if zipfile.is_zipfile(path):
         if any(name.partition("/")[2] == "data.pkl" for name in list_archive(path)):
             raise ModelInvalidError("pickled by torch.save; expected a file from torch.export.save, or ONNX")
-        raise ModelInvalidError("an archive, but none of torch's; expected ONNX, torch.export or TorchScript")
+        raise ModelInvalidError("a zip archive, but not a torch model; expected ONNX, torch.export or TorchScript")
     for magic, message in _UNSUPPORTED_MAGIC:
         if header.startswith(magic):
             raise ModelInvalidError(message)
     if header[8:10] == b'{"':
-        raise ModelInvalidError("safetensors, weights without a graph; `ensemblectl export` makes a model of them")
+        raise ModelInvalidError("safetensors: weights without a graph; run `ensemblectl export` on their folder")
 
 
 def explain_format_mismatch(path: Path, declared: str) -> str | None:

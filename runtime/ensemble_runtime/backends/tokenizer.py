@@ -30,7 +30,7 @@ class TokenizerBackend(ModelBackend):
 
     def read_signature(self, path: Path) -> Signature:
         """Raise `ModelInvalidError`: a tokenizer's outputs depend on the model that follows it."""
-        raise ModelInvalidError("a tokenizer, and no model")
+        raise ModelInvalidError("a tokenizer, not a model")
 
     def load(
         self,
@@ -41,7 +41,7 @@ class TokenizerBackend(ModelBackend):
         device: Device,
     ) -> Model:
         """Raise `ModelInvalidError`: `members.preprocess` loads a `Tokenizer` together with its model."""
-        raise ModelInvalidError("a tokenizer predicts nothing; it belongs into a member's `prepare`")
+        raise ModelInvalidError("a tokenizer is not a model; move it to a member's `prepare`")
 
 
 class Tokenizer:
@@ -140,8 +140,8 @@ def token_specs(inputs: Sequence[TensorSignature], names: Mapping[str, str], lon
         taken = {"input_ids": inputs[0]}
     if "input_ids" not in taken:
         raise ModelInvalidError(
-            f"a tokenizer puts out {', '.join(TOKEN_TENSORS)}; the model takes {', '.join(map(str, by_name))}: "
-            "say in the member's `inputs` which is which, e.g. inputs: {input_ids: tokens}"
+            f"a tokenizer returns {', '.join(TOKEN_TENSORS)}; the model takes {', '.join(map(str, by_name))}: "
+            "map the names in the member's `inputs`, e.g. inputs: {input_ids: tokens}"
         )
     return tuple(
         TensorSpec(name=name, datatype=tensor.datatype or Datatype.INT64, shape=(-1,), max_length=longest)

@@ -66,7 +66,7 @@ class ModelSource(Schema):
 
 
 class Detection(Schema):
-    """How a detector's outputs are decoded into boxes."""
+    """The settings with which a detector's outputs are decoded into boxes."""
 
     layout: DetectionLayout | None = optional(
         "Boxes (default): rows of box, score and class after NMS. YOLOv5, YOLOv8: the raw head. DETR, DeformableDETR: "

@@ -14,7 +14,7 @@ Indices = NDArray[np.intp]
 SCORE, CLASS = 4, 5
 _MIN_SCORE = 1e-7
 """Lower scores mark padding, or the boxes of a member of weight 0."""
-_MAX_CELLS_PER_BOX = 16
+_MAX_CELLS_PER_BOX = 8
 
 
 def sort_boxes(boxes: Array) -> Array:
@@ -44,17 +44,17 @@ class BoxIndex:
 
     def __init__(self, boxes: Array) -> None:
         """Index a non-empty result of `sort_boxes`."""
-        self.corners: Array = np.ascontiguousarray(boxes[:, :SCORE].T, np.float64)
+        self.corners: Array = np.ascontiguousarray(boxes[:, :SCORE].T, np.float32)
         """The coordinates, (4, n)."""
         classes, self._classes = np.unique(boxes[:, CLASS], return_inverse=True)
         centres = (self.corners[:2] + self.corners[2:]) / 2
-        cells_per_class = min(4 * np.bincount(self._classes).max(), _MAX_CELLS_PER_BOX * len(boxes) // len(classes))
+        cells_per_class = min(2 * np.bincount(self._classes).max(), _MAX_CELLS_PER_BOX * len(boxes) // len(classes))
         self._side = side = math.isqrt(cells_per_class)
         self._origin = centres.min(axis=1, keepdims=True)
         self._scale = side / np.maximum(centres.max(axis=1, keepdims=True) - self._origin, 1e-9)
         x, y = self._to_cells(centres)
         cells = (self._classes * side + y) * side + x
-        self._order = np.argsort(cells)
+        self._order = np.argsort(cells).astype(np.int32)
         self._starts = np.bincount(cells + 1, minlength=len(classes) * side * side + 1).cumsum()
 
     def find_overlaps(
@@ -72,17 +72,21 @@ class BoxIndex:
             The owner, the overlapping box and the IoU of each pair.
         """
         # An IoU above t implies that the centres are less than (1/t - 1) / 2 times the query's size apart.
+        corners = corners.astype(np.float32, copy=False)
         centres, sizes = (corners[:2] + corners[2:]) / 2, corners[2:] - corners[:2]
         reach = sizes * ((1 / threshold - 1) / 2)
         (left, top), (right, bottom) = self._to_cells(centres - reach), self._to_cells(centres + reach)
-        queries, lines = _expand_ranges(self._classes[owners] * self._side + top, bottom - top + 1)
-        lines *= self._side
-        begin = self._starts[lines + left[queries]]
-        ranges, places = _expand_ranges(begin, self._starts[lines + right[queries] + 1] - begin)
-        queries, others = queries[ranges], self._order[places]
-        is_later = others > owners[queries]
-        visible = (is_later if until is None else is_later & (others <= until[queries])).nonzero()[0]
-        queries, others = queries[visible], others[visible]
+        heights = bottom - top + 1
+        lines = _concatenate_ranges(self._classes[owners] * self._side + top, heights) * self._side
+        begin = self._starts.take(lines + left.repeat(heights))
+        lengths = self._starts.take(lines + (right + 1).repeat(heights)) - begin
+        others = self._order.take(_concatenate_ranges(begin, lengths))
+        counts = np.add.reduceat(lengths, heights.cumsum() - heights)
+        is_visible = others > owners.astype(np.int32).repeat(counts)
+        if until is not None:
+            is_visible &= others <= until.astype(np.int32).repeat(counts)
+        visible = is_visible.nonzero()[0]
+        queries, others = np.arange(len(owners)).repeat(counts).take(visible), others.take(visible).astype(np.intp)
         a, b = corners.take(queries, axis=1), self.corners.take(others, axis=1)
         width, height = np.maximum(np.minimum(a[2:], b[2:]) - np.maximum(a[:2], b[:2]), 0)
         shared = width * height
@@ -95,7 +99,8 @@ class BoxIndex:
         return cells
 
 
-def _expand_ranges(starts: Indices, lengths: Indices) -> tuple[Indices, Indices]:
-    """Return, for each integer of several ranges, the index of its range and the integer."""
-    ranges = np.arange(len(starts)).repeat(lengths)
-    return ranges, np.arange(len(ranges)) + (starts + lengths - lengths.cumsum())[ranges]
+def _concatenate_ranges(starts: Indices, lengths: Indices) -> Indices:
+    """Return the integers of several ranges, one range after the other."""
+    integers: Indices = (starts + lengths - lengths.cumsum()).repeat(lengths)
+    integers += np.arange(len(integers))
+    return integers

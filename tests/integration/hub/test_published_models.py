@@ -18,6 +18,8 @@ import numpy as np
 import pytest
 import yaml
 
+from support.detections import assert_same_boxes, fuse_with_reference
+
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
@@ -134,3 +136,49 @@ def test_timm_classifier_matches_timm(tmp_path: Path) -> None:
         expected = torch.softmax(model(pixels[None]), -1).numpy()
     assert found.argmax() == expected.argmax()
     np.testing.assert_allclose(found, expected, atol=1e-2)  # Pillow rounds resized pixels
+
+
+class DetrOutputs(torch.nn.Module):
+    def __init__(self, model: Any) -> None:
+        super().__init__()
+        self.model = model
+
+    def forward(self, pixels: Any) -> Any:
+        result = self.model(pixels)
+        return result.logits, result.pred_boxes
+
+
+def test_two_detr_detectors_equal_weighted_boxes_fusion(tmp_path: Path) -> None:
+    """The second detector has perturbed heads and reversed queries, so boxes cannot be paired by position."""
+    from sklearn.datasets import load_sample_image
+
+    name, (height, width), threshold = "facebook/detr-resnet-50", (256, 384), 0.1
+    processor = transformers.AutoImageProcessor.from_pretrained(name, size={"height": height, "width": width})
+    pixels = processor(load_sample_image("china.jpg").copy(), return_tensors="pt")["pixel_values"]
+    model, seen = transformers.AutoModelForObjectDetection.from_pretrained(name).eval().requires_grad_(False), []
+    torch.manual_seed(0)
+    for fold in range(2):
+        if fold:
+            queries = model.model.query_position_embeddings.weight
+            queries.copy_(queries.flip(0))
+            for weight in (*model.bbox_predictor.parameters(), *model.class_labels_classifier.parameters()):
+                weight *= 1 + 0.01 * torch.randn_like(weight)
+        (own,) = processor.post_process_object_detection(model(pixels), threshold, [(height, width)])
+        seen.append(torch.column_stack((own["boxes"], own["scores"], own["labels"])).numpy())
+        names = {"input_names": ["pixels"], "output_names": ["logits", "pred_boxes"]}
+        torch.onnx.export(DetrOutputs(model).eval(), pixels, tmp_path / f"fold{fold}.onnx", **names, dynamo=False)
+    init = [ENSEMBLECTL, "init", "fold0.onnx", "fold1.onnx"]
+    manifest = yaml.safe_load(subprocess.run(init, cwd=tmp_path, check=True, stdout=subprocess.PIPE).stdout)
+    (output,) = manifest["spec"]["outputs"]
+    assert (output["kind"], output["detection"]["layout"]) == ("Detection", "DETR")
+    output["detection"] |= {"scoreThreshold": threshold, "imageSize": [height, width]}
+    for member in manifest["spec"]["members"]:
+        member["batchSizes"] = [1]
+    (tmp_path / "ensemble.yaml").write_text(yaml.safe_dump(manifest))
+    with served(tmp_path / "ensemble.yaml") as url:
+        (found,) = predict_ensemble(url, "pixels", "FP32", list(pixels.shape), pixels.ravel().tolist())
+    # ensemble-boxes clips to the image, which DETR's boxes may exceed, so it gets a larger canvas.
+    margin = np.array([width] * 4 + [0, 0])
+    expected = fuse_with_reference([boxes + margin for boxes in seen], size=3 * width) - margin
+    assert 0 < len(expected) < sum(map(len, seen))
+    assert_same_boxes(found, expected, tolerance=0.1)

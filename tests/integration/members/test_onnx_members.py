@@ -68,15 +68,15 @@ def test_fp16_graph_requires_fp16_precision(loaded, spec, onnx_mlp):
     (answer,) = model.predict([x])
     assert answer.dtype == np.float32
     np.testing.assert_allclose(answer, reference(path, x.astype(np.float16)), rtol=1e-2)
-    with pytest.raises(ModelInvalidError, match=r"FP32 is asked for.*takes and gives FP16; set `precision: FP16`"):
+    with pytest.raises(ModelInvalidError, match=r"got FP32.*are FP16; set `precision: FP16`"):
         loaded(path, [spec("x", 4)], [spec("y", 3)], ONNX)
 
 
 @pytest.mark.parametrize(
     ("model", "inputs", "outputs", "precision", "message"),
     [
-        ({}, {"x": (4,)}, {"y": (3,)}, "FP16", "FP16 is asked for.*set `precision: FP32`, or convert the file"),
-        ({}, {"x": (4,)}, {"y": (3,)}, "BF16", "no ONNX member computes in BF16"),
+        ({}, {"x": (4,)}, {"y": (3,)}, "FP16", "got FP16.*set `precision: FP32`, or convert the file"),
+        ({}, {"x": (4,)}, {"y": (3,)}, "BF16", "do not support BF16"),
         ({}, {"x": (5,)}, {"y": (3,)}, "FP32", r"input 'x' has shape \[4\], the manifest's 'x' has \[5\]"),
         ({}, {"x": (2, 2)}, {"y": (3,)}, "FP32", r"shape \[4\], the manifest's 'x' has \[2, 2\]"),
         ({}, {"x": (-1,)}, {"y": (3,)}, "FP32", r"shape \[4\], the manifest's 'x' has \[-1\]"),

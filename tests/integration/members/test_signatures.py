@@ -107,8 +107,8 @@ def test_onnx_signature_imports_neither_onnxruntime_nor_torch(onnx_mlp):
 @pytest.mark.parametrize(
     ("content", "words"),
     [
-        (b"", "no model; expected ONNX"),
-        (b"# Models\n", "no model; expected ONNX"),
+        (b"", "not a model; expected ONNX"),
+        (b"# Models\n", "not a model; expected ONNX"),
         (b"\x89HDF\r\n\x1a\n", "tf2onnx"),
         (b"\x80\x04\x95", "pickled"),
         (b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),

@@ -82,7 +82,7 @@ def test_category_encoder_accepts_only_known_categories(loaded: Loaded, tmp_path
     known = (text("x", 2, examples=("blue", "L")),)
     warm_up("shirts", loaded(path, known, OUTPUTS, ModelFormat.ONNX), known, OUTPUTS, 4)
     others = (text("x", 2),)
-    with pytest.raises(ModelInvalidError, match=r"Unknown Category.*write texts that it knows into their `examples`"):
+    with pytest.raises(ModelInvalidError, match=r"Unknown Category.*list valid texts in their `examples`"):
         warm_up("shirts", loaded(path, others, OUTPUTS, ModelFormat.ONNX), others, OUTPUTS, 4)
 
 
@@ -145,7 +145,7 @@ def test_text_output_beyond_max_bytes_is_rejected(loaded: Loaded, tmp_path: Path
         (
             text("word", 2),
             TensorSpec(name="y", datatype="FP32", shape=(2,)),
-            "'y': the model gives text, the manifest",
+            "'y': the model returns text, the manifest",
         ),
     ],
 )

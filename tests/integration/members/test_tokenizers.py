@@ -118,7 +118,7 @@ def test_invalid_tokenizer_use_is_rejected(
         load_tokenized(model, folder / "config.json")
     with pytest.raises(ModelInvalidError, match=r"one input of BYTES, of shape \[1\].*'text' BYTES \[3\]"):
         load_tokenized(model, tokenizer, TEXT.model_copy(update={"shape": (3,)}))
-    with pytest.raises(ModelInvalidError, match=r"a tokenizer puts out input_ids, .*; the model takes x: say"):
+    with pytest.raises(ModelInvalidError, match=r"returns input_ids, .*; the model takes x: map"):
         load_tokenized(onnx_mlp(), tokenizer)
 
 

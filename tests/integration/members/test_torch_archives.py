@@ -176,7 +176,7 @@ def test_call_of_non_operator_is_rejected(changed, target):
     def retarget(document):
         document["graph_module"]["graph"]["nodes"][0]["target"] = target
 
-    with pytest.raises(ModelInvalidError, match="which is no registered operator"):
+    with pytest.raises(ModelInvalidError, match="which is not a registered operator"):
         check_export(changed({"models/model.json": in_json(retarget)}), allow_pickle=False)
 
 

@@ -206,7 +206,7 @@ def test_missing_output_fails_warm_up(saved, loaded, spec):
 def test_wrong_input_shape_fails_warm_up(loaded, spec, tmp_path):
     torch.export.save(torch.export.export(mlp().eval(), (torch.ones(2, 4),)), tmp_path / "fixed.pt2")
     model = loaded(tmp_path / "fixed.pt2", [spec("x", 5)], [spec("p", 3)], EXPORT)
-    with pytest.raises(ModelInvalidError, match=r"member 'm': fails on made-up rows \(x \[1, 5\], batch first\)"):
+    with pytest.raises(ModelInvalidError, match=r"member 'm': fails on synthetic inputs \(x \[1, 5\], batch first\)"):
         warm_up("m", model, [spec("x", 5)], [spec("p", 3)], 4)
 
 

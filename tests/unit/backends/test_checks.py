@@ -123,8 +123,8 @@ def test_model_error_reports_input_shapes():
     with pytest.raises(ModelInvalidError) as caught:
         warm_up("m", Answers(fails), [X], [P], 8)
     assert str(caught.value) == (
-        "member 'm': fails on made-up rows (x [1, 4], batch first): RuntimeError: mat1 and mat2 do not match"
-        "; if it takes others, change `shape` and `datatype` of the `inputs`"
+        "member 'm': fails on synthetic inputs (x [1, 4], batch first): RuntimeError: mat1 and mat2 do not match"
+        "; if it expects other inputs, change `shape` and `datatype` of the `inputs`"
     )
 
 
@@ -157,7 +157,7 @@ def test_out_of_memory_at_warm_up_is_not_invalid_model(error):
             raise error
         return good(rows)
 
-    with pytest.raises(OutOfMemoryError, match=r"^member 'm': fails on made-up rows \(x \[8, 4\]"):
+    with pytest.raises(OutOfMemoryError, match=r"^member 'm': fails on synthetic inputs \(x \[8, 4\]"):
         warm_up("m", Answers(fails), [X], [P], 8)
 
 
@@ -178,7 +178,7 @@ def test_casts_lose_only_precision():
     assert cast_output(np.ones((1, 3)), P).dtype == np.float32
     already = np.ones((1, 3), np.float32)
     assert cast_output(already, P) is already
-    with pytest.raises(ModelInvalidError, match="output 'n': the model gives float32, the manifest says INT64"):
+    with pytest.raises(ModelInvalidError, match="output 'n': the model returns float32, the manifest says INT64"):
         cast_output(already, TensorSpec(name="n", datatype=Datatype.INT64, shape=(3,)))
 
 
@@ -207,7 +207,7 @@ def test_warm_up_finds_minimum_length():
     model.predict = heard
     sound = TensorSpec(name="sound", datatype=Datatype.FP32, shape=(-1,), max_length=16_000)
     warm_up("m", model, [sound], [P], 4)
-    with pytest.raises(ModelInvalidError, match=r"fails on made-up rows \(sound \[1, 32\]"):
+    with pytest.raises(ModelInvalidError, match=r"synthetic inputs \(sound \[1, 32\]"):
         warm_up("m", model, [sound.model_copy(update={"max_length": 300})], [P], 4)
 
 

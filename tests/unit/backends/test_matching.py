@@ -37,13 +37,13 @@ def test_shared_name_is_never_reassigned(found, wanted, what):
 
 def test_position_is_used_only_without_shared_names():
     assert match_tensors("inputs", ["input.1", "input.2"], specs("image", "mask"), {}) == [0, 1]
-    with pytest.raises(ModelInvalidError, match=r"say which is which in the member's `inputs`, e\.g\. inputs: {mask: "):
+    with pytest.raises(ModelInvalidError, match=r"the member's `inputs`, e\.g\. inputs: {mask: "):
         match_tensors("inputs", ["ids", "types", "attention"], specs("ids", "kinds", "mask"), {})
 
 
 def test_last_unmatched_pair_is_matched_with_warning(caplog):
     assert match_tensors("inputs", ["ids", "token_types"], specs("ids", "mask"), {}) == [0, 1]
-    assert "'token_types' of the model stands for the manifest's 'mask'" in caplog.text
+    assert "'token_types' is matched to the manifest's 'mask'" in caplog.text
     caplog.clear()
     assert match_tensors("inputs", ["ids", "kinds"], specs("ids", "mask"), {"mask": "kinds"}) == [0, 1]
     assert match_tensors("inputs", ["input.1"], specs("image"), {}) == [0]

@@ -125,7 +125,7 @@ class OnnxModel:
         if any_batch and self.fixed_batch is not None:
             raise ModelInvalidError(
                 f"input '{self.input_names[0]}' has a fixed batch of {self.fixed_batch}; "
-                "export it with a variable first dimension"
+                "export it with a dynamic batch axis"
             )
 
     def _open(self, changed: Any, stream: int | None = None, *, spins: bool = False, graphs: bool = False) -> Any:
@@ -310,7 +310,7 @@ def create_session(
     """
     if device.kind is not DeviceKind.GPU:
         return create_cpu_session(model, chosen, enable_fallback=0)
-    message = f"{device.name}: ONNX Runtime cannot start CUDA here; check that its CUDA and cuDNN fit"
+    message = f"{device.name}: ONNX Runtime cannot start CUDA here; check that the CUDA and cuDNN versions match"
     try:
         found = execution_providers(device, stream, tf32=tf32, graphs=graphs)
         session = onnxruntime.InferenceSession(model, chosen, providers=found, enable_fallback=0)
@@ -424,11 +424,11 @@ def _check_precision(precision: Precision, tensors: Sequence[Any]) -> None:
         graph_precision = Precision.FP16
     if precision is Precision.BF16 or graph_precision is Precision.BF16:
         raise ModelInvalidError(
-            "no ONNX member computes in BF16; set `precision` to FP32 or FP16, or use a torch format"
+            "ONNX members do not support BF16; set `precision` to FP32 or FP16, or use a torch format"
         )
     if precision is not graph_precision and not (precision.full and graph_precision.full):
         raise ModelInvalidError(
-            f"precision {precision.value} is asked for, but the graph takes and gives {graph_precision.value}; "
+            f"`precision`: got {precision.value}, but the graph's inputs and outputs are {graph_precision.value}; "
             f"set `precision: {graph_precision.value}`, or convert the file (onnxconverter_common.float16 makes FP16)"
         )
 
@@ -437,7 +437,7 @@ def _input_type(tensor: Any, spec: TensorSpec) -> np.dtype[Any]:
     name = _NUMPY_TYPES.get(tensor.type)
     if name is None:
         raise ModelInvalidError(
-            f"input '{tensor.name}' takes {tensor.type}; `inputs` are numbers or text; export it without that"
+            f"input '{tensor.name}' takes {tensor.type}; only tensors of numbers or text are supported"
         )
     if spec.text and name == "S":
         return dtype_of(spec)
@@ -473,7 +473,7 @@ def with_dynamic_batch(model: OnnxModel, given: _LoadArguments) -> Model:
         if is_out_of_memory(error):
             raise
     logger.warning(
-        "member '%s' was exported for batches of %d and is computed so; export it with a variable first axis",
+        "member '%s' was exported for batches of %d and runs at that size; export it with a dynamic batch axis",
         member,
         size,
     )

@@ -102,9 +102,7 @@ def _choose_optimization_level(options: Any, attempt: Callable[[], object]) -> N
             f"cannot be loaded by ONNX Runtime {version}: the process {describe_exit(code)}{crash_hint(code)}"
         )
     if first != 0 and code == 0:
-        logger.warning(
-            "a model with weights in FP16 opens with fewer optimisations only; on cores one in FP32 is faster"
-        )
+        logger.warning("a model with FP16 weights loads only with fewer optimizations; on CPU, FP32 is faster")
 
 
 def run_in_child(attempt: Callable[[], object]) -> int:

@@ -25,7 +25,9 @@ def list_archive(path: Path) -> list[str]:
         with zipfile.ZipFile(path) as archive:
             return archive.namelist()
     except (zipfile.BadZipFile, OSError) as error:
-        raise ModelInvalidError(f"no archive that torch can read ({error}): damaged, or of another kind") from error
+        raise ModelInvalidError(
+            f"torch cannot read this archive ({error}); it is damaged, or in another format"
+        ) from error
 
 
 def check_script(path: Path) -> None:

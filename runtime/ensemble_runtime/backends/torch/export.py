@@ -155,9 +155,9 @@ def _check_string(key: str, text: str) -> None:
     if key == "expr_str" and not _is_arithmetic(text):
         raise ModelInvalidError(f"the shape expression {text[:80]!r} is more than arithmetic; {_ALLOW_PICKLE_HINT}")
     if key == "target" and not _OPERATOR.fullmatch(text):
-        raise ModelInvalidError(f"calls {text[:80]!r}, which is no registered operator; {_ALLOW_PICKLE_HINT}")
+        raise ModelInvalidError(f"calls {text[:80]!r}, which is not a registered operator; {_ALLOW_PICKLE_HINT}")
     if key in _IDENTIFIER_KEYS and not _IDENTIFIER.fullmatch(text):
-        raise ModelInvalidError(f"{text[:80]!r} is no name of a value; {_ALLOW_PICKLE_HINT}")
+        raise ModelInvalidError(f"{text[:80]!r} is not a valid identifier; {_ALLOW_PICKLE_HINT}")
 
 
 def _is_arithmetic(expression: str) -> bool:

@@ -96,7 +96,7 @@ def _cluster(boxes: Array, terms: Array, threshold: float) -> NDArray[np.intp]:
     own = clusters = np.arange(count)
     states, joiners, overlaps = index.find_overlaps(own, index.corners, threshold)
     for _ in range(count):
-        best = np.zeros(count)
+        best = np.zeros(count, overlaps.dtype)
         np.maximum.at(best, joiners, overlaps)
         chosen = overlaps == best[joiners]
         found = own.copy()
