@@ -103,7 +103,7 @@ def test_mismatch_error_lists_graph_outputs(
     image, prediction = spec("image", 4, datatype=Datatype.UINT8), spec("y", 3)
     with pytest.raises(ModelInvalidError, match=r"after `prepare`, which returns 'halves' FP32 \[4\]: .*shape \[5\]"):
         prepared(source(onnx_mlp(features=5)), source(halves()), [image], prediction)
-    with pytest.raises(ModelInvalidError, match=r"`prepare`: takes raw; the manifest's inputs are image, age"):
+    with pytest.raises(ModelInvalidError, match=r"inputs are raw; the manifest's inputs are image, age"):
         prepared(source(onnx_mlp()), source(halves()), [image, spec("age", 1)], prediction)
     with pytest.raises(ModelInvalidError, match=r"`prepare`: its output 'halves' has no type and shape"):
         prepared(source(onnx_mlp()), source(halves(halves=None)), [image], prediction)

@@ -184,7 +184,7 @@ def test_code_in_value_name_is_rejected(changed, marker):
     def rename(document):
         document["graph_module"]["graph"]["inputs"][-1]["as_tensor"]["name"] = "x, y=open('it-ran', 'w')"
 
-    with pytest.raises(ModelInvalidError, match="is no name of a value"):
+    with pytest.raises(ModelInvalidError, match="not a valid identifier"):
         check_export(changed({"models/model.json": in_json(rename)}), allow_pickle=False)
 
 
