@@ -197,7 +197,7 @@ def test_out_of_memory_batch_sizes_are_skipped(request_for, exploding, onnx_mlp)
     finished = run("profile", "/dev/stdin", document=request)
     results = [record for record in lines(finished) if "digest" in record]
     assert [result["batchSize"] for result in results] == [1, 4, 1, 4, *(1, 4, 55, 56) * 2]
-    assert "member 'm': fails on made-up rows (x [55, 3], batch first)" in finished.stderr
+    assert "member 'm': fails on synthetic inputs (x [55, 3], batch first)" in finished.stderr
     assert "larger batches are not measured" in finished.stderr
 
 
