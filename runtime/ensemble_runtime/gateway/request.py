@@ -45,7 +45,7 @@ from ensemble_runtime.gateway.protocol.images import is_image
 from ensemble_runtime.gateway.protocol.json_tensors import CHUNK_BYTES, count_commas
 from ensemble_runtime.gateway.protocol.parser import InferRequest, ParseCache, RequestParser, is_gzip, undeclared_gzip
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
-from ensemble_runtime.gateway.protocol.staging import INLINE_COPY_BYTES, InfinityCheck, StagedInputs
+from ensemble_runtime.gateway.protocol.staging import InfinityCheck, StagedInputs
 from ensemble_runtime.gateway.response import Response, error_response
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.gateway.telemetry.history import RequestHistory
@@ -434,7 +434,7 @@ class InferenceCall:
     def _accept_lease(self, request: InferRequest, lease: Lease) -> None:
         self._lease, get_buffer, service = lease, lease.input, self._service
         if (
-            not 0 < request.binary_bytes <= INLINE_COPY_BYTES
+            not 0 < request.binary_bytes <= LARGE_BODY_BYTES  # staging can check a large input in a thread
             or request.arrays
             or request.encoded_sizes
             or request.shared_inputs

@@ -109,9 +109,6 @@ def test_inference_without_body_returns_400(served: Any, length: int | None) -> 
         b"POST /v2/models/digits/infer HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n",
         b"POST /v2/models/digits/infer HTTP/1.1\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n",
         b"POST /v2/models/digits/infer HTTP/1.1\r\nBad Header: 1\r\n\r\n",
-        b"POST /v2/models/digits/infer HTTP/1.1\r\nX: " + b"a" * 20_000 + b"\r\n\r\n",
-        b"POST /v2/models/digits/infer HTTP/1.1\r\nX: " + b"a" * 20_000,
-        b"GET /" + b"a" * 20_000 + b" HTTP/1.1\r\n\r\n",
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\r\n\r\n",
     ],
 )
@@ -120,6 +117,13 @@ def test_malformed_http_returns_json_400(served: Any, raw: bytes) -> None:
     assert response.status == 400
     assert response.json["error"].startswith("malformed HTTP: ")
     assert "Traceback" not in response.body.decode()
+
+
+def test_oversized_headers_and_urls_return_431_and_414(served: Any) -> None:
+    head = b"POST /v2/models/digits/infer HTTP/1.1\r\nX: " + b"a" * 20_000
+    for raw, status in ((head + b"\r\n\r\n", 431), (head, 431), (b"GET /" + b"a" * 20_000 + b" HTTP/1.1\r\n\r\n", 414)):
+        response = served.exchange(raw)
+        assert response.status == status and response.json["error"]
 
 
 def test_repository_index_lists_one_model(served: Any) -> None:

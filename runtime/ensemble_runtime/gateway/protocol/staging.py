@@ -21,7 +21,7 @@ from ensemble_runtime.gateway.protocol.parser import InferRequest
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
 from ensemble_runtime.util.wire_elements import decode_texts_into, from_bf16, validate_texts
 
-INLINE_COPY_BYTES = 1 << 22
+_INLINE_COPY_BYTES = 1 << 22
 """Copying this many bytes takes about a millisecond."""
 _MAX_INLINE_PARTS = 256
 """Casting this many columns takes about two milliseconds."""
@@ -100,7 +100,7 @@ class StagedInputs:
         if self._request.image is not None or len(self._request.parts) > _MAX_INLINE_PARTS:
             return True
         encoded, rows = self._encoded.values(), map(self._lease.input, range(len(self._specs)))
-        return sum(map(len, encoded)) > CHUNK_BYTES or sum(map(len, rows)) > INLINE_COPY_BYTES
+        return sum(map(len, encoded)) > CHUNK_BYTES or sum(map(len, rows)) > _INLINE_COPY_BYTES
 
     def get_buffer(self, index: int) -> memoryview:
         """Return the destination of a tensor's bytes: a staging buffer if it needs decoding, otherwise the arena.
