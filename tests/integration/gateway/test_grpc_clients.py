@@ -55,11 +55,13 @@ def client(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 @pytest.fixture(params=["direct", "haproxy"])
-def address(request: pytest.FixtureRequest, start: Callable[..., Any], tmp_path: Path) -> Iterator[str]:
-    """The address of a gateway whose connections get GOAWAY in the middle of the stream."""
+def address(
+    request: pytest.FixtureRequest, start: Callable[..., Any], tmp_path: Path, max_age_ms: int
+) -> Iterator[str]:
+    """The address of a gateway, or of its proxy."""
     gateway, proxy = free_ports(2)
     tensors = [{"name": "x", "datatype": "FP32", "shape": [COLUMNS]}]
-    served = start(tensors=tensors, serving={"grpcPort": gateway, "maxConnectionAgeMs": 300})
+    served = start(tensors=tensors, serving={"grpcPort": gateway, "maxConnectionAgeMs": max_age_ms})
     assert served.get("/v2/health/live").status == 200  # gRPC starts before HTTP
     if request.param == "direct":
         yield f"127.0.0.1:{gateway}"
@@ -80,12 +82,18 @@ def address(request: pytest.FixtureRequest, start: Callable[..., Any], tmp_path:
         haproxy.kill()
 
 
-def test_client_completes_a_stream_of_1000_requests(client: list[str | Path], address: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("max_age_ms", [0, 300], ids=["plain", "GOAWAY within the stream"])
+def test_client_completes_a_stream_of_1000_requests(
+    client: list[str | Path], address: str, tmp_path: Path, max_age_ms: int
+) -> None:
+    keepalive = [] if max_age_ms else ["200"]  # grpc-js drops its connection if a ping is due after GOAWAY
     row = np.arange(COLUMNS, dtype="<f4")
     request = service_pb2.ModelInferRequest(model_name="digits", raw_input_contents=[row.tobytes()])
     request.inputs.add(name="x", datatype="FP32", shape=[1, COLUMNS])
     (tmp_path / "request").write_bytes(request.SerializeToString())
-    done = subprocess.run([*client, address, tmp_path / "request", str(COUNT)], capture_output=True, timeout=120)
+    done = subprocess.run(
+        [*client, address, tmp_path / "request", str(COUNT), *keepalive], capture_output=True, timeout=120
+    )
     assert done.returncode == 0, done.stderr.decode()
     output, ids = io.BytesIO(done.stdout), []
     while length := output.read(4):

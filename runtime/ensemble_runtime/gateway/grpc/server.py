@@ -45,15 +45,22 @@ Context: TypeAlias = Any
 Handler: TypeAlias = Callable[[Context, ApiClient | None], Awaitable[bytes | None]]
 
 MAX_CALLS = 1024
-"""Concurrent calls and streams per gateway. Health checks and health watches each have a separate quota."""
+"""Concurrent calls and streams per gateway, not counting those of the health methods."""
+MAX_PUBLIC_CALLS = 256
+"""Concurrent health checks, and concurrent health watches. They need no API key."""
 STREAM_CONCURRENCY = 64
-"""Requests of one stream that are in flight at a time."""
+"""Requests of one stream that run at a time. Unsent responses are limited by their size."""
 KEEPALIVE_SECONDS = 20.0
 """A silent connection is pinged after this time, and closed if it does not reply within the same time."""
 _PUBLIC_READ_SECONDS = 2.0
 """The time for the message of a call that needs no API key."""
-_WINDOW_BYTES = 1 << 16
-"""The HTTP/2 window of a call that is not being read, and so the most that a queued or rejected call can send."""
+_WINDOW_BYTES = 1 << 18
+"""The HTTP/2 window of a call, and so the most that a queued or rejected call can send.
+
+With 64 KiB, streams deadlock in HAProxy, which does not read WINDOW_UPDATE frames while it has blocked DATA frames.
+"""
+_MIN_STREAM_ENTRY_BYTES = 4096
+"""The least memory that a request of a stream is charged, which covers its task."""
 _MAX_HEADER_BYTES = 1 << 14
 _MAX_STATUS_BYTES = 2400
 """Percent-encoding can triple a status message, and clients reject trailers above 8 KiB."""
@@ -239,8 +246,8 @@ class _Router:
             try:
                 try:
                     client = self._authenticate(context) if kind == "protected" else None
-                    if self._calls[kind] > MAX_CALLS:
-                        raise unavailable(f"too many concurrent gRPC calls; the limit is {MAX_CALLS}")
+                    if self._calls[kind] > (limit := MAX_CALLS if kind == "protected" else MAX_PUBLIC_CALLS):
+                        raise unavailable(f"too many concurrent gRPC calls; the limit is {limit}")
                     response = await handler(context, client)
                     await self.may_respond.wait()
                     return response
@@ -304,87 +311,38 @@ class _Router:
         return response
 
     async def _stream_infer(self, context: Context, client: ApiClient | None) -> None:
-        """Run the requests of a stream concurrently, and send their responses in request order.
-
-        A request holds memory from its arrival until its response is sent. Reading pauses while the stream holds too
-        much, and HTTP/2 flow control then blocks only this stream.
-        """
-        budget, trace = self._service.body_budget, self._get_trace(context)
-        pending: asyncio.Queue[Reservation | None] = asyncio.Queue()
-        tasks: dict[Reservation, asyncio.Task[bytes]] = {}
-        progress = asyncio.Event()
-        bytes_per_row = 0
-        """The largest response per row so far. Until it is known, one request runs at a time."""
-
-        async def infer(request: DecodedRequest, memory: Reservation) -> bytes:
-            nonlocal bytes_per_row
-            message = await self._methods.infer_in_stream(request, client, trace)
-            response: bytes = message.SerializeToString()
-            if not message.error_message:
-                bytes_per_row = max(bytes_per_row, ceil(len(response) / request.rows))
-            memory.resize(len(response))
-            progress.set()
-            return response
-
-        def is_full() -> bool:
-            if not bytes_per_row or len(tasks) >= STREAM_CONCURRENCY or budget.is_exhausted:
-                return bool(tasks)
-            return sum(memory.size for memory in tasks) >= self._service.max_body // 2
+        """Run the requests of a stream concurrently, and send their responses in request order."""
+        trace = self._get_trace(context)
+        stream = _Stream(self._service, lambda request: self._methods.infer_in_stream(request, client, trace))
 
         async def read_one(mark_complete: Callable[[], None] = lambda: None) -> bool:
             if (raw := await self._receive(context)) is None:
                 return False
             mark_complete()
             self._authenticate(context)  # the key may have been revoked
-            memory = Reservation(budget)
-            try:
-                if len(raw) > INLINE_BYTES:
-                    await memory.acquire(len(raw))
-                request = await self._methods.decode(raw)
-            except BaseException:
-                memory.release()
-                raise
-            memory.resize(max(len(raw), request.rows * bytes_per_row))
-            tasks[memory] = asyncio.create_task(infer(request, memory))
-            pending.put_nowait(memory)
+            await stream.submit(raw, self._methods.decode)
             return True
 
         async def read_all() -> None:
             try:
+                # Later reads bypass the gate: they usually wait for the client, and would block other streams.
                 has_more = await self._stream_gate.run(read_one)
                 while has_more:
-                    while is_full():
-                        progress.clear()
-                        await progress.wait()
+                    await stream.wait_for_capacity()
                     has_more = await read_one()
             finally:
-                pending.put_nowait(None)
+                stream.order.put_nowait(None)
 
         await context.send_initial_metadata(())  # otherwise the status after an interrupted write would repeat it
         reader = asyncio.create_task(read_all())
         try:
-            while (memory := await self._wait_in_stream(pending.get())) is not None:
-                await _write(context, await tasks[memory])
-                del tasks[memory]
-                memory.release()
-                progress.set()
+            while (memory := await self._wait_in_stream(stream.order.get())) is not None:
+                await stream.send(memory, context)
             await reader  # raises if a message was malformed or the key was revoked
-        except TimeoutError:
-            # grpcio cannot reset a stream, and holds the blocked response until the client reads or disconnects.
-            assert memory is not None
-            blocked = memory
-            del tasks[blocked]
-            blocked.release(keep=blocked.size)
-            context.add_done_callback(lambda _: blocked.release())
-            message = f"the client did not read a response for {limits.WRITE_TIMEOUT_SECONDS:g} s"
-            raise RequestError(408, message, FailureReason.CANCELED) from None
         finally:
-            reader.cancel()
-            if reader.done() and not reader.cancelled():
+            if not reader.cancel() and not reader.cancelled():
                 reader.exception()  # marks it as retrieved
-            for memory, task in tasks.items():
-                task.cancel()
-                memory.release()
+            stream.close()
 
     async def _wait_in_stream(self, next_message: Awaitable[Any]) -> Any:
         """Await the next message of a stream within the idle timeout."""
@@ -445,15 +403,97 @@ class _Router:
         return {name: value for name, value in context.invocation_metadata() if name in TRACE_HEADERS}
 
 
+class _Stream:
+    """The requests of one stream, each of which holds memory from its arrival until its response is sent.
+
+    Attributes:
+        order: The reservation of each request in arrival order, and None after the last one.
+    """
+
+    def __init__(self, service: InferenceService, infer: Callable[[DecodedRequest], Awaitable[Any]]) -> None:
+        self._budget = service.body_budget
+        self._max_bytes = service.max_body // 2
+        self._infer = infer
+        self.order: asyncio.Queue[Reservation | None] = asyncio.Queue()
+        self._tasks: dict[Reservation, asyncio.Task[bytes]] = {}
+        self._progress = asyncio.Event()
+        self._running = self._bytes = 0
+        self._bytes_per_row = 0
+        """The largest response per row so far. Until it is known, one request runs at a time."""
+
+    async def wait_for_capacity(self) -> None:
+        """Wait while the stream holds too much. HTTP/2 flow control then blocks only this stream."""
+        while self._tasks and (
+            not self._bytes_per_row
+            or self._running >= STREAM_CONCURRENCY
+            or self._bytes >= self._max_bytes
+            or self._budget.is_exhausted
+        ):
+            self._progress.clear()
+            await self._progress.wait()
+
+    async def submit(self, raw: bytes, decode: Callable[[bytes], Awaitable[DecodedRequest]]) -> None:
+        """Start a request, waiting for memory if it is large."""
+        memory = Reservation(self._budget)
+        try:
+            if len(raw) > INLINE_BYTES:
+                await memory.acquire(len(raw))
+            request = await decode(raw)
+        except BaseException:
+            memory.release()
+            raise
+        memory.resize(max(len(raw), request.rows * self._bytes_per_row, _MIN_STREAM_ENTRY_BYTES))
+        self._bytes += memory.size
+        self._running += 1
+        self._tasks[memory] = asyncio.create_task(self._run(request, memory))
+        self.order.put_nowait(memory)
+
+    async def send(self, memory: Reservation, context: Context) -> None:
+        """Await the response of a request, send it, and release its memory.
+
+        Raises:
+            RequestError: The client does not read.
+        """
+        response = await self._tasks[memory]
+        try:
+            async with asyncio.timeout(limits.WRITE_TIMEOUT_SECONDS):
+                await context.write(response)
+        except TimeoutError:
+            # grpcio cannot reset a stream, and holds this response until the client reads or disconnects.
+            del self._tasks[memory]
+            memory.release(keep=memory.size)
+            context.add_done_callback(lambda _: memory.release())
+            message = f"the client did not read a response for {limits.WRITE_TIMEOUT_SECONDS:g} s"
+            raise RequestError(408, message, FailureReason.CANCELED) from None
+        del self._tasks[memory]
+        self._bytes -= memory.size
+        memory.release()
+        self._progress.set()
+
+    def close(self) -> None:
+        """Cancel the remaining requests and drop their responses."""
+        while self._tasks:
+            memory, task = self._tasks.popitem()
+            task.cancel()
+            memory.release()
+
+    async def _run(self, request: DecodedRequest, memory: Reservation) -> bytes:
+        message = await self._infer(request)
+        response: bytes = message.SerializeToString()
+        if not message.error_message:
+            self._bytes_per_row = max(self._bytes_per_row, ceil(len(response) / request.rows))
+        size = max(len(response), _MIN_STREAM_ENTRY_BYTES)
+        self._bytes += size - memory.size
+        memory.resize(size)
+        self._running -= 1
+        self._progress.set()
+        return response
+
+
 def _parse_control(request_type: str, raw: bytes) -> Any:
     if len(raw) > _METADATA_BYTES:
         raise RequestError(413, f"the message is larger than {_METADATA_BYTES} bytes", FailureReason.INVALID)
     return parse_message(request_type, raw)
-
-
-async def _write(context: Context, response: bytes) -> None:
-    async with asyncio.timeout(limits.WRITE_TIMEOUT_SECONDS):
-        await context.write(response)
 
 
 async def _abort(context: Context, error: RequestError) -> None:

@@ -1,13 +1,14 @@
 // Streams copies of a serialized ModelInferRequest with @grpc/grpc-js, and writes the length-prefixed responses to
-// stdout. Usage: node client.js ADDRESS REQUEST_FILE COUNT
+// stdout. Usage: node client.js ADDRESS REQUEST_FILE COUNT [KEEPALIVE_MS]
 const { once } = require("node:events");
 const { readFileSync } = require("node:fs");
 const grpc = require("@grpc/grpc-js");
 
 const ID_TAG = 0x1a; // field 3 of ModelInferRequest
-const [address, file, count] = process.argv.slice(2);
+const [address, file, count, keepalive = -1] = process.argv.slice(2);
 const request = readFileSync(file);
-const client = new grpc.Client(address, grpc.credentials.createInsecure(), { "grpc.keepalive_time_ms": 200 });
+const options = { "grpc.keepalive_time_ms": Number(keepalive) };
+const client = new grpc.Client(address, grpc.credentials.createInsecure(), options);
 const raw = (buffer) => buffer;
 const stream = client.makeBidiStreamRequest("/inference.GRPCInferenceService/ModelStreamInfer", raw, raw);
 
