@@ -23,6 +23,10 @@ SOURCES = Path(__file__).parent / "clients"
 COUNT, COLUMNS = 1000, 16_384
 """Each request and response has 64 KiB, which exceeds HTTP/2's default flow-control window."""
 HAPROXY_SETTINGS = """
+global
+  # With the default of 16 KiB, HAProxy 2.6 deadlocks on a stream that saturates both directions, with any grpcio
+  # server: it does not read WINDOW_UPDATE frames that are queued behind blocked DATA frames.
+  tune.bufsize 1048576
 defaults
   mode http
   timeout connect 10s

@@ -165,7 +165,11 @@ def test_api_key_is_checked_before_the_body_and_rejections_are_counted(open_gate
 
 
 @pytest.mark.parametrize("entry", INFERENCE)
-@pytest.mark.parametrize("rest", [f"admin={ADMIN_KEY}", "alice=a-rotated-key", "# empty", None])
+@pytest.mark.parametrize(
+    "rest",
+    [f"admin={ADMIN_KEY}", "alice=a-rotated-key", "# empty", None],
+    ids=["removed", "rotated", "last", "file deleted"],
+)
 def test_revoked_key_fails_on_open_connection(
     open_gateway: Open, monkeypatch: pytest.MonkeyPatch, rest: str | None
 ) -> None:

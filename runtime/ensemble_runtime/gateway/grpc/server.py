@@ -54,11 +54,8 @@ KEEPALIVE_SECONDS = 20.0
 """A silent connection is pinged after this time, and closed if it does not reply within the same time."""
 _PUBLIC_READ_SECONDS = 2.0
 """The time for the message of a call that needs no API key."""
-_WINDOW_BYTES = 1 << 18
-"""The HTTP/2 window of a call, and so the most that a queued or rejected call can send.
-
-With 64 KiB, streams deadlock in HAProxy, which does not read WINDOW_UPDATE frames while it has blocked DATA frames.
-"""
+_MIN_WINDOW_BYTES = 1 << 18
+"""A call can send one HTTP/2 window before it is read. The window is a share of the budget, but at least this."""
 _MIN_STREAM_ENTRY_BYTES = 4096
 """The least memory that a request of a stream is charged, which covers its task."""
 _MAX_HEADER_BYTES = 1 << 14
@@ -154,7 +151,7 @@ class GrpcPort:
     async def _listen(self, max_age_seconds: float) -> str:
         service, keepalive_ms = self._service, int(KEEPALIVE_SECONDS * 1e3)
         options = {
-            "max_receive_message_length": service.max_body + _METADATA_BYTES,
+            "max_receive_message_length": min(service.max_body + _METADATA_BYTES, 2**31 - 1),
             "max_send_message_length": -1,
             "max_metadata_size": _MAX_HEADER_BYTES,
             "absolute_max_metadata_size": _MAX_HEADER_BYTES,
@@ -169,7 +166,7 @@ class GrpcPort:
             "http2.max_pings_without_data": 0,
             "http2.max_ping_strikes": 0,  # clients may ping as often as they like
             "http2.bdp_probe": 0,  # it would grow the window of every call to several MiB
-            "http2.lookahead_bytes": _WINDOW_BYTES,
+            "http2.lookahead_bytes": max(_MIN_WINDOW_BYTES, service.max_body * BUDGET_BODIES // MAX_PUBLIC_CALLS),
         }
         if max_age_seconds < inf:  # there is no grace limit, so open calls and streams continue after GOAWAY
             options["max_connection_age_ms"] = ceil(max_age_seconds * 1e3)
