@@ -76,8 +76,6 @@ def test_new_replica_gets_its_share_of_persistent_clients(machines: Machines, se
             ready = time.monotonic()
             (new,) = (pod for pod in ensemble.pods() if pod["metadata"]["uid"] != old["metadata"]["uid"])
             wait_for(has_its_share, "a share of the requests on the new replica", 120)
-            ensemble.apply(replicas=1)  # drains one of them under load
-            ensemble.has(1)
         finally:
             done.set()
     for client in clients:

@@ -23,10 +23,6 @@ SOURCES = Path(__file__).parent / "clients"
 COUNT, COLUMNS = 1000, 16_384
 """Each request and response has 64 KiB, which exceeds HTTP/2's default flow-control window."""
 HAPROXY_SETTINGS = """
-global
-  # With the default of 16 KiB, HAProxy 2.6 deadlocks on a stream that saturates both directions, with any grpcio
-  # server: it does not read WINDOW_UPDATE frames that are queued behind blocked DATA frames.
-  tune.bufsize 1048576
 defaults
   mode http
   timeout connect 10s
@@ -35,6 +31,12 @@ defaults
 listen grpc
   bind 127.0.0.1:{proxy} proto h2
   server gateway 127.0.0.1:{gateway} proto h2
+"""
+PROXIED_WINDOW_BYTES = 16 << 20
+"""The receive window of clients behind HAProxy. Direct clients keep their defaults.
+
+HAProxy 2.6 does not read WINDOW_UPDATE frames that are queued behind blocked DATA frames. With a small window, a stream
+that saturates both directions deadlocks inside the proxy, even with a bare grpcio echo server.
 """
 
 
@@ -58,16 +60,14 @@ def client(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     return ["node", folder / "client.js"]
 
 
-@pytest.fixture(params=["direct", "haproxy"])
-def address(
-    request: pytest.FixtureRequest, start: Callable[..., Any], tmp_path: Path, max_age_ms: int
-) -> Iterator[str]:
+@pytest.fixture
+def address(route: str, start: Callable[..., Any], tmp_path: Path, max_age_ms: int) -> Iterator[str]:
     """The address of a gateway, or of its proxy."""
     gateway, proxy = free_ports(2)
     tensors = [{"name": "x", "datatype": "FP32", "shape": [COLUMNS]}]
     served = start(tensors=tensors, serving={"grpcPort": gateway, "maxConnectionAgeMs": max_age_ms})
     assert served.get("/v2/health/live").status == 200  # gRPC starts before HTTP
-    if request.param == "direct":
+    if route == "direct":
         yield f"127.0.0.1:{gateway}"
         return
     settings = tmp_path / "haproxy.cfg"
@@ -86,17 +86,21 @@ def address(
         haproxy.kill()
 
 
+@pytest.mark.parametrize("route", ["direct", "haproxy"])
 @pytest.mark.parametrize("max_age_ms", [0, 300], ids=["plain", "GOAWAY within the stream"])
 def test_client_completes_a_stream_of_1000_requests(
-    client: list[str | Path], address: str, tmp_path: Path, max_age_ms: int
+    client: list[str | Path], address: str, route: str, tmp_path: Path, max_age_ms: int
 ) -> None:
-    keepalive = [] if max_age_ms else ["200"]  # grpc-js drops its connection if a ping is due after GOAWAY
+    window = PROXIED_WINDOW_BYTES if route == "haproxy" else 0
+    keepalive_ms = -1 if max_age_ms else 200  # grpc-js drops its connection if a ping is due after GOAWAY
     row = np.arange(COLUMNS, dtype="<f4")
     request = service_pb2.ModelInferRequest(model_name="digits", raw_input_contents=[row.tobytes()])
     request.inputs.add(name="x", datatype="FP32", shape=[1, COLUMNS])
     (tmp_path / "request").write_bytes(request.SerializeToString())
     done = subprocess.run(
-        [*client, address, tmp_path / "request", str(COUNT), *keepalive], capture_output=True, timeout=120
+        [*client, address, tmp_path / "request", *map(str, (COUNT, window, keepalive_ms))],
+        capture_output=True,
+        timeout=120,
     )
     assert done.returncode == 0, done.stderr.decode()
     output, ids = io.BytesIO(done.stdout), []

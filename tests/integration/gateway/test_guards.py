@@ -315,6 +315,7 @@ def test_connection_is_asked_to_reconnect_without_failures(open_gateway: Open, e
             gateway.served.close_connections()
         if entry in GRPC:
             http2.read_until(observer, http2.GOAWAY)
+            time.sleep(0.2 if cause == "drain" else 0)  # grpcio cancels a call that crosses the GOAWAY of a shutdown
         else:  # http.client drops its socket on `Connection: close`, and raises if the server closes unannounced
             wait_until(lambda: gateway.request() == 200 and gateway.http.sock is None)
     assert gateway.request() == 200

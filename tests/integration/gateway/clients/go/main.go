@@ -1,6 +1,6 @@
 // Streams copies of a serialized ModelInferRequest with grpc-go, and writes the length-prefixed responses to stdout.
 //
-// Usage: client ADDRESS REQUEST_FILE COUNT
+// Usage: client ADDRESS REQUEST_FILE COUNT WINDOW_BYTES; a window of 0 is the default.
 package main
 
 import (
@@ -38,7 +38,11 @@ func must[T any](value T, err error) T {
 
 func main() {
 	request, count := must(os.ReadFile(os.Args[2])), must(strconv.Atoi(os.Args[3]))
-	connection := must(grpc.NewClient(os.Args[1], grpc.WithTransportCredentials(insecure.NewCredentials())))
+	options := []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}
+	if window := int32(must(strconv.Atoi(os.Args[4]))); window > 0 {
+		options = append(options, grpc.WithInitialWindowSize(window), grpc.WithInitialConnWindowSize(window))
+	}
+	connection := must(grpc.NewClient(os.Args[1], options...))
 	stream := must(connection.NewStream(
 		context.Background(),
 		&grpc.StreamDesc{ClientStreams: true, ServerStreams: true},
