@@ -20,6 +20,7 @@ from ensemble_operator.cli.local.models import (
     dump_config,
     fetch_digests,
     fetch_missing,
+    warn_about_spec,
 )
 from ensemble_operator.cli.manifest_file import read_manifest, read_profiles
 from ensemble_operator.cli.output import format_number, note, note_if_no_tty, progress
@@ -235,6 +236,7 @@ def prepare_planning(
     """
     manifest = read_manifest(file, to_evaluate=to_evaluate)
     spec = manifest.ensemble.spec
+    warn_about_spec(spec)
     row_bytes = spec.row_bytes
     documents = (*manifest.profiles, *(p for path in profile_files for p in read_profiles(path)))
     stated = parse_model_profiles(document for document in documents if document.spec.row_bytes in (None, row_bytes))
