@@ -31,15 +31,33 @@ nav:
       - tutorials/kubernetes.md
       - tutorials/hugging-face.md
   - How-to guides:
+      - how-to/generate-a-manifest.md
       - how-to/write-a-manifest.md
+      - Tasks:
+          - how-to/tasks/index.md
+          - how-to/tasks/classification.md
+          - how-to/tasks/multi-label.md
+          - how-to/tasks/regression.md
+          - how-to/tasks/uncertainty.md
+          - how-to/tasks/quantiles.md
+          - how-to/tasks/segmentation.md
+          - how-to/tasks/detection.md
+          - how-to/tasks/embeddings.md
       - how-to/load-models.md
       - how-to/text.md
+      - how-to/send-requests.md
       - how-to/evaluate.md
       - how-to/cascades.md
       - how-to/shadow.md
       - how-to/tune-performance.md
-      - how-to/install.md
       - how-to/operations.md
+      - how-to/secure-the-gateway.md
+      - how-to/monitor.md
+      - how-to/install.md
+      - how-to/upgrade.md
+      - how-to/expose.md
+      - how-to/rollouts.md
+      - how-to/node-maintenance.md
       - how-to/write-a-plugin.md
       - how-to/troubleshooting.md
   - Reference:

@@ -28,8 +28,8 @@ _BOUNDS = {
     "minimum": "at least {}",
     "maximum": "at most {}",
     "maxLength": "at most {} characters",
-    "minItems": "at least {} item(s)",
-    "maxItems": "at most {} items",
+    "minItems": "length at least {}",
+    "maxItems": "length at most {}",
     "maxProperties": "at most {} entries",
 }
 _METAVARS = {int: "N", float: "NUMBER", Path: "PATH"}
@@ -72,9 +72,8 @@ def _render_sections(path: str, schema: Schema, prefix: str) -> Iterator[str]:
     yield from _render_fields(path, {**schema, "properties": scalars})
     for name, child in structured.items():
         yield f"### {prefix}`{path}.{name}`"
-        required = " This field is required." if name in schema.get("required", ()) else ""
-        kind = " The value is a list." if "items" in child else ""
-        yield f"{_describe_field(child)}{kind}{required}".strip()
+        presence = "required" if name in schema.get("required", ()) else "optional"
+        yield f"{_describe_field(child)} Type: {_format_type(child)}, {presence}.".strip()
         yield from _render_fields(f"{path}.{name}", child)
 
 
@@ -131,7 +130,7 @@ def _format_default(schema: Schema, *, required: bool) -> str:
 
 def _describe_field(schema: Schema) -> str:
     bounds = [
-        (_EXCLUSIVE_BOUNDS[key] if schema.get(f"exclusive{key.title()}") else text).format(schema[key])
+        (_EXCLUSIVE_BOUNDS[key] if schema.get(f"exclusive{key.title()}") else text).format(f"{schema[key]:,.15g}")
         for key, text in _BOUNDS.items()
         if key in schema
     ]
@@ -236,12 +235,20 @@ def _walk_values(prefix: str, node: Any, values: Schema, lines: Sequence[str]) -
             start -= 1
         comment = _escape(" ".join(line.strip().removeprefix("#") for line in lines[start:end]))
         path, value = prefix + key.value, values[key.value]
-        if isinstance(value, dict) and value and not child.flow_style:
+        if isinstance(value, dict) and _has_comments(child, lines):
             if comment:
                 yield f"`{path}`", "", comment
             yield from _walk_values(f"{path}.", child, value, lines)
         else:
             yield f"`{path}`", _format_value(value), comment
+
+
+def _has_comments(node: Any, lines: Sequence[str]) -> bool:
+    """Return whether any key of a YAML mapping, at any depth, has a comment above it."""
+    return isinstance(node, yaml.MappingNode) and any(
+        lines[key.start_mark.line - 1].lstrip().startswith("#") or _has_comments(child, lines)
+        for key, child in node.value
+    )
 
 
 def _format_value(value: Any) -> str:

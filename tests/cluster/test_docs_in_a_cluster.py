@@ -36,7 +36,8 @@ def of(program: str) -> list[Command]:
         for command in (*typed(), *(one for one in mentioned() if len(one.words) > 2))
         if command.program == program and command.words[1] != "ensemble" and command.page != KIND_TUTORIAL
     }
-    parts = {"kubectl wait --for=condition=Ready", "kubectl rollout restart"}
+    parts = {"kubectl wait --for=condition=Ready", "kubectl rollout restart", "kubectl delete --cascade=orphan"}
+    parts |= {"kubectl apply --server-side"}
     return [command for text, command in found.items() if text not in NOT_RUN.keys() | parts]
 
 

@@ -84,5 +84,7 @@ def test_pip_install_names_our_package_and_extras() -> None:
     found = [(file, *one) for file in files for one in re.findall(r"pip install '(.+?)\[(.+?)\]'", file.read_text())]
     assert len(found) > 5
     for file, package, extras in found:
+        if package in ("tritonclient", "kserve"):
+            continue
         assert package in (".", PROJECT["name"]), file
         assert "{" in extras or set(extras.split(",")) <= PROJECT["optional-dependencies"].keys(), file

@@ -76,6 +76,10 @@ def test_generated_pages_are_up_to_date() -> None:
     assert not [page.name for page, text in pages.items() if page.read_text() != text], "run `make reference`"
 
 
+def test_every_helm_value_has_a_description() -> None:
+    assert not re.findall(r"^\| (`.+?`) \|.*\|  \|$", (DOCS / "reference" / "helm-values.md").read_text(), re.M)
+
+
 def test_cli_reference_lists_every_exit_code() -> None:
     defined = {code for file in SOURCES for code in re.findall(r"^    exit_code = (\d+)$", file.read_text(), re.M)}
     listed = set(re.findall(r"^\| (\d+) \|", (DOCS / "reference" / "cli.md").read_text(), re.M))
@@ -86,8 +90,9 @@ def test_quoted_messages_occur_in_the_source() -> None:
     """Code spans in the guide's third-level headings are quotations, in which `...` stands for variable text."""
     headings = re.findall(r"^### (.+)$", (DOCS / "how-to" / "troubleshooting.md").read_text(), re.M)
     quotes = [quote for heading in headings for quote in re.findall(r"`([^`]+)`", heading)]
-    nodes = (node for file in SOURCES for node in ast.walk(ast.parse(file.read_text())))
-    literals = "\n".join(node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str))
+    nodes = [node for file in SOURCES for node in ast.walk(ast.parse(file.read_text()))]
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    literals = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
     assert len(quotes) > 20
     assert not [part for quote in quotes for part in quote.split("...") if part.strip() not in literals]
 
