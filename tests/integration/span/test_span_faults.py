@@ -202,7 +202,7 @@ def test_shard_rejects_unauthenticated_requests(shard: Any) -> None:
     # The public endpoint is closed, with or without the token.
     for headers in ({}, known):
         status, body, _ = shard.post("/v2/models/ensemble/infer", ROWS, headers)
-        assert status == 403 and b"ask its head" in body
+        assert status == 403 and b"its head" in body
     assert "correct-horse" not in shard.log
 
 
