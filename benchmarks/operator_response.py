@@ -22,7 +22,7 @@ def benchmark(effort: Effort) -> Report:
     with bed(NODES) as (kwok, space), Operator(kwok.plane) as operator:
         for i in range(THERE):
             space.apply(f"there-{i}", members(i))
-        wait_for(lambda: len(space.pods()) == THERE, "pods of what is there", 600)
+        wait_for(lambda: len(space.pods()) == THERE, "the pods of the existing ensembles", 600)
         operator.idle(3.0)
         mark = kwok.plane.mark()
         for i in range(FRESH):
@@ -45,14 +45,18 @@ def benchmark(effort: Effort) -> Report:
             f"{p99:.2f} s",
             f"at most {SECONDS:g} s: {'met' if p99 <= SECONDS else 'missed'}",
         ],
-        ["requests of one life", str(requests), f"at most {LIFE}: {'met' if requests <= LIFE else 'missed'}"],
+        [
+            "API requests from creation to deletion",
+            str(requests),
+            f"at most {LIFE}: {'met' if requests <= LIFE else 'missed'}",
+        ],
     ]
     method = (
         f"{THERE} ensembles of two of 20 models on {NODES} nodes of 8 GPUs (KWOK) are there, {FRESH} more are applied, "
         "two a second; times are the API server's own, from its audit log. A life: made, edited (rule), scaled to two "
         "copies, deleted; counted are the operator's requests but its watches and those for its Lease."
     )
-    return Report(method, ["figure", "measured", "asked"], rows)
+    return Report(method, ["figure", "measured", "limit"], rows)
 
 
 def life(space: Space, operator: Operator) -> int:

@@ -44,17 +44,17 @@ def benchmark(effort: Effort) -> Report:
         share = (processor(operator) - before) / (time.monotonic() - now)
         written = writes(kwok.plane, mark)
     rows = [
-        ["all made, from the first apply to the last pod ready", f"{made:.0f} s", ""],
+        ["creation, from the first apply to the last pod ready", f"{made:.0f} s", ""],
         ["full resync after a restart", f"{resync:.1f} s", verdict(resync, RESYNC_SECONDS, "s")],
         ["memory, both processes", f"{memory:.0f} MiB", verdict(memory, MEMORY_MIB, "MiB")],
-        ["processor at rest", f"{100 * share:.1f} % of a core", verdict(100 * share, 100 * IDLE_SHARE, "%")],
+        ["CPU at rest", f"{100 * share:.1f} % of a core", verdict(100 * share, 100 * IDLE_SHARE, "%")],
         ["writes since the restart", told(written), verdict(written.total(), 0, "")],
     ]
     method = (
         f"{COUNT} ensembles of two of 20 models on {COUNT} nodes of 8 GPUs (KWOK). The resync is from the start of the "
         f"operator's process until no cycle is left to do; it is watched at rest for {REST_SECONDS:.0f} s."
     )
-    return Report(method, ["figure", "measured", "asked"], rows)
+    return Report(method, ["figure", "measured", "limit"], rows)
 
 
 def ready(space: Space) -> int:

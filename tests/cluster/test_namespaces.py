@@ -117,6 +117,20 @@ def test_queueing_time_does_not_count_against_deadline(queued: Space, operator: 
     queued.wait("waits", "UpToDate")
 
 
+def test_gated_pod_yields_its_gpu_to_an_ensemble_without_a_queue(queued: Space, kwok: Kwok) -> None:
+    one = {"kinds": ["GPU"], "max": 1}
+    queued.apply("waits", {"a": 1.0}, devices=one, replicas=4)
+    wait_for(lambda: len(queued.pods("waits")) == 4, "a gated pod for each GPU")
+    other = Space(kwok.plane, kwok.plane.namespace())
+    try:
+        other.profiles("a")
+        other.apply("runs", {"a": 1.0}, devices=one)
+        other.wait("runs", seconds=60)
+        assert len(queued.pods("waits")) == 3
+    finally:
+        other.clear()
+
+
 def list_events(space: Space, name: str) -> set[tuple[str, str]]:
     """Return the types and reasons of an ensemble's Events, excluding those of its Service of the same name."""
     about = {"kind": "InferenceEnsemble", "name": name}

@@ -220,14 +220,14 @@ def test_replica_leaves_gpu_tainted_by_driver(space: Space, operator: Operator, 
 
 def test_replica_leaves_gpu_tainted_by_administrator(space: Space, operator: Operator, kwok: Kwok) -> None:
     """A DeviceTaintRule does not appear in the slices. It evicts the pod, and would evict every replacement."""
-    if not kwok.plane.admin.exists("/apis/resource.k8s.io/v1beta2/devicetaintrules"):
-        pytest.skip("Kubernetes 1.36 is the first with these rules; make test-slow builds it")
+    versions = (f"resource.k8s.io/{version}" for version in ("v1", "v1beta2", "v1alpha3"))
+    version = next(one for one in versions if kwok.plane.admin.exists(f"/apis/{one}/devicetaintrules"))
     apply(space, "moves", {"a": 1.0}, most=1)
     settled(space, operator, "moves")
     ((home, slot, _),) = planned(space, "moves")
     taint = {"key": "example.com/maintenance", "effect": "NoExecute"}
     rule = {"taint": taint, "deviceSelector": {"driver": NVIDIA, "pool": home, "device": slot}}
-    about = {"apiVersion": "resource.k8s.io/v1beta2", "kind": "DeviceTaintRule", "metadata": {"name": "maintenance"}}
+    about = {"apiVersion": version, "kind": "DeviceTaintRule", "metadata": {"name": "maintenance"}}
     made = kwok.plane.admin.create({**about, "spec": rule})
     try:
         wait_for(lambda: [(home, slot)] != allocated(space) != [], "it is on another GPU")

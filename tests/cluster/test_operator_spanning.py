@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from support.sample_objects import FAST_FAILOVER
 from support.testbed.client import Manifest
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import Operator, Space
@@ -102,7 +103,7 @@ def test_replica_shrinks_to_one_node_and_grows_again(space: Space, operator: Ope
 
 
 def test_replica_moves_from_lost_node_to_spare_one(space: Space, operator: Operator, kwok: Kwok) -> None:
-    space.apply("wide", WIDE)
+    space.apply("wide", WIDE, placement=FAST_FAILOVER)
     settled(space, operator)
     lost = by_role(space)["shard"]["spec"]["nodeName"]
     kwok.lose(lost)

@@ -19,6 +19,13 @@ _STATE_FIELDS = {
     "PersistentVolume": ("volumes", VOLUMES),
     "ResourceQuota": ("quotas", QUOTAS),
 }
+FAST_FAILOVER = {
+    "tolerations": [
+        {"key": f"node.kubernetes.io/{state}", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 0}
+        for state in ("not-ready", "unreachable")
+    ]
+}
+"""A placement whose pods are evicted as soon as their node is lost, instead of after five minutes."""
 IMAGES = PodSettings("runtime:onnx", "runtime:full")
 Body = dict[str, Any]
 

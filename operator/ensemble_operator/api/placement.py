@@ -18,6 +18,8 @@ MAX_LABELS = 32
 MAX_RESOURCES = 16
 OWN_LABELS = tuple(f"app.kubernetes.io/{name}" for name in ("name", "instance", "component", "managed-by", "part-of"))
 """The labels that select pods, in addition to those under ensembles.dev."""
+_DEVICE_RESOURCES = ("nvidia.com/gpu", "nvidia.com/mig-", "deviceclass.resource.kubernetes.io/")
+"""Prefixes of the extended resources that can allocate GPUs."""
 
 LabelKey = Annotated[
     str, StringConstraints(pattern=r"^([a-z0-9][-a-z0-9.]*/)?[A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?$", max_length=317)
@@ -68,6 +70,15 @@ class Toleration(Schema):
     )
     value: LabelValue | None = Field(None, description="Value of the taint, for operator Equal.")
     effect: TaintEffect | None = Field(None, description="Taint effect. If omitted, all effects match.")
+    toleration_seconds: int | None = Field(
+        None,
+        ge=0,
+        le=2**31 - 1,
+        description=(
+            "Seconds for which a pod stays on a node with this taint; requires effect NoExecute. Kubernetes defaults "
+            "to 300 for node.kubernetes.io/not-ready and node.kubernetes.io/unreachable, and to no limit for others."
+        ),
+    )
 
     @model_validator(mode="after")
     def _check_operands(self) -> Self:
@@ -75,6 +86,8 @@ class Toleration(Schema):
             refuse([(("value",), "operator Exists takes no value")] if self.value is not None else [])
         else:
             refuse([(("key",), "missing; operator Equal needs it")] if self.key is None else [])
+        if self.toleration_seconds is not None and self.effect is not TaintEffect.NO_EXECUTE:
+            refuse([(("tolerationSeconds",), "requires effect NoExecute; set the effect, or remove this field")])
         return self
 
 
@@ -85,6 +98,16 @@ class PodResources(Schema):
         {}, max_length=MAX_RESOURCES, description="Resource requests, e.g. ephemeral-storage: 2Gi."
     )
     limits: Resources = Field({}, max_length=MAX_RESOURCES, description="Resource limits.")
+
+    @model_validator(mode="after")
+    def _check_no_devices(self) -> Self:
+        refuse(
+            ((side, name), "GPUs are requested according to the plan; remove it, and use spec.devices.max instead")
+            for side, given in (("requests", self.requests), ("limits", self.limits))
+            for name in given
+            if name.startswith(_DEVICE_RESOURCES)
+        )
+        return self
 
 
 class Placement(Schema):
@@ -100,7 +123,13 @@ class Placement(Schema):
         Spot.ALLOWED,
         description=("Use of spot nodes, which can be reclaimed at short notice: Allowed, Never or Only."),
     )
-    priority_class_name: ObjectName | None = Field(None, description="PriorityClass of the pods.")
+    priority_class_name: ObjectName | None = Field(
+        None,
+        description=(
+            "PriorityClass of the pods. It ranks the ensemble against those of other namespaces, and lets it use "
+            "GPUs that other pods of lower priority hold."
+        ),
+    )
     runtime_class_name: ObjectName | None = Field(None, description="RuntimeClass of the pods, e.g. nvidia.")
     service_account_name: ObjectName | None = Field(
         None, description="ServiceAccount of the pods; its token is not mounted."
@@ -121,7 +150,7 @@ class Placement(Schema):
     )
     resources: PodResources = Field(
         PodResources(),
-        description="Requests and limits of every container. They override the values from the plan.",
+        description="Requests and limits of every container. They override the planned values; GPUs are not allowed.",
     )
     device_pinning: DevicePinning = Field(
         DevicePinning.PREFER,
@@ -135,5 +164,5 @@ class Placement(Schema):
     def _check_reserved_keys(self) -> Self:
         for field, given in (("labels", self.labels), ("annotations", self.annotations)):
             own = [key for key in given if key.startswith("ensembles.dev/") or key in OWN_LABELS]
-            refuse(((field, key), "the operator sets it itself; remove it") for key in own)
+            refuse(((field, key), "reserved for the operator; remove it") for key in own)
         return self

@@ -194,7 +194,7 @@ class ProfilingManager:
     def _postpone(self, pod_key: ObjectKey, reason: str, now: float) -> None:
         """Retry background profiling later, and log the reason, since no condition reports it."""
         self.backoff.record_failure(pod_key, reason, now)
-        logger.warning("measures what a member costs as a fold later: %s", reason, extra={"pod": "/".join(pod_key)})
+        logger.warning("profiling of fusion costs postponed: %s", reason, extra={"pod": "/".join(pod_key)})
 
     def _collect_results(
         self,
@@ -205,7 +205,11 @@ class ProfilingManager:
         now: float,
     ) -> list[Object]:
         """Return the ModelProfiles from a finished pod, or record a failure if it produced none."""
-        message = pod.ended.message if pod.ended is not None else pod.problem or "it ended without a word"
+        message = (
+            pod.ended.message
+            if pod.ended is not None
+            else pod.problem or "the pod exited without a termination message"
+        )
         try:
             profiles = parse_profiles(message)
         except ValueError:
@@ -368,7 +372,7 @@ async def apply_profiling_actions(
     wanted = [removed for removed in actions.delete if (removed.namespace, removed.name) not in held]
     for removed in wanted[: budget.take(len(wanted))]:
         if removed.lost:
-            logger.warning("gives up pod %s/%s: its node is away", removed.namespace, removed.name)
+            logger.warning("deleting pod %s/%s because its node is unavailable", removed.namespace, removed.name)
         at = removed.resource, removed.namespace, removed.name, removed.uid
         try:
             await writer.delete(*at, immediately=removed.lost)

@@ -7,8 +7,16 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.gpu_labels import list_gpu_resources, offer_labelled_gpus
-from ensemble_operator.inventory.node import UNLIMITED_PODS, GpuOffer, Inventory, InventorySource, Node, NodeRecord
+from ensemble_operator.inventory.gpu_labels import is_slot, list_gpu_resources, offer_labelled_gpus, select_gpu_requests
+from ensemble_operator.inventory.node import (
+    UNLIMITED_PODS,
+    GpuOffer,
+    Inventory,
+    InventorySource,
+    Node,
+    NodeRecord,
+    Occupant,
+)
 from ensemble_operator.inventory.slices import (
     DRIVERS,
     DriverSchema,
@@ -24,9 +32,10 @@ GPU_RESERVE_BYTES = 600 * 2**20
 LINUX = ("linux",)
 
 _CONFLICTING_SOURCES = (
-    "both a DRA driver and a device plugin offer this node's GPUs, and neither knows what the other gave away; "
-    "run one of the two on a node"
+    "both a DRA driver and a device plugin offer this node's GPUs, and neither sees the other's allocations; "
+    "run only one of them on a node"
 )
+KARPENTER_POOL = "karpenter.sh/nodepool"
 
 
 def build_inventory(
@@ -43,6 +52,7 @@ def build_inventory(
     platforms: Collection[str] = LINUX,
     kept: Mapping[str, Collection[Device]] | None = None,
     taint_rules: Collection[TaintRule] = (),
+    preemptible_below: int | None = None,
 ) -> Inventory:
     """Build the inventory. The result does not depend on the order of the items.
 
@@ -58,15 +68,22 @@ def build_inventory(
         broken: The names of the unhealthy devices that our pods hold, by node.
         platforms: The platforms of the runtime images, such as linux/amd64. Plain linux matches any architecture.
         kept: The GPUs of our healthy pods, by node. They are not published while a device plugin, DRA driver or
-            kubelet restarts, but the pods keep running, so they count as present while the node is ready.
+            kubelet restarts, but the pods keep running, so they count as present.
         taint_rules: Device taints that do not appear in the slices.
+        preemptible_below: Other workloads' GPU pods of lower priority become occupants, whose GPUs are listed too.
     """
     held, broken, kept, slices = held or {}, broken or {}, kept or {}, tuple(slices)
     taken: dict[str, Counter[str]] = {}
+    preemptible: dict[str, list[PodUsage]] = {}
+    bound: set[tuple[str, str]] = set()
     for pod in pods:
         node = pod.node or next((name for name, _ in pod.holds or ()), "")
         taken.setdefault(node, Counter()).update(pod.requests if pod.holds is None else pod.beyond)
         taken[node]["pods"] += 1
+        bound.update(pod.holds or () if pod.node else ())
+        is_lower = preemptible_below is not None and pod.priority < preemptible_below
+        if is_lower and pod.holds is None and not pod.daemon and select_gpu_requests(pod.requests):
+            preemptible.setdefault(node, []).append(pod)
     strangers = find_unknown_drivers(slices, drivers)
     offers = offer_published_gpus(slices, collect_foreign_devices(claims), held, reserve_bytes, drivers, taint_rules)
     known = static.nodes if static else {}
@@ -75,8 +92,10 @@ def build_inventory(
     found = []
     for name in sorted(records):
         record, use, ours = records[name], taken.get(name, Counter()), held.get(name, ())
+        lower = preemptible.get(name, ())
+        firm = use - sum((Counter(pod.requests) for pod in lower), Counter[str]()) if lower else use
         if name in known:
-            source, offer = InventorySource.STATIC, offer_static_gpus(known[name], use, ours, reserve_bytes)
+            source, offer = InventorySource.STATIC, offer_static_gpus(known[name], firm, ours, reserve_bytes)
         elif list_gpu_resources(record) and name in offers:
             source, offer = InventorySource.NONE, GpuOffer(notes=(_CONFLICTING_SOURCES,))
         elif name in offers:
@@ -84,16 +103,33 @@ def build_inventory(
         elif list_gpu_resources(record):
             source, offer = (
                 InventorySource.LABELS,
-                offer_labelled_gpus(record, use, ours, reserve_bytes, broken.get(name, ())),
+                offer_labelled_gpus(record, firm, ours, reserve_bytes, broken.get(name, ())),
             )
         else:
             source, offer = InventorySource.NONE, GpuOffer()
-        if record.ready and source is not InventorySource.STATIC:  # the static inventory is authoritative
+        if source is not InventorySource.STATIC:  # the static inventory is authoritative
             offer = _add_held_gpus(offer, kept.get(name, ()))
-        ignored = (f"devices of driver {driver} are no GPUs that are known" for driver in strangers.get(name, ()))
+        ignored = (f"driver {driver} is not a known GPU driver" for driver in strangers.get(name, ()))
         excluded = _explain_exclusion(record, platforms)
-        found.append(_build_node(record, use, source, offer, (*offer.notes, *sorted(ignored)), excluded))
+        occupants = _assign_occupants(lower, offer.devices, ours, bound) if lower else ()
+        found.append(_build_node(record, use, source, offer, (*offer.notes, *sorted(ignored)), excluded, occupants))
     return Inventory(tuple(found))
+
+
+def _assign_occupants(
+    pods: Iterable[PodUsage], devices: Iterable[Device], held: Collection[str], bound: Collection[tuple[str, str]]
+) -> tuple[Occupant, ...]:
+    """Assign a node's anonymous GPUs to preemptible pods. The lowest priorities get those of our pending pods."""
+    unbound = [device.name for device in devices if device.uuid is None and (device.node, device.name) not in bound]
+    left = sorted(unbound, key=lambda name: name not in held)[::-1]
+    found = []
+    for pod in sorted(pods, key=lambda pod: (-pod.priority, pod.namespace, pod.name)):
+        own: list[str] = []
+        for resource, count in select_gpu_requests(pod.requests).items():
+            own += [name for name in left if is_slot(name, resource)][:count]
+        left = [name for name in left if name not in own]
+        found.append(Occupant(pod.priority, tuple(own), pod.requests.get("cpu", 0), pod.requests.get("memory", 0)))
+    return tuple(found)
 
 
 def _explain_exclusion(record: NodeRecord, platforms: Collection[str]) -> str | None:
@@ -107,15 +143,14 @@ def _explain_exclusion(record: NodeRecord, platforms: Collection[str]) -> str | 
         of_system, _, of_machine = platform.partition("/")
         if system in (None, of_system) and (not of_machine or machine in (None, of_machine)):
             return None
-    return f"OtherPlatform: it is {system}/{machine}, the runtime's images are for {', '.join(sorted(platforms))}"
+    return f"OtherPlatform: it is {system}/{machine}, and the runtime images are for {', '.join(sorted(platforms))}"
 
 
 def _add_held_gpus(offer: GpuOffer, kept: Collection[Device]) -> GpuOffer:
     """Add the GPUs that our pods hold, according to their annotations, and that are missing from the offer.
 
     If a driver publishes another GPU under the same name, the pod's GPU was replaced. Labels that contradict a GPU in
-    use
-    are ignored. Each added device-plugin GPU displaces a free one of its type; for DRA GPUs, the claims record the
+    use are ignored. Each added device-plugin GPU displaces a free one of its type; for DRA GPUs, the claims record the
     usage.
     """
     there, ours = {device.name: device for device in offer.devices}, {device.name for device in kept}
@@ -143,6 +178,7 @@ def _build_node(
     offer: GpuOffer,
     notes: tuple[str, ...],
     excluded: str | None,
+    occupants: tuple[Occupant, ...],
 ) -> Node:
     cpu, memory = record.allocatable.get("cpu", 0), record.allocatable.get("memory", 0)
     return Node(
@@ -159,4 +195,8 @@ def _build_node(
         labels=record.labels,
         source=source,
         notes=notes,
+        memory_deficit_bytes=max(0, taken.get("memory", 0) - memory),
+        occupants=occupants,
+        foreign_gpus=sum(select_gpu_requests(taken).values()) + len(offer.barred),
+        removable=KARPENTER_POOL in record.labels,
     )

@@ -8,7 +8,7 @@ from typing import Any
 
 from ensemble_operator.api.placement import Spot, Toleration, TolerationOperator
 from ensemble_operator.inventory.gpu_labels import GPU
-from ensemble_operator.inventory.node import Node, Taint
+from ensemble_operator.inventory.node import Node, Occupant, Taint
 from ensemble_runtime.config import DeviceKind
 
 Expression = tuple[str, str, tuple[str, ...]]
@@ -108,6 +108,7 @@ def _matches_expression(value: str | None, operator: str, values: tuple[str, ...
 
 
 _BLOCKING_EFFECTS = ("NoSchedule", "NoExecute")
+_READINESS_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,13 +129,19 @@ class NodeConstraints:
     """The namespace's remaining GPU quota, or None if it is unlimited."""
     millis: int | None = None
     """The namespace's remaining CPU quota in millicores, or None if it is unlimited."""
+    priority: int | None = None
+    """The GPUs of occupants below this pod priority count as free. With None, no occupant is preempted."""
 
     @property
     def key(self) -> Hashable:
         """A hashable value that is equal for equal constraints."""
         selector = tuple(sorted(self.node_selector.items()))
         asked = self.kinds, self.cores_per_device, self.tolerations, selector, self.pinned, self.spot
-        return *asked, self.volumes, self.gpus, self.millis
+        return *asked, self.volumes, self.gpus, self.millis, self.priority
+
+    def can_preempt(self, occupant: Occupant) -> bool:
+        """Return whether kube-scheduler would preempt the occupant for the ensemble's pods."""
+        return self.priority is not None and occupant.priority < self.priority
 
 
 def explain_unschedulable(node: Node, terms: NodeConstraints) -> str | None:
@@ -145,17 +152,17 @@ def explain_unschedulable(node: Node, terms: NodeConstraints) -> str | None:
         if node.labels.get(label) != value:
             return f"NotSelected: {label} is not {value}"
     if terms.spot is not Spot.ALLOWED and node.spot is not (terms.spot is Spot.ONLY):
-        return f"Spot: spec.placement.spot is {terms.spot}, and it is {'one' if node.spot else 'none'}"
+        return f"Spot: spec.placement.spot is {terms.spot}, and it is {'a' if node.spot else 'not a'} spot node"
     for reach in terms.volumes:
         if not reach.includes(node.name, node.labels, to_come=node.pool is not None):
-            return f"VolumeElsewhere: volume {reach.volume} is not to be had there"
+            return f"VolumeElsewhere: volume {reach.volume} is not accessible from it"
     taint = next(
         (t for t in node.taints if t.effect in _BLOCKING_EFFECTS and not _is_tolerated(t, terms.tolerations)), None
     )
     return f"Tainted: {taint}" if taint is not None else None
 
 
-def must_leave(node: Node, terms: NodeConstraints, *, chosen: bool = False) -> bool:
+def must_leave(node: Node, terms: NodeConstraints, *, chosen: bool = False, running: bool = False) -> bool:
     """Return whether pods must leave a node because it is not ready, evicts them, or does not match the selector.
 
     Args:
@@ -163,11 +170,14 @@ def must_leave(node: Node, terms: NodeConstraints, *, chosen: bool = False) -> b
         terms: The ensemble's constraints.
         chosen: Whether the node was selected under these constraints. As in Kubernetes, losing a label later does not
             move pods. GPU feature discovery, for example, removes its labels when it stops.
+        running: Whether the pod exists. It then stays on a NotReady node, or under a taint that it tolerates for a
+            limited time, until Kubernetes evicts it.
     """
+    evicting = (t for t in node.taints if t.effect == "NoExecute" and not (running and t.key in _READINESS_TAINTS))
     return (
-        not node.ready
+        not (node.ready or running)
         or (not chosen and any(node.labels.get(label) != value for label, value in terms.node_selector.items()))
-        or any(taint.effect == "NoExecute" and not _is_tolerated(taint, terms.tolerations) for taint in node.taints)
+        or any(not _is_tolerated(taint, terms.tolerations, temporarily=running) for taint in evicting)
     )
 
 
@@ -186,8 +196,10 @@ def is_draining(node: Node) -> bool:
     return node.excluded == "Cordoned" or any(taint.key in _REMOVAL_TAINTS for taint in node.taints)
 
 
-def _is_tolerated(taint: Taint, tolerations: Iterable[Toleration]) -> bool:
-    return taint.key == GPU or any(_matches_taint(toleration, taint) for toleration in tolerations)
+def _is_tolerated(taint: Taint, tolerations: Iterable[Toleration], *, temporarily: bool = False) -> bool:
+    """Return whether a taint is tolerated. A toleration with a time limit counts only with `temporarily`."""
+    first = next((toleration for toleration in tolerations if _matches_taint(toleration, taint)), None)
+    return taint.key == GPU or (first is not None and (temporarily or first.toleration_seconds is None))
 
 
 def _matches_taint(toleration: Toleration, taint: Taint) -> bool:

@@ -31,3 +31,5 @@ class Device:
     """Its share of the node's hourly price, if known."""
     awaits: tuple[tuple[str, str], ...] = ()
     """The labels of the pool that will provide its node. It is empty if the node exists."""
+    type_labels: tuple[tuple[str, str], ...] = field(default=(), compare=False)
+    """The labels of its node that identify the GPU type, for the pod's node affinity."""

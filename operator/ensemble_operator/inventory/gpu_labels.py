@@ -49,23 +49,29 @@ def offer_labelled_gpus(
         reason = _describe_sharing(node, resource)
         product, memory = _parse_product(node.labels, resource)
         if reason is None and (not product or memory <= 0):
-            reason = "no labels tell model and memory; install GPU feature discovery, or state them in the inventory"
+            reason = "GPU model and memory labels are missing; install GPU feature discovery, or use a static inventory"
         if reason is None and (usable := compute_usable_bytes(memory, reserve_bytes)) <= 0:
             reason = f"the reserve of {reserve_bytes // _MIB} MiB leaves nothing of {memory // _MIB} MiB"
         if reason is not None:
             notes.append(f"{resource}: {reason}")
             continue
         count = max(0, node.allocatable[resource] - taken.get(resource, 0))
-        for name in assign_slot_names(_get_slot_prefix(resource), count, held, broken):
-            devices.append(
-                Device(name, node.name, DeviceKind.GPU, device_type(product), usable, source=InventorySource.LABELS)
-            )
+        type_, source = device_type(product), InventorySource.LABELS
+        devices += (
+            Device(name, node.name, DeviceKind.GPU, type_, usable, source=source, type_labels=node.type_labels)
+            for name in assign_slot_names(_get_slot_prefix(resource), count, held, broken)
+        )
     return GpuOffer(tuple(devices), tuple(notes))
 
 
 def list_gpu_resources(node: NodeRecord) -> list[str]:
     """Return the extended resources through which a device plugin offers a node's GPUs."""
     return sorted(name for name, count in node.allocatable.items() if _is_gpu(name) and count > 0)
+
+
+def select_gpu_requests(requests: Mapping[str, int]) -> dict[str, int]:
+    """Return the part of a resource list that consists of GPUs."""
+    return {name: count for name, count in requests.items() if _is_gpu(name) and count > 0}
 
 
 def get_resource_name(device: Device) -> str:
@@ -125,7 +131,7 @@ def _describe_sharing(node: NodeRecord, resource: str) -> str | None:
             return None
         strategy = "time-slicing"
     how = "time-slicing or MPS" if strategy == "none" else strategy
-    return f"shared by {how}: other pods' memory on the same GPU cannot be known; give ensembles whole GPUs or MIG"
+    return f"shared by {how}, so the free GPU memory is unknown; give ensembles whole GPUs or MIG instances"
 
 
 def _parse_product(labels: Mapping[str, str], resource: str) -> tuple[str, int]:

@@ -75,6 +75,17 @@ class Taint:
 
 
 @dataclass(frozen=True, slots=True)
+class Occupant:
+    """Another workload's GPU pod, which kube-scheduler would preempt for a pod of higher priority."""
+
+    priority: int
+    devices: tuple[str, ...]
+    """The names of the devices that stand for its GPUs."""
+    millis: int
+    memory_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class Node:
     """A node, with the resources that are available to all ensembles together."""
 
@@ -83,7 +94,7 @@ class Node:
     excluded: str | None = None
     """The reason why no pod may start here: NotReady, Cordoned or OtherPlatform. Taints are checked per ensemble."""
     devices: tuple[Device, ...] = ()
-    """The GPUs, including those that our pods hold."""
+    """The GPUs, including those that our pods and the occupants hold."""
     cpu_millis: int = 0
     """Allocatable CPU in millicores."""
     memory_bytes: int = 0
@@ -108,6 +119,13 @@ class Node:
     """The labels by which pods select a planned node."""
     first_slot: int = 0
     """The lowest number of its CPU devices (see `pools`)."""
+    memory_deficit_bytes: int = 0
+    """The amount by which requests exceed allocatable memory, which pending pods can cause."""
+    occupants: tuple[Occupant, ...] = ()
+    foreign_gpus: int = 0
+    """The number of GPUs that other workloads use."""
+    removable: bool = False
+    """Whether an autoscaler is known to manage the node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +147,18 @@ class NodeRecord:
     labels: Mapping[str, str]
     allocatable: Mapping[str, int]
     """CPU is in millicores, and other resources are in bytes or devices."""
+    type_labels: tuple[tuple[str, str], ...] = ()
+    """The labels that identify its GPU type. Unlike `labels`, they never include assumed ones."""
+
+
+_KARPENTER_TYPE_LABELS = ("karpenter.k8s.aws/instance-gpu-name", "karpenter.azure.com/sku-gpu-name")
+_TYPE_LABELS = ("cloud.google.com/gke-accelerator", "k8s.amazonaws.com/accelerator", "nvidia.com/gpu.product")
+
+
+def _find_type_labels(labels: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    """Return the labels that name the GPU type. Karpenter cannot provision for labels that it does not know."""
+    own = tuple((key, labels[key]) for key in _KARPENTER_TYPE_LABELS if key in labels)
+    return own or tuple((key, labels[key]) for key in _TYPE_LABELS if key in labels)
 
 
 def parse_node(node: Mapping[str, Any]) -> NodeRecord:
@@ -142,6 +172,7 @@ def parse_node(node: Mapping[str, Any]) -> NodeRecord:
         taints=tuple(Taint(t["key"], t.get("value") or "", t["effect"]) for t in spec.get("taints") or ()),
         labels=dict(metadata.get("labels") or {}),
         allocatable=parse_resource_list(status.get("allocatable") or {}),
+        type_labels=_find_type_labels(metadata.get("labels") or {}),
     )
 
 

@@ -129,7 +129,7 @@ def _apply_pool_price(node: Node, pool: StaticPool | None) -> Node:
         return replace(node, spot=True) if is_spot(node.labels) else node
     share = (pool.price or 0.0) / max(1, len(node.devices))
     devices = tuple(replace(device, price=share) for device in node.devices) if share else node.devices
-    return replace(node, price=pool.price, spot=pool.spot or is_spot(node.labels), devices=devices)
+    return replace(node, price=pool.price, spot=pool.spot or is_spot(node.labels), devices=devices, removable=True)
 
 
 def _find_awaited_pool(pod: PodUsage, pools: Iterable[StaticPool]) -> StaticPool | None:

@@ -124,8 +124,7 @@ def offer_published_gpus(
     """Return the GPUs that DRA drivers publish, by node. Nodes without any are absent.
 
     Only the highest generation of a pool counts. Until all of its slices exist, the pool offers only the devices that
-    our
-    pods already hold.
+    our pods already hold.
 
     Args:
         slices: All ResourceSlices.
@@ -198,7 +197,7 @@ def _assemble_pool(name: str, parts: Iterable[ResourceSlice]) -> _Pool:
     count = newest[-1].count
     complete = len(newest) == count
     seen = {device.name: device for part in (newest if complete else ordered) for device in part.devices}
-    missing = "" if complete else f"pool {name}: {len(newest)} of {count} slices of its newest generation are there"
+    missing = "" if complete else f"pool {name}: {len(newest)} of {count} slices of its newest generation exist"
     return _Pool(tuple(seen[name] for name in sorted(seen)), missing)
 
 
@@ -210,11 +209,11 @@ def _explain_exclusion(
     if name in used:
         return ""
     if device.broken:
-        return f"{name}: broken, as its driver says by a taint"
+        return f"{name}: broken, according to a taint of its driver"
     if "NoExecute" in device.taints or ("NoSchedule" in device.taints and not ours):
         return f"{name}: tainted"
     if device.shareable:
-        return f"{name}: several claims may share it, so that its free memory cannot be known"
+        return f"{name}: several claims may share it, so its free memory is unknown"
     if partition:
         return ""  # created on demand from a GPU that is offered as a whole
     if any(other.name in used and other.counters & device.counters for other in pool.devices):

@@ -29,12 +29,12 @@ from ensemble_runtime.errors import ManifestError
 class StaticGpus(Schema):
     """The GPUs of a node. They must be identical, because a device plugin does not let pods choose."""
 
-    type: DeviceType = Field(description="What profiles are keyed by, e.g. NVIDIA-A100-SXM4-40GB.")
-    count: int = Field(ge=1, le=64, description="How many there are for ensembles and others.")
-    memory_mib: int = Field(ge=1, le=2**24, description="Memory of each.")
+    type: DeviceType = Field(description="Device type, as in ModelProfiles, e.g. NVIDIA-A100-SXM4-40GB.")
+    count: int = Field(ge=1, le=64, description="Number of GPUs, including those that other workloads use.")
+    memory_mib: int = Field(ge=1, le=2**24, description="Memory of each GPU.")
 
 
-_SPOT = frozenset(
+SPOT_LABELS = frozenset(
     {
         ("karpenter.sh/capacity-type", "spot"),
         ("eks.amazonaws.com/capacityType", "SPOT"),
@@ -47,31 +47,31 @@ _SPOT = frozenset(
 
 def is_spot(labels: Mapping[str, str]) -> bool:
     """Return whether a node's labels mark it as a spot instance."""
-    return not _SPOT.isdisjoint(labels.items())
+    return not SPOT_LABELS.isdisjoint(labels.items())
 
 
 class PoolTaint(Schema):
     """A taint of the pool's nodes."""
 
-    key: LabelKey = Field(description="Its key.")
-    value: LabelValue = Field("", description="Its value.")
-    effect: TaintEffect = Field(description="What it does to pods that do not tolerate it.")
+    key: LabelKey = Field(description="Taint key.")
+    value: LabelValue = Field("", description="Taint value.")
+    effect: TaintEffect = Field(description="Taint effect.")
 
 
 class StaticPool(Schema):
     """A pool of identical nodes that an autoscaler can add."""
 
-    name: Name = Field(description="What the pool is called in statuses.")
+    name: Name = Field(description="Name of the pool in status messages.")
     labels: Annotated[dict[LabelKey, LabelValue], Field(min_length=1, max_length=32)] = Field(
-        description="Labels that the pool's nodes have and no others: pods that ask for them are given a node of it."
+        description="Labels that only this pool's nodes have. Pods select the pool by them."
     )
-    taints: tuple[PoolTaint, ...] = Field((), max_length=32, description="Taints that its nodes come with.")
-    gpus: StaticGpus | None = Field(None, description="GPUs of each node; default: as nodes of it had that were there.")
-    cores: int | None = Field(None, ge=1, le=4096, description="Cores of each that pods can have; the same.")
-    memory_mib: int | None = Field(None, ge=1, le=2**30, description="Memory of each that pods can have; the same.")
-    price: float | None = Field(None, ge=0, le=1e6, description="What a node costs an hour, in any currency.")
-    spot: bool = Field(False, description="Whether its nodes may be taken away at short notice.")
-    max_nodes: int = Field(ge=1, le=5000, description="Most nodes that the autoscaler gives the pool.")
+    taints: tuple[PoolTaint, ...] = Field((), max_length=32, description="Taints of new nodes.")
+    gpus: StaticGpus | None = Field(None, description="GPUs per node. Default: as observed.")
+    cores: int | None = Field(None, ge=1, le=4096, description="Allocatable cores. Default: as observed.")
+    memory_mib: int | None = Field(None, ge=1, le=2**30, description="Allocatable memory. Default: as observed.")
+    price: float | None = Field(None, ge=0, le=1e6, description="Hourly price of a node, in any currency.")
+    spot: bool = Field(False, description="Whether the nodes are spot instances.")
+    max_nodes: int = Field(ge=1, le=5000, description="Maximum size of the pool.")
 
     def owns(self, labels: Mapping[str, str]) -> bool:
         """Return whether a node with these labels belongs to the pool."""
@@ -88,10 +88,10 @@ _MIB = 2**20
 class StaticNode(Schema):
     """A node in the static inventory."""
 
-    name: ObjectName = Field(description="The node's name: pods are pinned to it.")
-    gpus: StaticGpus | None = Field(None, description="Its GPUs.")
-    cores: int = Field(0, ge=0, le=4096, description="Cores for ensembles, where the node itself cannot be read.")
-    memory_mib: int = Field(0, ge=0, le=2**30, description="Memory that goes with them.")
+    name: ObjectName = Field(description="Name of the node.")
+    gpus: StaticGpus | None = Field(None, description="GPUs of the node.")
+    cores: int = Field(0, ge=0, le=4096, description="Cores for ensembles, if the Node cannot be read.")
+    memory_mib: int = Field(0, ge=0, le=2**30, description="Memory for ensembles, if the Node cannot be read.")
 
 
 class _Nodes(Schema):

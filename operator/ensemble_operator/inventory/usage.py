@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from ensemble_operator.inventory.cpu import compute_pod_millis
-from ensemble_operator.inventory.gpu_labels import is_slot
+from ensemble_operator.inventory.gpu_labels import is_slot, select_gpu_requests
 from ensemble_operator.inventory.node import parse_resource_list
 from ensemble_runtime.config import core_count
 
@@ -39,9 +39,18 @@ class PodUsage:
     broken: tuple[tuple[str, str], ...] = ()
     """The held devices that the node reports as unhealthy."""
     beyond: Mapping[str, int] = field(default_factory=dict)
-    """The CPU and memory that our pod requests beyond the plan, for example for a service mesh proxy."""
+    """The resources that our pod requests beyond the plan, for example for a service mesh proxy."""
     daemon: bool = False
     """Whether a DaemonSet owns the pod."""
+    priority: int = 0
+    nominated: bool = False
+    """Whether kube-scheduler is preempting other pods for it."""
+    consistent: bool = True
+    """Whether our pod's node and GPU requests agree with its device annotation."""
+
+    def as_foreign(self) -> PodUsage | None:
+        """Return the usage without trusting the device annotation, or None if the pod is unscheduled."""
+        return replace(self, holds=None, broken=(), beyond={}) if self.node else None
 
 
 def parse_pod_usage(pod: Mapping[str, Any]) -> PodUsage | None:
@@ -49,15 +58,36 @@ def parse_pod_usage(pod: Mapping[str, Any]) -> PodUsage | None:
     metadata, spec = pod["metadata"], pod.get("spec") or {}
     if (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed"):
         return None
-    node = spec.get("nodeName") or ""
+    node, status = spec.get("nodeName") or "", pod.get("status") or {}
     holds = _parse_held_devices(metadata, node)
     if holds is None and not node:
         return None
-    broken = _find_unhealthy_slots(holds or (), pod.get("status") or {})
     requests = _compute_pod_requests(spec)
-    beyond = _compute_excess_requests(metadata, spec, requests) if holds is not None else {}
-    daemon = any(owner.get("kind") == "DaemonSet" for owner in metadata.get("ownerReferences") or ())
-    return PodUsage(metadata.get("namespace") or "", metadata["name"], node, requests, holds, broken, beyond, daemon)
+    devices = json.loads(metadata["annotations"][DEVICES]) if holds is not None else []
+    return PodUsage(
+        namespace=metadata.get("namespace") or "",
+        name=metadata["name"],
+        node=node,
+        requests=requests,
+        holds=holds,
+        broken=_find_unhealthy_slots(holds or (), status),
+        beyond=_compute_excess_requests(devices, requests) if holds is not None else {},
+        daemon=any(owner.get("kind") == "DaemonSet" for owner in metadata.get("ownerReferences") or ()),
+        priority=int(spec.get("priority") or 0),
+        nominated=not node and bool(status.get("nominatedNodeName")),
+        consistent=_is_consistent(devices, spec, requests),
+    )
+
+
+def _is_consistent(devices: Iterable[Mapping[str, Any]], spec: Mapping[str, Any], requests: Mapping[str, int]) -> bool:
+    """Return whether a pod requests the GPUs in its annotation, and is not bound to another node than theirs."""
+    real = [device for device in devices if device.get("kind") in ("GPU", "CPU")]
+    gpus = Counter(bool(device.get("driver")) for device in real if device["kind"] == "GPU")
+    return (
+        gpus[False] <= sum(select_gpu_requests(requests).values())
+        and (not gpus[True] or bool(spec.get("resourceClaims")))
+        and all(device.get("awaits") or spec.get("nodeName") in (None, "", device["node"]) for device in real)
+    )
 
 
 def compute_injected_requests(pod: Mapping[str, Any]) -> tuple[int, int]:
@@ -94,15 +124,14 @@ def _get_runtime_requests(spec: Mapping[str, Any]) -> Counter[str]:
     return Counter(_compute_pod_requests(spec)) if found is None else found
 
 
-def _compute_excess_requests(
-    metadata: Mapping[str, Any], spec: Mapping[str, Any], requests: Mapping[str, int]
-) -> dict[str, int]:
-    """Return the CPU and memory that a pod requests beyond the amounts planned for its devices and overhead."""
-    devices = json.loads((metadata.get("annotations") or {})[DEVICES])
+def _compute_excess_requests(devices: list[Mapping[str, Any]], requests: Mapping[str, int]) -> dict[str, int]:
+    """Return the resources that a pod requests beyond the amounts planned for its devices and overhead."""
     cores = sum(core_count(d.get("type", "cpu-1")) for d in devices if d.get("kind") == "CPU")
     millis = compute_pod_millis(cores, sum(d.get("kind") == "GPU" for d in devices))
     planned = _POD_OVERHEAD_BYTES + sum(d.get("memoryBytes", 0) for d in devices if d.get("kind") == "CPU")
     more = {"cpu": requests.get("cpu", 0) - millis, "memory": requests.get("memory", 0) - planned}
+    for resource, count in select_gpu_requests(requests).items():
+        more[resource] = count - sum(not d.get("driver") and is_slot(d["name"], resource) for d in devices)
     return {name: amount for name, amount in more.items() if amount > 0}
 
 
@@ -172,6 +201,8 @@ class ClaimUsage:
     name: str
     ours: bool
     devices: frozenset[DeviceId]
+    pod: str = ""
+    """The name of the pod that owns it, if any."""
 
 
 def parse_claim_usage(claim: Mapping[str, Any]) -> ClaimUsage | None:
@@ -183,7 +214,8 @@ def parse_claim_usage(claim: Mapping[str, Any]) -> ClaimUsage | None:
     if not devices:
         return None
     ours = (metadata.get("labels") or {}).get(MANAGED_BY) == MANAGER
-    return ClaimUsage(metadata.get("namespace") or "", metadata["name"], ours, devices)
+    pod = next((owner["name"] for owner in metadata.get("ownerReferences") or () if owner.get("kind") == "Pod"), "")
+    return ClaimUsage(metadata.get("namespace") or "", metadata["name"], ours, devices, pod)
 
 
 def collect_foreign_devices(claims: Iterable[ClaimUsage]) -> frozenset[DeviceId]:

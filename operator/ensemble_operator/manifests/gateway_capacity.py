@@ -25,9 +25,9 @@ def describe_gateway_bottleneck(spec: EnsembleSpec, rate: float, gateways: int |
         return None
     needed, rows = count_required_gateways(spec, rate), spec.objective.request_rows
     remedy = (
-        f"{needed} would do, with cores of their own (serving.gateways)"
+        f"set serving.gateways to {needed}, each with its own core"
         if needed * each >= rate
-        else "it takes larger requests, or more copies on fewer devices each"
+        else "use larger requests, or more replicas with fewer devices each"
     )
     return (
         f"the bottleneck for requests of {rows} row{'s' if rows > 1 else ''}: {gateways} "

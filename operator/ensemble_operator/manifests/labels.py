@@ -26,6 +26,8 @@ METRICS_PORT = f"{GROUP}/metrics-port"
 CELLS = f"{GROUP}/cells"
 DEVICES = f"{GROUP}/devices"
 REACHED = f"{GROUP}/reached"
+MOVABLE = f"{GROUP}/movable"
+"""Set on pods that consolidation may move. Pods of older releases lack it, so that an upgrade restarts nothing."""
 ROW_BYTES = f"{GROUP}/row-bytes"
 """Set on profiling pods: the maximum size of the rows that they profile with."""
 

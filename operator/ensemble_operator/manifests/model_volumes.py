@@ -1,7 +1,7 @@
 """Makes model files available in a pod, by downloading them or by mounting PersistentVolumeClaims.
 
-Each Secret is given to one init container, which downloads the files that need it into the pod's cache. The serving
-container finds them there by digest and never sees a credential.
+Each Secret is given to one init container, which downloads the files that need it into the pod's cache. The container
+that serves or profiles the models finds them there by digest and never sees a credential.
 """
 
 from __future__ import annotations
@@ -41,17 +41,18 @@ def resolve_source_in_pod(source: ModelSource) -> ModelSource:
     return source.model_copy(update={"uri": uri, "secret_name": None})
 
 
-def plan_fetch_steps(members: Iterable[Member]) -> tuple[FetchStep, ...]:
+def plan_fetch_steps(members: Iterable[Member], *, unpinned: bool = False) -> tuple[FetchStep, ...]:
     """Group the members' downloads into init containers, one for each Secret and one for public files.
 
     Args:
-        members: Members with their sources as written in the manifest. A source without a digest is skipped: it could
-            not be looked up in the cache, so the serving container downloads it.
+        members: Members with their sources as written in the manifest.
+        unpinned: Whether to include sources without a digest. The main container can find them in the cache only if
+            the init containers record their digests.
     """
     groups: dict[str | None, list[Member]] = {}
     for member in members:
         for source in member.sources:
-            if source.sha256 is not None and not source.uri.startswith((_PVC, "file://")):
+            if (unpinned or source.sha256 is not None) and not source.uri.startswith((_PVC, "file://")):
                 plain = member.model_copy(update={"model": resolve_source_in_pod(source), "prepare": None})
                 groups.setdefault(source.secret_name, []).append(plain)
     ordered = sorted(groups.items(), key=lambda group: group[0] or "")

@@ -86,7 +86,7 @@ def select_usable_devices(spec: EnsembleSpec, devices: Sequence[Device]) -> tupl
         if not any(device.kind in member.device_kinds for device in found):
             wanted = ", ".join(kind.value for kind in kinds if kind in member.device_kinds)
             raise DeviceUnavailableError(
-                f"spec.members[{i}]: '{member.name}' may run on {wanted}; no such device is here"
+                f"spec.members[{i}]: '{member.name}' may run on {wanted}; no such device is available"
             )
     return _limit_devices(spec, found)
 

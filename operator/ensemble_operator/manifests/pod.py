@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
-from ensemble_operator.api.placement import Placement
+from ensemble_operator.api.placement import Placement, Spot
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.static import SPOT_LABELS
 from ensemble_operator.inventory.usage import CONTAINER
 from ensemble_operator.manifests import model_volumes as models
 from ensemble_operator.manifests.exposure import TOKEN_FOLDER
@@ -17,7 +18,7 @@ from ensemble_operator.manifests.objects import Object, make_shards_name, make_t
 from ensemble_operator.manifests.resources import Resources, format_memory
 from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_runtime.config import Serving
+from ensemble_runtime.config import DeviceKind, Serving
 
 CONFIG_FOLDER = "/etc/ensemble"
 CONFIG_FILE = "config.json"
@@ -29,12 +30,14 @@ _PRE_STOP_COMMAND = f"kill -s USR1 1; sleep {PRE_STOP_SECONDS}"
 _SLACK_SECONDS = 5
 _STARTUP_PERIOD = 1
 GPU_TAINT = {"key": "nvidia.com/gpu", "operator": "Exists"}
+DISPOSABLE_VOLUMES = {"cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes": "tmp,shm,cache"}
+"""The annotation that tells Cluster Autoscaler that the pod's emptyDir volumes hold nothing worth keeping."""
 
 
 def build_pod_spec(
     *,
     node: str | None,
-    awaits: Mapping[str, str] | None = None,
+    devices: Sequence[Device],
     resources: Resources,
     image: str,
     command: list[str],
@@ -43,15 +46,14 @@ def build_pod_spec(
     settings: PodSettings,
     claims: tuple[str, ...] = (),
     fetches: Iterable[FetchStep] = (),
-    secret: str | None = None,
-    uses_gpus: bool,
+    pins: str | None = None,
     claim_template: str | None = None,
 ) -> Object:
     """Build the part of the spec that serving and profiling pods share.
 
     Args:
         node: The node that the plan names, or None to let the scheduler choose.
-        awaits: Labels of the node pool. The scheduler picks one of its nodes, and an autoscaler adds it if needed.
+        devices: The pod's devices. If their node is only planned, the pod selects its pool, which an autoscaler grows.
         resources: The container's resource requests.
         image: The image of all containers.
         command: The arguments of `ensemble-runtime`.
@@ -60,8 +62,7 @@ def build_pod_spec(
         settings: The installation's settings.
         claims: PersistentVolumeClaims that hold models.
         fetches: The downloads of the init containers.
-        secret: A Secret to expose as environment variables, if the container downloads models itself.
-        uses_gpus: Whether the container may see any GPU.
+        pins: The file in which the init containers record the digests of their downloads.
         claim_template: The ResourceClaimTemplate for GPUs that are claimed by UUID.
     """
     user = settings.user
@@ -86,8 +87,8 @@ def build_pod_spec(
                 ["--log-level", settings.log_level, *command],
                 claims,
                 resources=own,
-                secret=secret,
-                uses_gpus=uses_gpus,
+                secret=None,
+                uses_gpus=any(device.kind is DeviceKind.GPU for device in devices),
             )
         ],
         "volumes": [
@@ -101,10 +102,10 @@ def build_pod_spec(
             *models.build_claim_volumes(claims),
         ],
     }
-    if awaits:
-        spec["nodeSelector"] = {**awaits, **placement.node_selector}
-    elif node is not None:
-        spec["affinity"] = _build_node_affinity(node)
+    if selector := {**dict(devices[0].awaits), **placement.node_selector}:
+        spec["nodeSelector"] = selector
+    if node is not None and not devices[0].awaits:
+        spec["affinity"] = _build_node_affinity(node, devices, placement)
     if claim_template:
         spec["resourceClaims"] = [{"name": "gpus", "resourceClaimTemplateName": claim_template}]
     init = [
@@ -112,7 +113,7 @@ def build_pod_spec(
             f"fetch-{i}",
             image,
             settings,
-            ["fetch", *settings.cache_options, f"{CONFIG_FOLDER}/{fetch.file}"],
+            ["fetch", *settings.cache_options, *(["--pins", pins] if pins else []), f"{CONFIG_FOLDER}/{fetch.file}"],
             claims,
             resources=_override_resources(resources.without_gpus().container(settings.rules), placement),
             secret=fetch.secret,
@@ -225,9 +226,16 @@ def _build_cache_volume(settings: PodSettings) -> Object:
     return {"persistentVolumeClaim": {"claimName": settings.model_cache_claim}}
 
 
-def _build_node_affinity(node: str) -> Object:
-    """Pin by affinity instead of `nodeName`, so that a pod that does not fit stays pending instead of failing."""
+def _build_node_affinity(node: str, devices: Iterable[Device], placement: Placement) -> Object:
+    """Pin by affinity instead of `nodeName`, so that a pod that does not fit stays pending instead of failing.
+
+    Karpenter and Kueue ignore `matchFields`, so the term also states the GPU type and the spot constraint as labels.
+    """
+    wanted = [(key, "In", value) for key, value in sorted({label for d in devices for label in d.type_labels})]
+    wanted += [(key, "NotIn", value) for key, value in sorted(SPOT_LABELS) if placement.spot is Spot.NEVER]
     term = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]}
+    if wanted:
+        term["matchExpressions"] = [{"key": key, "operator": how, "values": [value]} for key, how, value in wanted]
     return {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}}
 
 

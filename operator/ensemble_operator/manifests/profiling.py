@@ -25,7 +25,7 @@ from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.pairs import pair_type
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import dump_known_point, parse_point
-from ensemble_runtime.config import DeviceKind, Member, TensorSpec, core_count
+from ensemble_runtime.config import DeviceKind, Member, ModelSource, TensorSpec, core_count
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 from ensemble_runtime.util.termination_message import unpack
 
@@ -72,6 +72,7 @@ def _get_profile_key(document: ModelProfile) -> object:
 
 
 REQUEST_FILE = "request.json"
+_PINS_FILE = "/tmp/pins.json"  # noqa: S108  # in the pod, a volume of its own
 DEADLINE_SECONDS = 3600
 _SHARED_MEMORY_BYTES = 64 * MIB
 _MIN_MEMORY_BYTES = 512 * MIB
@@ -115,9 +116,13 @@ def build_profiling_objects(
     marks = labels.build_common_labels(owner.name, labels.PROFILER)
     single = device.driver is not None
     image = settings.image(ensemble, [device])
+    # Without a Secret, the container downloads the files itself.
+    private = any(source.secret_name for source in member.sources)
+    files = Member(name=member.name, model=_pin_model(member, digest), prepare=member.prepare)
+    fetches = model_volumes.plan_fetch_steps([files] if private else [], unpinned=True)
     spec = build_pod_spec(
         node=device.node,
-        awaits=dict(device.awaits),
+        devices=[device],
         resources=_compute_device_resources(device, settings.rules)
         if second is None
         else _compute_pair_resources(device, second, settings.rules),
@@ -128,14 +133,15 @@ def build_profiling_objects(
             CACHE,
             "--termination-message",
             TERMINATION_LOG,
+            *(["--pins", _PINS_FILE] if fetches else []),
             f"{CONFIG_FOLDER}/{REQUEST_FILE}",
         ],
         config_map=name,
         placement=ensemble.spec.placement,
         settings=settings,
         claims=model_volumes.list_claims(member.sources),
-        secret=next((s.secret_name for s in member.sources if s.secret_name), None),
-        uses_gpus=device.kind is DeviceKind.GPU,
+        fetches=fetches,
+        pins=_PINS_FILE,
         claim_template=name if single else None,
     )
     pod = {
@@ -154,7 +160,8 @@ def build_profiling_objects(
     }
     sizes = tuple(point.batch_size for point in known) or tuple(batch_sizes or member.batch_sizes)
     wanted = _build_request(ensemble, member, digest, device, second, sizes, known)
-    request = build_config_map(owner.metadata(name, marks), {REQUEST_FILE: wanted})
+    data = {REQUEST_FILE: wanted} | {fetch.file: json.dumps(fetch.document()) for fetch in fetches}
+    request = build_config_map(owner.metadata(name, marks), data)
     claim = [build_claim_template(owner.metadata(name, marks), [device], settings)] if single else []
     return [request, *claim, pod]
 
@@ -206,6 +213,13 @@ def parse_profiles(message: str) -> tuple[Profile, ...]:
     )
 
 
+def _pin_model(member: MemberSpec, digest: str | None) -> ModelSource:
+    """Return the member's model source with the digest that is known from earlier profiles."""
+    if member.rows_interact:  # the digest then covers more than the file
+        return member.model
+    return member.model.model_copy(update={"sha256": member.model.sha256 or digest})
+
+
 def _build_request(
     ensemble: InferenceEnsemble,
     member: MemberSpec,
@@ -215,9 +229,7 @@ def _build_request(
     sizes: tuple[int, ...],
     known: Sequence[Point],
 ) -> str:
-    model = model_volumes.resolve_source_in_pod(member.model)
-    if not member.rows_interact:  # otherwise the digest covers more than the file
-        model = model.model_copy(update={"sha256": model.sha256 or digest})
+    model = model_volumes.resolve_source_in_pod(_pin_model(member, digest))
     prepare = model_volumes.resolve_source_in_pod(member.prepare) if member.prepare else None
     said = {field: getattr(member, field) for field in _MODEL_FIELDS}
     plain = Member(name=member.name, model=model, precision=member.precision, prepare=prepare, **said)

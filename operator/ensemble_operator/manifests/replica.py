@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_operator.inventory.node import parse_quantity
 from ensemble_operator.manifests import labels, model_volumes
 from ensemble_operator.manifests.exposure import mount_serving_secrets
 from ensemble_operator.manifests.model_volumes import CACHE
@@ -22,6 +23,7 @@ from ensemble_operator.manifests.objects import (
 from ensemble_operator.manifests.pod import (
     CONFIG_FILE,
     CONFIG_FOLDER,
+    DISPOSABLE_VOLUMES,
     TERMINATION_LOG,
     add_serving_settings,
     add_shard_settings,
@@ -67,6 +69,31 @@ def build_replica_objects(
     return _ReplicaBuilder(ensemble, owner, copy, plan, digests, settings, own, hash_replica(plan, own)).objects()
 
 
+def compute_gpu_pod_memory(ensemble: InferenceEnsemble, plan: Plan, digests: Mapping[str, str]) -> dict[str, int]:
+    """Return the bytes of host memory that a replica's GPU pods request, by node.
+
+    Raises:
+        EnsembleError: The plan cannot be rendered as pods.
+    """
+    stated = ensemble.spec.placement.resources.requests.get("memory")
+    return {
+        part.node: parse_quantity(stated) if stated else compute_resources(part, plan, config, torch=True).memory_bytes
+        for part, config in _build_configs(ensemble, plan, digests, lambda part: f"shard-{part.index}")
+        if part.of(DeviceKind.GPU)
+    }
+
+
+def _build_configs(
+    ensemble: InferenceEnsemble, plan: Plan, digests: Mapping[str, str], pod_name: Callable[[PodPlan], str]
+) -> list[tuple[PodPlan, RuntimeConfig]]:
+    """Return each pod of a replica with its configuration, the head first."""
+    head, *rest = split_plan_by_pod(plan)
+    service = make_shards_name(ensemble.metadata.name)
+    others = [RemotePart(part, f"http://{pod_name(part)}.{service}:{PORT}") for part in rest]
+    shards = ((part, build_shard_config(ensemble, digests, plan, part)) for part in rest)
+    return [(head, build_head_config(ensemble, digests, plan, head, others)), *shards]
+
+
 @dataclass(frozen=True, slots=True)
 class _ReplicaBuilder:
     """Builds the objects of one replica."""
@@ -81,17 +108,8 @@ class _ReplicaBuilder:
     hash: str
 
     def objects(self) -> list[Object]:
-        head, *rest = split_plan_by_pod(self.plan)
-        service = make_shards_name(self.owner.name)
-        others = [RemotePart(part, f"http://{self.pod_name(part)}.{service}:{PORT}") for part in rest]
-        return [
-            *self._build_pod_objects(head, build_head_config(self.ensemble, self.digests, self.plan, head, others)),
-            *(
-                o
-                for s in rest
-                for o in self._build_pod_objects(s, build_shard_config(self.ensemble, self.digests, self.plan, s))
-            ),
-        ]
+        configs = _build_configs(self.ensemble, self.plan, self.digests, self.pod_name)
+        return [body for part, config in configs for body in self._build_pod_objects(part, config)]
 
     def pod_name(self, part: PodPlan) -> str:
         return make_pod_name(self.owner.name, self.hash, self.index, part.index)
@@ -107,7 +125,7 @@ class _ReplicaBuilder:
         image = self.settings.image(self.ensemble, part.devices)
         spec = build_pod_spec(
             node=_get_target_node(part),
-            awaits=dict(part.devices[0].awaits),
+            devices=part.devices,
             resources=compute_resources(part, self.plan, config, torch=image == self.settings.image_full),
             image=image,
             command=["serve", *_FILE_OPTIONS, *(["--fetched"] if fetches else []), f"{CONFIG_FOLDER}/{CONFIG_FILE}"],
@@ -116,7 +134,6 @@ class _ReplicaBuilder:
             settings=self.settings,
             claims=model_volumes.list_ensemble_claims(self.ensemble.spec),
             fetches=fetches,
-            uses_gpus=bool(part.of(DeviceKind.GPU)),
             claim_template=name if single else None,
         )
         spec = add_serving_settings(spec, config.serving)
@@ -136,7 +153,9 @@ class _ReplicaBuilder:
             **self._build_labels(part, hash_),
             **labels.label_metrics_port(config.serving.metrics_port),
         }
-        metadata = self.owner.metadata(name, marks, {**given.annotations, **notes})
+        metadata = self.owner.metadata(
+            name, marks, {**DISPOSABLE_VOLUMES, **given.annotations, **notes, labels.MOVABLE: "true"}
+        )
         claim = [build_claim_template(self.owner.metadata(name, plain), single, self.settings)] if single else []
         return [
             build_config_map(self.owner.metadata(config_name, plain | {labels.CONFIG: hash_}), data),

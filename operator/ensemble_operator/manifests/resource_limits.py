@@ -24,6 +24,8 @@ class ResourceLimits:
     """The maximum that a container may request, or the remaining quota."""
     ratio: Mapping[str, float] = field(default_factory=dict)
     """The maximum ratio of limit to request."""
+    hard: Mapping[str, int] = field(default_factory=dict)
+    """The whole quota, including the used part."""
 
     def limit(self, resource: str, request: int) -> int:
         """Return a limit that the namespace allows and that leaves headroom above the request."""
@@ -36,10 +38,12 @@ def merge_limits(rules: Iterable[ResourceLimits]) -> ResourceLimits:
     found = tuple(rules)
     most: dict[str, int] = {}
     ratio: dict[str, float] = {}
+    hard: dict[str, int] = {}
     for one in found:
+        hard |= {name: min(value, hard.get(name, value)) for name, value in one.hard.items()}
         most |= {name: min(value, most.get(name, value)) for name, value in one.most.items()}
         ratio |= {name: min(value, ratio.get(name, value)) for name, value in one.ratio.items()}
-    return ResourceLimits(frozenset().union(*(one.limited for one in found)), most, ratio)
+    return ResourceLimits(frozenset().union(*(one.limited for one in found)), most, ratio, hard)
 
 
 def parse_limit_range(body: Mapping[str, Any]) -> ResourceLimits:
@@ -60,13 +64,12 @@ def parse_quota(body: Mapping[str, Any]) -> ResourceLimits:
     limited = frozenset(name.removeprefix("limits.") for name in hard if name.startswith("limits."))
     if spec.get("scopes") or spec.get("scopeSelector"):
         return ResourceLimits(limited)
-    most: dict[str, int] = {}
+    found = [ResourceLimits(limited)]
     for name, value in hard.items():
         resource = name.removeprefix("limits.").removeprefix("requests.")
         if resource in (CPU, MEMORY, GPU):
-            left = (
-                parse_resource_list({resource: value})[resource]
-                - parse_resource_list({resource: used.get(name, "0")})[resource]
+            total, spent = (
+                parse_resource_list({resource: amount})[resource] for amount in (value, used.get(name, "0"))
             )
-            most[resource] = max(0, min(left, most.get(resource, left)))
-    return ResourceLimits(limited, most)
+            found.append(ResourceLimits(most={resource: max(0, total - spent)}, hard={resource: total}))
+    return merge_limits(found)

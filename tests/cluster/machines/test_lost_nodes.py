@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from support.sample_objects import FAST_FAILOVER
 from support.testbed.load import Load, Rows
 from support.testbed.machines import Machines
 from support.testbed.models import COLUMNS, combined
@@ -25,7 +26,7 @@ ROW = np.linspace(-1, 1, COLUMNS, dtype=np.float32).reshape(1, COLUMNS)
 
 def test_only_replica_moves_to_another_node(machines: Machines, served: Callable[..., Served]) -> None:
     devices = machines.whole_nodes()
-    only = served("only", devices=devices)
+    only = served("only", devices=devices, placement=FAST_FAILOVER)
     only.profiles(f"cpu-{devices['cpuCoresPerDevice']}")
     only.apply()
     only.has(1)
@@ -100,7 +101,7 @@ def spanning(machines: Machines, served: Callable[..., Served]) -> Served:
     """An ensemble on node-2 and node-3: each member takes more than half of a node's memory."""
     devices, kib = machines.whole_nodes(), machines.nodes["node-2"].allocatable("memory")
     serving = {"quorum": {"minMembers": 1, "deadlineMs": 60_000}, "timeoutMs": 90_000}
-    wide = served("wide", 2, devices=devices, serving=serving)
+    wide = served("wide", 2, devices=devices, serving=serving, placement=FAST_FAILOVER)
     wide.profiles(f"cpu-{devices['cpuCoresPerDevice']}", memory_mib=0.6 * kib / 1024)
     wide.apply()
     wide.wait()

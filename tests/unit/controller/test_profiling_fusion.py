@@ -70,7 +70,7 @@ def test_failure_is_logged(waiting, caplog):
     ended = {"name": "runtime", "state": {"terminated": {"exitCode": 2, "message": "known: an unknown field"}}}
     cache.observe(PODS, pod(phase="Failed", containerStatuses=[ended]))
     assert not ProfilingManager().next_actions([waiting], cache, IMAGES, 0.0).store
-    assert "as a fold later: known: an unknown field" in caplog.text
+    assert "known: an unknown field" in caplog.text
 
 
 def test_result_extends_the_profile_and_keeps_its_uri(waiting):

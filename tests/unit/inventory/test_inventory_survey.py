@@ -164,7 +164,8 @@ def test_inventory_is_bounded_and_order_independent(
     found = survey(nodes, pods)
     assert found == survey(nodes[::-1], data.draw(st.permutations(pods)))
     for node, allocatable in zip(found.nodes, (first, second), strict=True):
-        others = sum(c for n, c, held, phase in drawn if n == node.name and held is None and phase == "Running")
+        running = [(count, held) for n, count, held, phase in drawn if n == node.name and phase == "Running"]
+        others = sum(count if held is None else max(0, count - 1) for count, held in running)
         ours = {f"gpu{h}" for n, _, h, phase in drawn if n == node.name and h is not None and phase == "Running"}
         there = {device.name for device in node.devices}
         assert len(there) == len(node.devices) == max(0, allocatable - others)

@@ -1,33 +1,41 @@
 """Allocates devices to ensembles, and plans each replica on them.
 
-Ensembles are served by rank: higher priority first, then the older one. A replica keeps its devices unless a
-higher-priority ensemble with preemption enabled fits nowhere else. A waiting ensemble reserves free devices, so that
-lower ranks cannot starve it, but only if it would fit once they released theirs. Remaining devices go to replicas
-that gain from them: these are replanned on free devices only, and surge there. A replica that lost devices and finds no
-others is stranded, and its remaining pods are kept.
+Ensembles are served by rank; see `rank_requests`. A replica keeps its devices unless a higher-priority ensemble with
+preemption enabled fits nowhere else. Even then it is only nominated as a victim, and keeps them until its pods
+terminate. A waiting ensemble reserves free devices, so that lower ranks cannot starve it, but only if it would fit
+once they released theirs. Remaining devices go to replicas that gain from them: these are replanned on free devices
+only, and surge there. A replica that lost devices and finds no others is stranded, and its remaining pods are kept.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
+from ensemble_operator.controller.decision import Nomination, Victim
+from ensemble_operator.controller.scheduler.consolidation import MAX_SOURCES, MAX_UTILIZATION, find_fuller_node
 from ensemble_operator.controller.scheduler.ledger import (
-    DeviceClass,
+    ALL_VICTIMS,
     DeviceRequest,
     Ledger,
     Offer,
     Replica,
     ReplicaPlacement,
+    RunningCells,
     device_class,
+    rank_requests,
 )
 from ensemble_operator.controller.scheduler.placement import (
+    HostMemoryError,
     Solve,
     can_improve,
+    compute_booked_bytes,
+    doubling_sizes,
     find_extra_devices,
+    find_memory_shortfall,
+    fit_host_memory,
     place_replica,
     plan_as_running,
     plan_on_devices,
@@ -35,25 +43,20 @@ from ensemble_operator.controller.scheduler.placement import (
     trim_to_limit,
     warm_started,
 )
-from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable, is_draining, must_leave
-from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS
+from ensemble_operator.controller.scheduler.shortfall import explain_shortfall
+from ensemble_operator.inventory.builder import KARPENTER_POOL
+from ensemble_operator.inventory.constraints import explain_unschedulable, is_draining, must_leave
+from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, MILLIS, compute_pod_millis, count_cores
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import PlanMember
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
+from ensemble_runtime.errors import EnsembleError
 
 _MIN_GAIN = 1.1
 """Minimum improvement factor for moving a running replica, since its pods must restart."""
 
-
-_KARPENTER_LABEL = "karpenter.sh/nodepool"
-_NO_CPU_FALLBACK = "; it ran on GPUs, and goes to cores only where spec.devices.kinds names CPU"
-
-_GIB = 2**30
-_MAX_NOTES = 3
-_HOST_CPU_NOTE = "each GPU takes a core besides in a pod that has CPU devices, and half a one in a pod that has none"
+_NO_CPU_FALLBACK = "; it ran on GPUs, and falls back to CPU only if spec.devices.kinds includes CPU"
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +73,7 @@ class Grant:
     """Waiting replicas that lost devices, e.g. with a node, and their previous devices."""
     replaceable: bool = False
     """Whether the ensemble has a single replica, and another node has a spare device for it."""
+    nomination: Nomination | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +103,7 @@ def allocate(
         busy: Devices of the operator's other pods, such as profiling or terminating ones.
     """
     capacity = Ledger(inventory) if isinstance(inventory, Inventory) else inventory
-    return _Allocator(sorted(requests, key=lambda r: r.rank), capacity, solve, tuple(busy)).run()
+    return _Allocator(rank_requests(requests), capacity, solve, tuple(busy)).run()
 
 
 @dataclass
@@ -116,12 +120,32 @@ class _EnsembleState:
     stranded: dict[int, Replica] = field(default_factory=dict)
     waiting: str | None = None
     preempted_by: str | None = None
+    nomination: Nomination | None = None
+    oversized: dict[int, HostMemoryError] = field(default_factory=dict)
+    """Unscheduled replicas whose nodes lack the host memory. Their pods are deleted instead of left pending."""
+
+    def get_devices(self, index: int) -> tuple[Device, ...]:
+        """Return the devices of a held or placed replica."""
+        return (self.held.get(index) or self.placed[index]).devices
+
+    def list_live_pods(self, index: int) -> list[tuple[str, str]]:
+        """Return the name and UID of the pods on a replica's devices that are not terminating."""
+        pods = self.request.live_pods
+        return sorted({pods[d.node, d.name] for d in self.get_devices(index) if (d.node, d.name) in pods})
 
     @property
     def siblings(self) -> Counter[str]:
         """The number of replicas on each node."""
         holding = ({device.node for device in replica.devices} for replica in self.held.values())
         return Counter(node for nodes in (*holding, *(p.nodes for p in self.placed.values())) for node in nodes)
+
+
+_Victim = tuple[_EnsembleState, int]
+"""An ensemble and the index of one of its replicas."""
+
+
+class _PreemptionPendingError(EnsembleError):
+    """A replica waits for the pods of its victims to terminate."""
 
 
 class _Allocator:
@@ -136,6 +160,13 @@ class _Allocator:
         self._draining = frozenset(name for name, node in capacity.nodes.items() if is_draining(node))
         self._offer_counts: dict[int, Counter[Offer]] = {}
         self._states = [_EnsembleState(request) for request in ranked]
+        self._gated = [state for state in self._states if state.request.gated]
+        self._busy_nodes = {device.node for device in busy}
+        self._unsettled: set[str] = set()
+        """Namespaces with a nomination, or with a preemptor's replica that has no pods yet."""
+        self._gpus_spent: Counter[str] = Counter()
+        self._millis_spent: Counter[str] = Counter()
+        """By namespace, the quota for allocated devices that have no pod yet."""
 
     def run(self) -> Allocation:
         serving = [state for state in self._states if not state.request.plan_only]
@@ -147,6 +178,7 @@ class _Allocator:
             self._surge(state)
         for state in serving:
             self._improve(state)
+        self._consolidate(serving)
         replaceable = {state.request.key for state in serving if self._is_replaceable(state)}
         for state in self._states:
             if state.request.plan_only:
@@ -158,6 +190,7 @@ class _Allocator:
                 s.preempted_by,
                 s.stranded,
                 replaceable=s.request.key in replaceable,
+                nomination=s.nomination,
             )
             for s in self._states
         }
@@ -180,12 +213,13 @@ class _Allocator:
     def _can_stay(self, request: DeviceRequest, device: Device, *, up_to_date: bool) -> bool:
         node, constraints = self._free.nodes.get(device.node), request.constraints
         bound = device.uuid is not None or device.kind is not DeviceKind.GPU or not constraints.pinned
-        return (
-            node is not None
-            and device.kind in constraints.kinds
-            and bound
-            and not must_leave(node, constraints, chosen=up_to_date)
-        )
+        if node is None or device.kind not in constraints.kinds or not bound:
+            return False
+        occupant = self._free.get_occupant(device) if node.occupants else None
+        if occupant is not None and not request.preempting_constraints.can_preempt(occupant):
+            return False
+        running = (device.node, device.name) in request.live_pods
+        return not must_leave(node, constraints, chosen=up_to_date, running=running)
 
     def _place_replicas(self, state: _EnsembleState, lower_ranks: list[_EnsembleState]) -> None:
         """Place every replica of an ensemble, starting with the running ones."""
@@ -195,13 +229,12 @@ class _Allocator:
             if index in request.stuck and (placed := self._replan_stuck(state, index, held)) is not None:
                 state.placed[index] = placed
                 continue
-            kept = self._plan_in_place(request, index, held) if held.devices else None
+            kept = self._plan_in_place(state, index, held) if held.devices else None
             if kept is not None:
                 state.kept.add(index)
                 if (surged := self._plan_surge(state, index, held, kept)) is not None:
                     state.placed[index] = surged
-                    self._take(request, surged.devices)
-                    self._free.add_pods(surged.nodes, request.overhead)
+                    self._start(request, surged)
                     continue
             self._release(request, held.devices)
             if kept is None and state.waiting is not None and index not in request.held:
@@ -209,18 +242,61 @@ class _Allocator:
             try:
                 placed = kept or self._find_placement(state, restrict_to_gpus(request, index), index, held, lower_ranks)
             except EnsembleError as error:
-                state.waiting = _explain_shortfall(restrict_to_gpus(request, index), self._free, self._capacity, error)
-                if index in request.accelerated:
-                    state.waiting += _NO_CPU_FALLBACK
-                if index in request.held and index not in state.preempted:
+                if isinstance(error, _PreemptionPendingError):
+                    state.waiting = str(error)
+                elif state.nomination is None:
+                    state.waiting = self._explain_waiting(request, index, state.oversized.get(index, error))
+                if index in request.held and index not in state.preempted and index not in state.oversized:
                     state.stranded[index] = request.held[index]
                     self._take(request, held.devices)
-                self._reserve(request, lower_ranks)
+                if state.nomination is None:
+                    self._reserve(request, lower_ranks)
                 continue
             state.placed[index] = placed
-            self._take(request, placed.devices)
             if kept is None:
-                self._free.add_pods(placed.nodes, request.overhead)
+                self._start(request, placed)
+            else:
+                self._take(request, placed.devices)
+                if index in request.starting or placed.running != held.running:
+                    self._book_host_memory(request, placed, 0)
+            if request.preempts and any((d.node, d.name) not in request.charged for d in placed.devices):
+                self._unsettled.add(request.namespace)
+
+    def _explain_waiting(self, request: DeviceRequest, index: int, error: EnsembleError) -> str:
+        request = self._limit_to_quota(restrict_to_gpus(request, index))
+        text = explain_shortfall(request, self._free, self._capacity, error)
+        text += _NO_CPU_FALLBACK if index in request.accelerated else ""
+        return "; ".join([text, *sorted(set(request.spared.values()))])
+
+    def _place(
+        self,
+        request: DeviceRequest,
+        siblings: Mapping[str, int],
+        running: RunningCells,
+        solve: Solve | None = None,
+        *,
+        ledger: Ledger | None = None,
+        scale_up: bool = True,
+    ) -> ReplicaPlacement:
+        """Call `place_replica` within the namespace's remaining quota, by default on the free devices."""
+        request, solve = self._limit_to_quota(request), solve or self._solve
+        return place_replica(request, ledger or self._free, siblings, running, solve, scale_up=scale_up)
+
+    def _limit_to_quota(self, request: DeviceRequest) -> DeviceRequest:
+        """Return the request with the quota that the namespace's allocated replicas leave.
+
+        A quota that exceeds the needs of one replica is dropped, so that more requests share their cached offers.
+        """
+        constraints, namespace = request.constraints, request.namespace
+        gpus, millis = constraints.gpus, constraints.millis
+        if gpus is None and millis is None:
+            return request
+        if gpus is not None and (gpus := max(0, gpus - self._gpus_spent[namespace])) >= request.max_devices:
+            gpus = None
+        enough = request.max_devices * constraints.cores_per_device * MILLIS + request.pod_millis + request.overhead[0]
+        if millis is not None and (millis := max(0, millis - self._millis_spent[namespace])) >= enough:
+            millis = None
+        return dataclasses.replace(request, constraints=dataclasses.replace(constraints, gpus=gpus, millis=millis))
 
     def _replan_stuck(self, state: _EnsembleState, index: int, held: Replica) -> ReplicaPlacement | None:
         """Replan a replica whose pod a node rejects: on other nodes, or with fewer resources of that node.
@@ -231,34 +307,39 @@ class _Allocator:
         self._release(request, held.devices)
         for one in (request, dataclasses.replace(request, avoid=frozenset())):
             try:
-                placed = place_replica(one, self._free, state.siblings, held.running, self._solve)
+                placed = self._place(one, state.siblings, held.running)
             except EnsembleError:
                 continue
             same_failed_pool = any(self._free.nodes[n].pool is not None for n in placed.nodes & request.avoid)
             if placed.running != held.running and not same_failed_pool:
-                self._take(request, placed.devices)
-                self._free.add_pods(placed.nodes, request.overhead)
+                self._start(request, placed)
                 return placed
         self._take(request, held.devices)
         return None
 
-    def _plan_in_place(self, request: DeviceRequest, index: int, held: Replica) -> ReplicaPlacement | None:
+    def _plan_in_place(self, state: _EnsembleState, index: int, held: Replica) -> ReplicaPlacement | None:
         """Plan a replica on its current devices, adding free ones on the same nodes if needed, or return None.
 
         An up-to-date replica with all its devices keeps its plan even if a better one exists, to avoid a restart.
         """
+        request = state.request
         intact = index in request.up_to_date and len(held.devices) == len(request.held[index].devices)
         if (
             intact
             and (placed := plan_as_running(request, held, self._solve))
             and self._can_run(request, index, held, placed)
+            and not (index in request.starting and find_memory_shortfall(request, self._free, placed, held.devices))
         ):
             return placed
         devices, bound = trim_to_limit(request, held.devices), restrict_to_gpus(request, index)
-        for more in ((), find_extra_devices(bound, self._free, devices)):
+        for more in ((), find_extra_devices(self._limit_to_quota(bound), self._free, devices)):
             try:
                 placed = plan_on_devices(bound, (*devices, *more), held.running, self._solve)
-            except EnsembleError:
+                if index in request.starting or placed.running != held.running:
+                    placed = fit_host_memory(bound, self._free, placed, self._solve, held.devices)
+            except EnsembleError as error:
+                if isinstance(error, HostMemoryError) and index in request.starting:
+                    state.oversized[index] = error
                 continue
             if self._can_run(request, index, held, placed):
                 return placed
@@ -274,7 +355,7 @@ class _Allocator:
         if 0 < request.max_surge < request.replicas:  # `_surge` keeps within the limit
             return None
         try:
-            placed = place_replica(restrict_to_gpus(request, index), self._free, state.siblings, {}, self._solve)
+            placed = self._place(restrict_to_gpus(request, index), state.siblings, {})
         except EnsembleError:
             return None
         return placed if placed.score >= kept.score / _MIN_GAIN else None
@@ -296,35 +377,38 @@ class _Allocator:
     ) -> ReplicaPlacement:
         solve = warm_started(request.replaced.get(index), self._solve)
         try:
-            return place_replica(request, self._free, state.siblings, held.running, solve)
+            return self._place(request, state.siblings, held.running, solve)
         except EnsembleError:
             if request.avoid:
                 return self._find_placement(
                     state, dataclasses.replace(request, avoid=frozenset()), index, held, lower_ranks
                 )
-            placed = self._preempt(state, request, held, lower_ranks) if request.preempts else None
+            placed = self._preempt(state, request, index, lower_ranks)
             if placed is None:
                 raise
             return placed
 
     def _preempt(
-        self, state: _EnsembleState, request: DeviceRequest, held: Replica, lower_ranks: list[_EnsembleState]
+        self, state: _EnsembleState, request: DeviceRequest, index: int, lower_ranks: list[_EnsembleState]
     ) -> ReplicaPlacement | None:
-        """Preempt as few lower-priority replicas as possible, the lowest priority and youngest first."""
-        lower = [other for other in lower_ranks if other.request.priority < request.priority]
-        order = [(other, index) for other in reversed(lower) for index in sorted(other.held, reverse=True)]
+        """Take the devices of as few replicas as possible, or nominate those replicas if they still have pods.
 
-        def attempt(victims: list[tuple[_EnsembleState, int]]) -> ReplicaPlacement | None:
+        Raises:
+            _PreemptionPendingError: Victims were nominated.
+        """
+        order = self._list_candidates(request, lower_ranks)
+
+        def attempt(victims: list[_Victim]) -> ReplicaPlacement | None:
             ledger = self._free.clone()
-            for other, index in victims:
-                ledger.release(other.held[index].devices)
-                _book_pod_overhead(ledger, other.request, other.held[index].devices, -1)
+            for other, number in victims:
+                ledger.release(other.get_devices(number))
+                _book_pod_overhead(ledger, other.request, other.get_devices(number), -1)
             try:
-                return place_replica(request, ledger, state.siblings, held.running, self._solve)
+                return self._place(request, state.siblings, {}, ledger=ledger)
             except EnsembleError:
                 return None
 
-        if (placed := attempt(order)) is None:
+        if not order or (placed := attempt(order)) is None:
             return None
         low, high = 1, len(order)
         while low < high:  # binary search for the shortest sufficient prefix
@@ -334,18 +418,57 @@ class _Allocator:
             else:
                 low = middle + 1
         wanted = {(device.node, device.name) for device in placed.devices}
-        victims = [v for v in order[:high] if wanted & {(d.node, d.name) for d in v[0].held[v[1]].devices}]
-        if attempt(victims) is None:  # the others' CPU and memory are needed too
+        victims = [v for v in order[:high] if wanted & {(d.node, d.name) for d in v[0].get_devices(v[1])}]
+        if (found := attempt(victims)) is None:  # the others' CPU and memory are needed too
             victims = order[:high]
+        placed = found or placed
         for spared in reversed(tuple(victims)):
             rest = [v for v in victims if v is not spared]
-            if attempt(rest) is not None:
-                victims = rest
-        for other, index in victims:
-            self._release(other.request, other.held.pop(index).devices)
-            other.preempted_by = request.key
-            other.preempted.add(index)
-        return place_replica(request, self._free, state.siblings, held.running, self._solve)
+            if (found := attempt(rest)) is not None:
+                placed, victims = found, rest
+        pods = [
+            Victim(other.request.key, other.request.namespace, *pod, not request.outranks_in_tenant(other.request))
+            for other, number in victims
+            for pod in other.list_live_pods(number)
+        ]
+        # A dry run cannot see the quota that an earlier replica will use until that replica has its pods.
+        if pods and request.namespace in self._unsettled:
+            return None
+        for other, number in victims:
+            if not other.list_live_pods(number):
+                self._release(other.request, other.get_devices(number))
+                other.held.pop(number, None)
+                if other.placed.pop(number, None) is not None:
+                    other.kept.discard(number)
+                    other.waiting = "its pods were waiting behind a scheduling gate"
+                other.preempted_by = request.key
+                other.preempted.add(number)
+        if not pods:
+            return placed
+        self._free.claim(device for device in placed.devices if device.kind is DeviceKind.GPU)
+        self._unsettled.add(request.namespace)
+        state.nomination = Nomination(index, placed.plan, tuple(pods))
+        raise _PreemptionPendingError(f"waiting for {len(pods)} preempted pod(s) to terminate")
+
+    def _list_candidates(self, request: DeviceRequest, lower_ranks: list[_EnsembleState]) -> list[_Victim]:
+        """Return the replicas that may be preempted: those without pods, the gated, then the lowest and youngest."""
+        if ALL_VICTIMS in request.spared:
+            return []
+        gated = [
+            (other, index)
+            for other in (() if request.queued else self._gated)
+            for index in sorted(other.request.gated & {*other.held, *other.placed})
+        ]
+        lower = [
+            (other, index)
+            for other in (reversed(lower_ranks) if request.preempts else ())
+            if request.can_preempt(other.request)
+            for index in sorted(other.held, reverse=True)
+            if request.queued or index not in other.request.gated
+        ]
+        without_pods = [victim for victim in (*gated, *lower) if not victim[0].list_live_pods(victim[1])]
+        with_pods = [victim for victim in (*gated, *lower) if victim[0].list_live_pods(victim[1])]
+        return [*without_pods, *(victim for victim in with_pods if victim[0].request.key not in request.spared)]
 
     def _reserve(self, request: DeviceRequest, lower_ranks: list[_EnsembleState]) -> None:
         """Reserve free devices for an ensemble that would fit if lower ranks released theirs."""
@@ -356,17 +479,17 @@ class _Allocator:
             for replica in other.held.values():
                 ledger.release(replica.devices)
                 _book_pod_overhead(ledger, other.request, replica.devices, -1)
-        for max_devices in _doubling_sizes(request.max_devices):
+        for max_devices in doubling_sizes(request.max_devices):
             try:
-                wanted = place_replica(
-                    dataclasses.replace(request, max_devices=max_devices), ledger, {}, {}, self._solve
-                )
+                wanted = self._place(dataclasses.replace(request, max_devices=max_devices), {}, {}, ledger=ledger)
             except EnsembleError:
                 continue
             missing = Counter(map(device_class, wanted.devices))
             for node in sorted(self._free.nodes, key=lambda name: (name not in wanted.nodes, name)):
                 usable = missing & self._free.count_free(node, request.constraints)
-                self._free.take(self._free.pick(node, usable, request.constraints))
+                reserved = self._free.pick(node, usable, request.constraints)
+                self._free.take(reserved)
+                self._charge(request, reserved, 1)
                 missing -= usable
             return
 
@@ -390,12 +513,11 @@ class _Allocator:
             solve = warm_started(Replica(before.devices, before.running), self._solve)
             siblings = state.siblings - Counter(before.nodes)
             try:
-                placed = place_replica(elsewhere, self._free, siblings, {}, solve)
+                placed = self._place(elsewhere, siblings, {}, solve)
             except EnsembleError:
                 return
             if index in draining or placed.score >= before.score / _MIN_GAIN:
-                self._take(request, placed.devices)
-                self._free.add_pods(placed.nodes, request.overhead)
+                self._start(request, placed)
                 state.placed[index] = placed
                 state.kept.discard(index)
                 surging.add(index)
@@ -408,10 +530,11 @@ class _Allocator:
         if state.request.replicas != 1 or not state.placed or not state.request.max_surge:
             return False
         ((index, placed),) = state.placed.items()
-        if any(_KARPENTER_LABEL in self._free.nodes[node].labels for node in placed.nodes):
+        if any(KARPENTER_POOL in self._free.nodes[node].labels for node in placed.nodes):
             return False
         request, gpu_only = state.request, state.request.accelerated.get(index, ())
-        offers = self._free.offers(request.constraints, request.pod_millis, request.pod_bytes, request.gpu_millis)
+        constraints = self._limit_to_quota(request).constraints
+        offers = self._free.offers(constraints, request.pod_millis, request.pod_bytes, request.gpu_millis)
         if id(offers) not in self._offer_counts:  # the ledger shares one mapping between equal requests
             self._offer_counts[id(offers)] = Counter(offers.values())
         others = self._offer_counts[id(offers)] - Counter(offers[node] for node in placed.nodes if node in offers)
@@ -428,33 +551,84 @@ class _Allocator:
             return
         for index in sorted(state.kept & request.up_to_date):
             placed = state.placed[index]
-            if not request.ratios_drifted and not can_improve(request, self._free, placed):
+            if not request.ratios_drifted and not can_improve(self._limit_to_quota(request), self._free, placed):
                 continue
             try:
-                better = place_replica(
-                    restrict_to_gpus(request, index), self._free, state.siblings, {}, self._solve, scale_up=False
-                )
+                better = self._place(restrict_to_gpus(request, index), state.siblings, {}, scale_up=False)
             except EnsembleError:
                 continue
             if better.score >= _MIN_GAIN * placed.score:
-                self._take(request, better.devices)
-                self._free.add_pods(better.nodes, request.overhead)
+                self._start(request, better)
                 state.placed[index] = better
+                state.kept.discard(index)
+                self._busy_nodes |= placed.nodes
                 return
+
+    def _consolidate(self, states: list[_EnsembleState]) -> None:
+        """Move all replicas off one half-empty node, if they fit on fuller ones. They surge, as in `_improve`."""
+        if not any(state.request.movable for state in states):
+            return
+        replicas: dict[str, list[_Victim]] = defaultdict(list)
+        pinned = set(self._busy_nodes)
+        for state in states:
+            request = state.request
+            settled = state.kept & request.up_to_date & request.movable if not request.starting else ()
+            for index, placed in state.placed.items():
+                for node in placed.nodes:
+                    replicas[node].append((state, index))
+                if index not in settled or len(placed.nodes) > 1:
+                    pinned |= placed.nodes
+        nodes = [n for n in replicas.keys() - self._busy_nodes - self._draining if self._free.nodes[n].pool is None]
+        usage = {node: self._free.get_utilization(node) for node in nodes}
+        fullest = sorted(nodes, key=lambda node: (-usage[node], node))
+        sources = [(i, node) for i, node in enumerate(fullest) if usage[node] <= MAX_UTILIZATION and node not in pinned]
+        for position, source in sources[::-1][:MAX_SOURCES]:
+            if self._move_all(replicas[source], fullest[:position]):
+                return
+
+    def _move_all(self, replicas: list[_Victim], targets: list[str]) -> bool:
+        """Move all of the replicas to target nodes and return True, or else change nothing."""
+        before = self._free, self._gpus_spent.copy(), self._millis_spent.copy()
+        moves: list[tuple[_EnsembleState, int, ReplicaPlacement]] = []
+        for state, index in replicas:
+            request, placed = self._limit_to_quota(state.request), state.placed[index]
+            within_surge = sum(other is state for other, _, _ in moves) < request.max_surge
+            moved = find_fuller_node(request, self._free, placed, targets, state.siblings, self._solve)
+            if moved is None or not within_surge:
+                self._free, self._gpus_spent, self._millis_spent = before
+                return False
+            self._free = self._free if moves else self._free.clone()
+            self._start(state.request, moved)
+            moves.append((state, index, moved))
+        for state, index, moved in moves:
+            state.placed[index] = moved
+        return True
 
     def _plan_without_allocating(self, state: _EnsembleState) -> None:
         """Plan a PlanOnly ensemble on the remaining devices without allocating them."""
-        before, request = self._free, state.request
-        self._free = before.clone()
+        request, before = state.request, (self._free, self._gpus_spent.copy(), self._millis_spent.copy())
+        self._free = self._free.clone()
         for index in sorted(request.indices):
             try:
-                placed = place_replica(request, self._free, state.siblings, {}, self._solve)
+                placed = self._place(request, state.siblings, {})
             except EnsembleError as error:
-                state.waiting = _explain_shortfall(request, self._free, self._capacity, error)
+                state.waiting = self._explain_waiting(request, index, error)
                 break
             state.placed[index] = placed
             self._take(request, placed.devices)
-        self._free = before
+        self._free, self._gpus_spent, self._millis_spent = before
+
+    def _start(self, request: DeviceRequest, placed: ReplicaPlacement) -> None:
+        """Allocate everything that the new pods of a placement need."""
+        self._take(request, placed.devices)
+        self._free.add_pods(placed.nodes, request.overhead)
+        self._book_host_memory(request, placed, request.overhead[1])
+
+    def _book_host_memory(self, request: DeviceRequest, placed: ReplicaPlacement, overhead: int) -> None:
+        """Book the memory of a placement's pods beyond `overhead`, their fixed share and the pods that they replace."""
+        for node, needed in request.host_memory(placed).items():
+            booked = overhead + compute_booked_bytes(request, node, placed.devices)
+            self._free.book(node, 0, max(0, needed - booked - self._free.get_replaced_bytes(node, placed.devices)))
 
     def _take(self, request: DeviceRequest, devices: tuple[Device, ...]) -> None:
         self._free.take(devices)
@@ -466,6 +640,15 @@ class _Allocator:
 
     def _book(self, request: DeviceRequest, devices: tuple[Device, ...], sign: int) -> None:
         _book_pod_overhead(self._free, request, devices, sign)
+        self._charge(request, devices, sign)
+
+    def _charge(self, request: DeviceRequest, devices: Iterable[Device], sign: int) -> None:
+        """Count devices that have no pod yet against the namespace's quota (`sign` 1), or refund them (-1)."""
+        if request.constraints.gpus is not None or request.constraints.millis is not None:
+            new = [device for device in devices if (device.node, device.name) not in request.charged]
+            gpus, cores = sum(device.kind is DeviceKind.GPU for device in new), sum(map(count_cores, new))
+            self._gpus_spent[request.namespace] += sign * gpus
+            self._millis_spent[request.namespace] += sign * (compute_pod_millis(cores, gpus) if new else 0)
 
 
 def _book_pod_overhead(ledger: Ledger, request: DeviceRequest, devices: tuple[Device, ...], sign: int) -> None:
@@ -482,143 +665,3 @@ def _count_by_node(devices: Iterable[Device]) -> dict[str, tuple[int, int]]:
         gpus, cores = found.get(device.node, (0, 0))
         found[device.node] = (gpus, cores + 1) if device.kind is DeviceKind.CPU else (gpus + 1, cores)
     return found
-
-
-def _doubling_sizes(max_devices: int) -> Iterator[int]:
-    """Yield 1, 2, 4, ... and finally `max_devices`."""
-    size = 1
-    while size < max_devices:
-        yield size
-        size *= 2
-    yield max_devices
-
-
-def _explain_shortfall(request: DeviceRequest, free: Ledger, capacity: Ledger, error: EnsembleError) -> str:
-    """Explain why an ensemble waits, e.g. "needs 2 devices of 40 GiB, the best node has 1 of 24 GiB".
-
-    Args:
-        request: The waiting ensemble's request.
-        free: The devices that are free for it.
-        capacity: All devices, free or allocated.
-        error: The planner's error for the closest candidate.
-    """
-    usable = _usable_offers(request, capacity)
-    if not usable or not all(member.profiles or member.pairs for member in request.members):
-        return explain_no_devices(request.constraints, capacity, request.pod_millis, request.pod_bytes)
-    if not isinstance(error, OutOfMemoryError):
-        return str(error)
-    size, count = _estimate_need(request, {kind for kinds in usable for kind, _ in kinds})
-    if size == 0:
-        return str(error)
-    if count > request.max_devices:
-        permitted = _format_devices(request.max_devices)
-        limit = f"spec.devices.max permits {permitted}; the members need {count} of {_format_gib(size)}"
-        return f"{limit}: raise it, or permit smaller batch sizes"
-    left = _usable_offers(request, free)
-    enough, _, best = max((_describe_offer(kinds, size) for kinds in left), default=(0, 0, "no free device"))
-    held = _count_offered(usable) - _count_offered(left)
-    others = f"; {_format_devices(held)} that it may use {'is' if held == 1 else 'are'} taken" if held > 0 else ""
-    host_note = f"; {_HOST_CPU_NOTE}" if enough >= count and request.gpu_exclusive_millis else ""
-    return f"needs {_format_devices(count)} of {_format_gib(size)}, the best node has {best}{others}{host_note}"
-
-
-def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: int = 0, size: int = 0) -> str:
-    """Explain why no node has a usable device: the excluded nodes by reason, and the notes on the others' GPUs.
-
-    Args:
-        constraints: The ensemble's node constraints.
-        capacity: All devices, free or allocated.
-        millis: Millicores that a pod requests besides its devices.
-        size: Bytes that a pod requests besides its devices.
-    """
-    excluded: Counter[str] = Counter()
-    details: dict[str, set[str]] = defaultdict(set)
-    notes: list[str] = []
-    pools: dict[str, str] = {}
-    for name, node in capacity.nodes.items():
-        reason = explain_unschedulable(node, constraints)
-        word, _, detail = (reason or "").partition(": ")
-        if node.pool is not None:
-            pools[node.pool] = _format_rejection(word or "NoRoom", 0, {detail} - {""})
-        elif reason is not None:
-            excluded[word] += 1
-            details[word] |= {detail} - {""}
-        elif not capacity.has_capacity(name, millis, size):
-            excluded["NoRoom"] += 1
-        else:
-            notes += [f"{name}: {note}" for note in node.notes]
-    parts = ["no node has a device that it may use"]
-    if excluded:
-        parts.append(
-            "nodes refused: " + ", ".join(_format_rejection(*one, details[one[0]]) for one in sorted(excluded.items()))
-        )
-    if pools:
-        parts.append("pools refused: " + ", ".join(f"{pool} {reason}" for pool, reason in sorted(pools.items())))
-    limits = [f"{constraints.gpus} GPUs"] if constraints.gpus is not None else []
-    limits += [f"{constraints.millis / 1000:g} cores"] if constraints.millis is not None else []
-    if limits:
-        parts.append(f"quotas leave its namespace {' and '.join(limits)}")
-    more = [f"and {len(notes) - _MAX_NOTES} more nodes with such notes"] if len(notes) > _MAX_NOTES else []
-    return "; ".join([*parts, *notes[:_MAX_NOTES], *more])
-
-
-def _format_rejection(word: str, count: int, details: set[str]) -> str:
-    """Format a node count with its reason and details, e.g. "3 NotSelected (pool is not gpu)"."""
-    text = "; ".join(sorted(details)[:_MAX_NOTES])
-    many = f"{count} {word}" if count else word
-    return f"{many} ({text})" if text else many
-
-
-def _usable_offers(request: DeviceRequest, ledger: Ledger) -> Counter[Offer]:
-    """Count the nodes by their offer of devices that the ensemble can use."""
-    found: Counter[Offer] = Counter()
-    offers = Counter(
-        ledger.offers(request.constraints, request.pod_millis, request.pod_bytes, request.gpu_millis).values()
-    )
-    for offer, nodes in offers.items():
-        usable = frozenset((k, c) for k, c in offer if any(k.type in m.profiles for m in request.members))
-        if usable:
-            found[usable] += nodes
-    return found
-
-
-def _count_offered(offers: Counter[Offer]) -> int:
-    return sum(count * nodes for offer, nodes in offers.items() for _, count in offer)
-
-
-def _estimate_need(request: DeviceRequest, kinds: set[DeviceClass]) -> tuple[int, int]:
-    """Estimate the device size in bytes and the device count at the smallest batch sizes, by first-fit decreasing."""
-    least = sorted((_min_memory(member, kinds) for member in request.members), reverse=True)
-    sufficient = sorted(kind.memory_bytes for kind in kinds if kind.memory_bytes >= least[0])
-    size = sufficient[0] if sufficient else least[0]
-    free: list[int] = []
-    for need in least:
-        at = next((i for i, space in enumerate(free) if space >= need), None)
-        if at is None:
-            free.append(size - need)
-        else:
-            free[at] -= need
-    return size, len(free)
-
-
-def _min_memory(member: PlanMember, kinds: set[DeviceClass]) -> int:
-    sizes = (p.memory_bytes for kind in kinds if (f := member.profiles.get(kind.type)) for p in f.points)
-    return min(sizes, default=0)
-
-
-def _describe_offer(offer: Offer, size: int) -> tuple[int, int, str]:
-    """Return the number of large enough devices in an offer, the largest size, and a description."""
-    enough = sum(count for kind, count in offer if kind.memory_bytes >= size)
-    largest = max(kind.memory_bytes for kind, _ in offer)
-    count = enough or sum(c for kind, c in offer if kind.memory_bytes == largest)
-    return enough, largest, f"{count} of {_format_gib(largest)}"
-
-
-def _format_devices(count: int) -> str:
-    return f"{count} device" if count == 1 else f"{count} devices"
-
-
-def _format_gib(size: int) -> str:
-    """Format bytes as GiB, e.g. "40 GiB" or "0.5 GiB"."""
-    value = size / _GIB
-    return f"{math.ceil(value * 10) / 10:g} GiB"

@@ -10,14 +10,14 @@ from collections.abc import Collection, Container, Hashable, Iterable, Mapping, 
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.ensemble import API_VERSION, EnsembleMetadata, EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.controller.decision import ClusterIndex, EnsembleParser
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, ProfileRecord, SpecRevisionRecord
 from ensemble_operator.controller.scheduler.allocation import Grant
 from ensemble_operator.controller.scheduler.demand import AdoptedPod, Demand, adopt_pod, choose_replica_indices
-from ensemble_operator.controller.scheduler.ledger import Replica
+from ensemble_operator.controller.scheduler.ledger import Replica, ReplicaPlacement
 from ensemble_operator.controller.scheduler.profiles import profiles_without_fusion_costs
 from ensemble_operator.inventory.builder import LINUX, build_inventory
 from ensemble_operator.inventory.device import Device
@@ -40,6 +40,7 @@ from ensemble_operator.inventory.static import StaticPool
 from ensemble_operator.inventory.usage import collect_broken_devices, collect_held_devices
 from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
 from ensemble_operator.manifests.profiling import RowSize, is_measured, select_profiles
+from ensemble_operator.manifests.replica import compute_gpu_pod_memory
 from ensemble_operator.manifests.revision import hash_pod_revision, hash_spec_revision
 from ensemble_operator.planner.folds import with_folds
 from ensemble_operator.planner.pairs import is_pair, with_pairs
@@ -52,14 +53,15 @@ from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
 
 _MAX_CACHED_PLANS = 20_000
+_MAX_CACHED_PLACEMENTS = 256
+"""The number of placements per ensemble whose host memory is cached."""
 
 
 class CachingSolver:
     """Memoizes the planner, so that problems which differ only in names are solved once.
 
     A thousand ensembles of the same models on identical nodes are one problem. After the deadline, the search returns
-    its
-    first feasible plan.
+    its first feasible plan.
     """
 
     def __init__(self) -> None:
@@ -84,7 +86,7 @@ class CachingSolver:
         # With partitioned members, the rows of the plan are device pairs.
         split = frozenset(members[name] for name in found.problem.split)
         paired = with_pairs(problem, split) if found.problem.companions else problem
-        assert paired is not None, "what pairs there are does not depend on names"
+        assert paired is not None, "the available pairs do not depend on names"
         if problem.open_stages is not None:
             loads = [member.load for member in found.problem.members]
             paired = dataclasses.replace(with_loads(paired, loads), open_stages=problem.open_stages)
@@ -222,6 +224,7 @@ class SchedulerCache:
         self._replica_indices: dict[str, frozenset[int]] = {}
         self._hashes: dict[str, tuple[object, tuple[str, str]]] = {}
         self._problems: dict[str, tuple[object, Problem]] = {}
+        self._host_memory: dict[str, tuple[object, dict[Hashable, dict[str, int]]]] = {}
         self._tables: dict[str, tuple[tuple[ProfileRecord, ...], dict[RowSize, ProfileTables]]] = {}
 
     def parse_spec(self, record: EnsembleRecord) -> EnsembleSpec | str:
@@ -261,6 +264,23 @@ class SchedulerCache:
             problem = build_problem(spec, demand.digests, devices, table, pairs=True, folds=True)
             known = self._problems[demand.record.uid] = (inputs, problem)
         return known[1]
+
+    def get_host_memory(self, demand: Demand, placed: ReplicaPlacement) -> Mapping[str, int]:
+        """Return the bytes that a placement's GPU pods request, by node."""
+        record, key = demand.record, (demand.spec_revision, frozenset(placed.running.items()))
+        problem, known = self._host_memory.get(record.uid, (None, {}))
+        if problem is not self._problems[record.uid] or len(known) > _MAX_CACHED_PLACEMENTS:
+            _, known = self._host_memory[record.uid] = self._problems[record.uid], {}
+        if key not in known:
+            metadata = EnsembleMetadata.model_construct(name=record.name, namespace=record.namespace)
+            ensemble = InferenceEnsemble.model_construct(
+                api_version=API_VERSION, kind="InferenceEnsemble", metadata=metadata, spec=demand.spec
+            )
+            try:
+                known[key] = compute_gpu_pod_memory(ensemble, placed.plan, demand.digests)
+            except EnsembleError:  # the reconciler reports it when it renders the pods
+                known[key] = {}
+        return {node: size + demand.injected[1] for node, size in known[key].items()}
 
     def get_hashes(self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]) -> tuple[str, str]:
         """Return the pod revision and the spec revision of a spec."""
@@ -369,8 +389,14 @@ class SchedulerCache:
         """Solve a problem through the plan cache."""
         return self._solver(problem)
 
-    def build_inventory(self, cluster: ClusterIndex, pods: Iterable[AdoptedPod]) -> Inventory:
-        """Build the cluster's inventory, including planned nodes. `pods` are the operator's."""
+    def build_inventory(self, cluster: ClusterIndex, pods: Iterable[AdoptedPod], top_priority: int | None) -> Inventory:
+        """Build the cluster's inventory, including planned nodes.
+
+        Args:
+            cluster: The observed objects.
+            pods: The operator's pods.
+            top_priority: The highest priority with which any ensemble's pods preempt other pods.
+        """
         broken = collect_broken_devices(cluster.usages)
         kept: dict[str, list[Device]] = defaultdict(list)
         labelled = {node.name for node in cluster.nodes if list_gpu_resources(node)}
@@ -396,6 +422,7 @@ class SchedulerCache:
             broken=broken,
             kept=kept,
             taint_rules=tuple(cluster.state.taint_rules.values()),
+            preemptible_below=top_priority,
         )
         return Inventory(
             (*add_pool_prices(inventory.nodes, pools), *list_planned_nodes(pools, nodes, cluster.usages, self._reserve))
@@ -423,6 +450,7 @@ class SchedulerCache:
             self._replica_indices,
             self._hashes,
             self._problems,
+            self._host_memory,
         )
         for table in of_ensembles:
             for uid in table.keys() - uids:

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.rollout import Mode, Strategy
@@ -26,10 +28,10 @@ from ensemble_operator.controller.decision import (
     Rollback,
     have_ratios_drifted,
 )
-from ensemble_operator.controller.kube.records import EnsembleRecord
+from ensemble_operator.controller.kube.records import EnsembleRecord, PodRecord
 from ensemble_operator.controller.rollout.history import find_failure, find_last_good
 from ensemble_operator.controller.rollout.strategy import Slot
-from ensemble_operator.controller.scheduler.allocation import Grant, explain_no_devices
+from ensemble_operator.controller.scheduler.allocation import Grant
 from ensemble_operator.controller.scheduler.cache import SchedulerCache
 from ensemble_operator.controller.scheduler.demand import (
     AdoptedPod,
@@ -38,6 +40,7 @@ from ensemble_operator.controller.scheduler.demand import (
     build_constraints,
     build_request,
     find_held_devices,
+    find_movable_replicas,
     find_scheduled_replicas,
     find_stranded_replicas,
 )
@@ -55,14 +58,17 @@ from ensemble_operator.controller.scheduler.profiles import (
     is_servable,
     profiles_for_scale_up,
 )
-from ensemble_operator.controller.scheduler.rejections import NO_SURGE
+from ensemble_operator.controller.scheduler.rejections import NO_SURGE, QUEUED
+from ensemble_operator.controller.scheduler.shortfall import explain_no_devices
 from ensemble_operator.inventory.builder import LINUX
 from ensemble_operator.inventory.constraints import NodeConstraints, is_draining, restrict_to_nodes
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.pools import make_pool_wildcard
 from ensemble_operator.inventory.slices import DriverSchema
+from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
+from ensemble_operator.manifests.resource_limits import ResourceLimits, merge_limits
 from ensemble_operator.manifests.revision import hash_pod_revision, hash_spec_revision, restore_spec
 from ensemble_operator.planner.problem import Problem
 from ensemble_operator.profiles.table import ProfileTable
@@ -85,8 +91,9 @@ class _RollbackTarget:
 class _SchedulingCycle:
     """The working state of one scheduling cycle."""
 
-    def __init__(self, cache: SchedulerCache, cluster: ClusterIndex) -> None:
+    def __init__(self, cache: SchedulerCache, cluster: ClusterIndex, *, trust_spec_priority: bool) -> None:
         """Index the cluster state. `cache` holds the results of earlier cycles."""
+        self._trust_spec_priority = trust_spec_priority
         self._cache, self._cluster = cache, cluster
         self._names = {"/".join(key) for key, record in cluster.state.ensembles.items() if not record.deleting}
         self._decisions: dict[ObjectKey, Decision] = {}
@@ -94,8 +101,18 @@ class _SchedulingCycle:
         self._pods: dict[ObjectKey, AdoptedPod] = {
             key: adopted for key, pod in pods.items() if (adopted := cache.adopt(pod.uid, pod)) is not None
         }
-        self._inventory = cache.build_inventory(cluster, self._pods.values())
-        self._capacity = Ledger(self._inventory)
+        self._pod_keys = {pod.uid: key for key, pod in self._pods.items()}
+        self._classes = {name: found for (_, name), found in cluster.state.priority_classes.items()}
+        defaults = [found for found in self._classes.values() if found.is_default]
+        self._default_class = min(defaults, key=lambda found: found.value, default=PriorityClass())
+        specs = (cache.parse_spec(record) for record in cluster.state.ensembles.values())
+        classes = {self._get_priority_class(spec) for spec in specs if not isinstance(spec, str)}
+        top_priority = max((found.value for found in classes if found.preempts), default=None)
+        self._inventory = cache.build_inventory(cluster, self._pods.values(), top_priority)
+        occupants = (occupant for node in self._inventory.nodes for occupant in node.occupants)
+        self._lowest_occupant = min((occupant.priority for occupant in occupants), default=math.inf)
+        self._capacity = Ledger(self._inventory, cluster.usages)
+        self._quota_left = _compute_quota_left(cluster)
         self._pods_by_owner: dict[str | None, list[AdoptedPod]] = defaultdict(list)
         for _, pod in sorted(self._pods.items()):
             self._pods_by_owner[pod.owner].append(pod)
@@ -128,8 +145,8 @@ class _SchedulingCycle:
             try:
                 decision, desired = self._prepare(key, record)
             except Exception as error:  # an error in one ensemble must not affect the others
-                logger.exception("an unexpected failure", extra={"ensemble": "/".join(key)})
-                decision, desired = Decision(frozen=True, waiting=f"an unexpected failure: {error!r}"), None
+                logger.exception("unexpected error", extra={"ensemble": "/".join(key)})
+                decision, desired = Decision(frozen=True, waiting=f"unexpected error: {error!r}"), None
             self._decisions[key] = decision
             if desired is not None:
                 requests[key] = desired
@@ -187,7 +204,7 @@ class _SchedulingCycle:
             return replace(draft, frozen=True, waiting=f"the digest of {', '.join(unknown)} is not known yet"), None
         measuring = any(m.last_error is None for m in needed)
         if measuring and not spec.devices.simulated and not any(pod.serving for pod in pods):
-            return replace(draft, frozen=True, waiting="waits for profiles"), None
+            return replace(draft, frozen=True, waiting="waiting for profiles"), None
         demand = self._build_demand(
             key,
             record,
@@ -210,7 +227,32 @@ class _SchedulingCycle:
             return replace(draft, frozen=True, waiting=str(error)), None
         if spec.devices.simulated:
             return self._plan_simulated(draft, demand, problem), None
-        return draft, (demand, build_request(demand, problem))
+        return draft, (demand, self._build_request(demand, problem))
+
+    def _build_request(self, demand: Demand, problem: Problem) -> DeviceRequest:
+        """Build an ensemble's request, with its rank among tenants and the state of its pods."""
+        uid, trusted = demand.record.uid, self._trust_spec_priority
+        pods = self._pods_by_owner[uid]
+        serving = [pod for pod in pods if pod.serving]
+        queued = QUEUED in self._cluster.rejections.get(uid, ())
+        admitted = {pod.replica for pod in serving if not pod.gated}
+        return replace(
+            build_request(demand, problem),
+            tenant="" if trusted else demand.key[0],
+            priority_class=PriorityClass() if trusted else self._get_priority_class(demand.spec),
+            spared=self._cluster.preemption_failures.get(uid, {}),
+            queued=queued,
+            gated=frozenset(demand.held.keys() - admitted if queued else ()),
+            live_pods={(d.node, d.name): (self._pod_keys[p.uid][1], p.uid) for p in serving for d in p.devices},
+            charged=frozenset((d.node, d.name) for pod in pods for d in pod.devices),
+            movable=find_movable_replicas(demand.spec, pods, self._capacity.nodes),
+            host_memory=partial(self._cache.get_host_memory, demand),
+        )
+
+    def _get_priority_class(self, spec: EnsembleSpec) -> PriorityClass:
+        """Return the PriorityClass of an ensemble's pods. One that is unknown preempts nothing."""
+        name = spec.placement.priority_class_name
+        return self._default_class if name is None else self._classes.get(name, PriorityClass(preempts=False))
 
     def _find_missing_profiles(
         self,
@@ -279,7 +321,11 @@ class _SchedulingCycle:
             measuring: Whether a profile that a replacement plan may need is still being measured.
         """
         pods, rejected = self._pods_by_owner[record.uid], self._cluster.rejections.get(record.uid, {})
-        avoid, no_surge = self._expand_pools(frozenset(rejected) - {NO_SURGE}), NO_SURGE in rejected
+        # A pod for which kube-scheduler preempts others is Unschedulable until they have terminated.
+        uses = (self._cluster.state.pods[self._pod_keys[pod.uid]].use for pod in pods) if rejected else ()
+        nominated = {node for use in uses if use is not None and use.nominated for node, _ in use.holds or ()}
+        avoid = self._expand_pools(frozenset(rejected) - {NO_SURGE, QUEUED} - nominated)
+        no_surge = NO_SURGE in rejected
         granted = self._cache.get_granted(record.uid)
         last = granted[1] if granted is not None and granted[0] == spec_revision and not (no_surge and pods) else None
         replica_indices = self._cache.get_replica_indices(record.uid, spec.replicas, pods)
@@ -299,7 +345,7 @@ class _SchedulingCycle:
             if self._stuck_slots.isdisjoint((d.node, d.name) for d in replica.devices)
         }
         recovered = held if last is None else {}  # the cache already covers granted replicas
-        left = self._cluster.quota_left.get(key[0], {})
+        left = self._quota_left.get(key[0], {})
         latest = sorted(pods, key=lambda pod: (pod.created, pod.reached))
         planned_by = {pod.replica: pod.reached for pod in latest if pod.serving and pod.spec_revision == spec_revision}
         seen = self._cluster.state.reached.get(record.uid, ())
@@ -342,11 +388,11 @@ class _SchedulingCycle:
         """
         spec_revisions = self._cluster.spec_revisions.get(record.uid, ())
         waiting = spec.rollout.strategy is Strategy.ON_DELETE and len(digests) == len(spec.members)
-        lost = (
-            {p.revision for p in self._pods_by_owner[record.uid] if p.serving and self._find_unavailable_nodes([p])}
-            if waiting
-            else set()
-        )
+        pods = self._pods_by_owner[record.uid] if waiting else []
+        replaced = {pod.replica for pod in pods if pod.serving and not self._find_unavailable_nodes([pod])}
+        # A pod that Kubernetes evicted from its node stays Terminating, and counts until it has a successor.
+        away = (pod for pod in pods if pod.revision and (pod.serving or pod.replica not in replaced))
+        lost = {pod.revision for pod in away if self._find_unavailable_nodes([pod])}
         if not lost and not any(e.failure for e in spec_revisions):
             return None, None
         desired = hash_spec_revision(spec, digests)
@@ -404,7 +450,7 @@ class _SchedulingCycle:
         before = self._decisions[demand.key]
         self._cache.set_waiting(demand.record.uid, waiting=grant is not None and grant.waiting is not None)
         if grant is None or frozen:
-            blocked = "nothing can take the place of what runs; it goes on as it is"
+            blocked = "no capacity for the new revision; the current one keeps serving"
             self._decisions[demand.key] = replace(before, frozen=True, waiting=blocked)
             return
         stranded, taken = frozenset[int](), frozenset[Slot]()
@@ -421,6 +467,7 @@ class _SchedulingCycle:
             stranded=stranded,
             taken=taken,
             replaceable=grant.replaceable,
+            nomination=grant.nomination,
         )
 
     def _assign_profiling_devices(self, left: Ledger) -> None:
@@ -464,7 +511,11 @@ class _SchedulingCycle:
         ]
         if ready_nodes := sorted({d.node for pod in ready for d in pod.devices if d.kind is not DeviceKind.SIMULATED}):
             reaches += [restrict_to_nodes(volume.name, ready_nodes) for volume in found if volume.one_node]
-        return build_constraints(spec, tuple(reaches))
+        constraints, priority_class = build_constraints(spec, tuple(reaches)), self._get_priority_class(spec)
+        preempts = priority_class.preempts and priority_class.value > self._lowest_occupant
+        if preempts and DeviceKind.GPU in constraints.kinds:
+            return replace(constraints, priority=priority_class.value)
+        return constraints
 
     def _build_overview(self) -> ClusterOverview:
         used = {(d.node, d.name) for d in self._held_devices}
@@ -472,7 +523,7 @@ class _SchedulingCycle:
             (d.type, "used" if (d.node, d.name) in used else "free")
             for n in self._inventory.nodes
             for d in n.devices
-            if n.pool is None
+            if n.pool is None and ((d.node, d.name) in used or not n.occupants or not self._capacity.get_occupant(d))
         )
         notes = [f"{node.name}: {note}" for node in self._inventory.nodes for note in node.notes]
         return ClusterOverview(
@@ -480,6 +531,49 @@ class _SchedulingCycle:
             (*([self._cluster.static_error] if self._cluster.static_error else []), *notes),
             self._cache.pool_shapes,
         )
+
+
+def _compute_quota_left(cluster: ClusterIndex) -> dict[str, dict[str, int]]:
+    """Return the remaining quota by namespace. A ResourceQuota's status may not count the newest pods yet."""
+    quotas: dict[str, list[ResourceLimits]] = defaultdict(list)
+    for (namespace, _), quota in cluster.state.quotas.items():
+        quotas[namespace].append(quota)
+    used: dict[str, Counter[str]] = defaultdict(Counter)
+    for pod in cluster.usages:
+        if pod.namespace in quotas:
+            used[pod.namespace].update(pod.requests)
+    found = {}
+    for namespace, own in quotas.items():
+        limits = merge_limits(own)
+        observed = {name: max(0, hard - used[namespace][name]) for name, hard in limits.hard.items()}
+        found[namespace] = {name: min(left, observed.get(name, left)) for name, left in limits.most.items()}
+    return found
+
+
+def _distrust_foreign_pods(state: ClusterState) -> ClusterState:
+    """Return the state in which only the pods of known ensembles hold devices. All others count by their requests.
+
+    Anyone who may create a pod can copy the operator's labels and annotations onto it.
+    """
+    owners = {(namespace, record.uid) for (namespace, _), record in state.ensembles.items()}
+    foreign = {
+        key: PodRecord(pod.use and pod.use.as_foreign(), None)
+        for key, pod in state.pods.items()
+        if pod.own is not None and ((key[0], pod.own.owner) not in owners or (pod.use and not pod.use.consistent))
+    }
+    claims = {
+        key: replace(claim, ours=False)
+        for key, claim in state.claims.items()
+        if claim.ours and (not claim.pod or (claim.namespace, claim.pod) in foreign or _is_unmanaged(state, claim))
+    }
+    if not foreign and not claims:
+        return state
+    return replace(state, pods={**state.pods, **foreign}, claims={**state.claims, **claims})
+
+
+def _is_unmanaged(state: ClusterState, claim: ClaimUsage) -> bool:
+    pod = state.pods.get((claim.namespace, claim.pod))
+    return pod is not None and pod.own is None
 
 
 class Scheduler:
@@ -509,4 +603,5 @@ class Scheduler:
     def __call__(self, state: ClusterState, deadline: float) -> Decisions:
         """Run one cycle. Planning stops at `deadline`, on the monotonic clock."""
         self._cache.set_deadline(deadline)
-        return _SchedulingCycle(self._cache, ClusterIndex(state)).run()
+        cluster = ClusterIndex(_distrust_foreign_pods(state))
+        return _SchedulingCycle(self._cache, cluster, trust_spec_priority=self._trust_spec_priority).run()

@@ -11,7 +11,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.placement import DevicePinning
 from ensemble_operator.api.rollout import Mode, Preemption, Replan, Strategy
 from ensemble_operator.controller.decision import ObjectKey
-from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
+from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, is_gated
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant, allocate
 from ensemble_operator.controller.scheduler.ledger import DeviceRequest, Ledger, Replica
@@ -19,6 +19,7 @@ from ensemble_operator.controller.scheduler.placement import Solve
 from ensemble_operator.inventory.constraints import NodeAffinity, NodeConstraints
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.node import Node
 from ensemble_operator.inventory.pools import get_pod_group
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, TORCH_BYTES, compute_extra_gateway_millis
@@ -28,6 +29,8 @@ from ensemble_operator.planner.problem import Problem
 from ensemble_runtime.config import DeviceKind
 
 _MAX_ATTEMPTS = 3
+_SAFE_TO_EVICT = "cluster-autoscaler.kubernetes.io/safe-to-evict"
+_DO_NOT_DISRUPT = "karpenter.sh/do-not-disrupt"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +57,10 @@ class AdoptedPod:
     running: tuple[labels.Cell, ...]
     reached: tuple[float, ...] = ()
     """For a cascade's head pod, the stage ratios that it was planned with."""
+    uid: str = ""
+    gated: bool = False
+    movable: bool = False
+    """Whether it has the annotation that allows consolidation."""
 
 
 def find_scheduled_replicas(pods: Iterable[AdoptedPod], revision: str) -> frozenset[int]:
@@ -82,6 +89,9 @@ def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
             devices=labels.parse_devices(pod.annotations, pod.node),
             running=labels.parse_cells(pod.annotations, pod.node),
             reached=labels.parse_stage_ratios(pod.annotations),
+            uid=pod.uid,
+            gated=is_gated(pod),
+            movable=labels.MOVABLE in pod.annotations,
         )
     except ValueError:
         return None
@@ -158,7 +168,8 @@ def build_request(demand: Demand, problem: Problem) -> DeviceRequest:
         key="/".join(demand.key),
         problem=problem,
         max_devices=max_devices,
-        constraints=demand.constraints,
+        constraints=replace(demand.constraints, priority=None),
+        pod_priority=demand.constraints.priority,
         replicas=spec.replicas,
         replica_indices=demand.replica_indices,
         priority=spec.priority,
@@ -184,6 +195,21 @@ def build_request(demand: Demand, problem: Problem) -> DeviceRequest:
     )
 
 
+def find_movable_replicas(spec: EnsembleSpec, pods: Iterable[AdoptedPod], nodes: Mapping[str, Node]) -> frozenset[int]:
+    """Return the replicas that consolidation may move: those on an autoscaler's nodes, or marked as safe to evict."""
+    notes, rollout = spec.placement.annotations, spec.rollout
+    forbidden = notes.get(_SAFE_TO_EVICT) == "false" or notes.get(_DO_NOT_DISRUPT) == "true"
+    if forbidden or rollout.replan is not Replan.WHEN_FREE or rollout.strategy is not Strategy.ROLLING_UPDATE:
+        return frozenset()
+    anywhere = notes.get(_SAFE_TO_EVICT) == "true"
+    return frozenset(
+        pod.replica
+        for pod in pods
+        if pod.serving and pod.ready and pod.movable
+        if anywhere or all(device.node in nodes and nodes[device.node].removable for device in pod.devices)
+    )
+
+
 def _pod_overhead(demand: Demand) -> tuple[int, int]:
     """Return the millicores and bytes that a pod requests for injected containers and additional gateways."""
     (millis, size), serving = demand.injected, demand.spec.serving
@@ -201,9 +227,8 @@ def _surge_request(demand: Demand, request: DeviceRequest) -> DeviceRequest:
     """Return the request with outdated replicas planned on other devices, without preemption."""
     kept = {replica: held for replica, held in request.held.items() if replica not in demand.outdated}
     replaced = {replica: held for replica, held in request.held.items() if replica in demand.outdated}
-    return replace(
-        request, held=kept, replaced=replaced, preempts=False, up_to_date=request.up_to_date - demand.outdated
-    )
+    up_to_date = request.up_to_date - demand.outdated
+    return replace(request, held=kept, replaced=replaced, preempts=False, up_to_date=up_to_date)
 
 
 def choose_replica_indices(replicas: int, known: Collection[int], pods: Iterable[AdoptedPod]) -> frozenset[int]:

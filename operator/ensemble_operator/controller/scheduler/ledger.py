@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import math
 import re
-from collections import Counter
-from collections.abc import Hashable, Iterable, Mapping
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from copy import copy as shallow_copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.inventory.cpu import MILLIS, build_cpu_devices, compute_memory_per_core, count_cores
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.node import Inventory, Node
+from ensemble_operator.inventory.node import Inventory, Node, Occupant
+from ensemble_operator.inventory.usage import PodUsage, PriorityClass
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.base import legacy_device_types
 
+Slot = tuple[str, str]
+"""Node and device name."""
 RunningCells = Mapping[tuple[str, str, str], int]
 """Batch size by node, device and member."""
 ALL_VICTIMS = ""
@@ -64,10 +68,31 @@ class DeviceRequest:
     replica_indices: frozenset[int] | None = None
     """The replica indices, or None to count from 0."""
     priority: int = 0
+    """The ensemble's `spec.priority`. It is compared only within a tenant."""
+    tenant: str = ""
+    """The namespace, or an empty string if all authors of ensembles trust each other."""
+    priority_class: PriorityClass = field(default_factory=PriorityClass)
+    """The PriorityClass of its pods, which ranks it across tenants."""
+    pod_priority: int | None = None
+    """The priority with which its pods may preempt occupants, or None if there are none to preempt."""
     created: str = ""
     """The ensemble's creationTimestamp."""
     preempts: bool = False
     """Whether it may preempt ensembles of lower priority."""
+    spared: Mapping[str, str] = field(default_factory=dict)
+    """By victim ensemble or `ALL_VICTIMS`, the error of a recent preemption. These are not nominated."""
+    queued: bool = False
+    """Whether one of its pods has recently waited behind a scheduling gate for long."""
+    gated: frozenset[int] = frozenset()
+    """Replicas that a queue has not admitted. They yield their devices to ensembles that can use them at once."""
+    live_pods: Mapping[Slot, tuple[str, str]] = field(default_factory=dict)
+    """By device, the name and UID of its serving pod, unless that is terminating."""
+    charged: frozenset[Slot] = frozenset()
+    """The devices of all its pods, which the namespace's quota already counts."""
+    movable: frozenset[int] = frozenset()
+    """Replicas that consolidation may move."""
+    host_memory: Callable[[ReplicaPlacement], Mapping[str, int]] = field(default=lambda _: {}, compare=False)
+    """Returns the bytes that a placement's GPU pods request, by node."""
     plan_only: bool = False
     """Whether it is planned on the remaining devices without allocating them (mode PlanOnly)."""
     pod_millis: int = 0
@@ -122,13 +147,39 @@ class DeviceRequest:
         return frozenset(range(self.replicas)) if self.replica_indices is None else self.replica_indices
 
     @property
-    def rank(self) -> tuple[int, str, str]:
-        """The sort key for allocation: higher priority, then older, then by name."""
-        return -self.priority, self.created, self.key
+    def namespace(self) -> str:
+        """The ensemble's namespace."""
+        return self.key.rpartition("/")[0]
+
+    @property
+    def preempting_constraints(self) -> NodeConstraints:
+        """Its constraints, with the GPUs of lower-priority occupants counted as free."""
+        return replace(self.constraints, priority=self.pod_priority)
+
+    def outranks_in_tenant(self, other: DeviceRequest) -> bool:
+        """Return whether `spec.priority` puts it above another ensemble."""
+        return self.tenant == other.tenant and self.priority > other.priority
+
+    def can_preempt(self, other: DeviceRequest) -> bool:
+        """Return whether it may take the devices of an ensemble that follows it in `rank_requests`."""
+        by_class = self.priority_class.preempts and self.priority_class.value > other.priority_class.value
+        return self.preempts and (self.outranks_in_tenant(other) or (by_class and not other.outranks_in_tenant(self)))
 
     def host_millis(self, gpus: int, cores: int) -> int:
         """Return the host millicores for `gpus` GPUs in a pod with `cores` CPU devices."""
         return gpus * (self.gpu_exclusive_millis if cores else self.gpu_millis)
+
+
+def rank_requests(requests: Iterable[DeviceRequest]) -> list[DeviceRequest]:
+    """Sort requests for allocation: by PriorityClass, then by age.
+
+    `spec.priority` only permutes a tenant's own ensembles of one class value, so no tenant can jump the queue with it.
+    """
+    by_age = sorted(requests, key=lambda r: (-r.priority_class.value, r.created, r.key))
+    queues: dict[tuple[int, str], deque[DeviceRequest]] = defaultdict(deque)
+    for request in sorted(by_age, key=lambda r: -r.priority):
+        queues[request.priority_class.value, request.tenant].append(request)
+    return [queues[r.priority_class.value, r.tenant].popleft() for r in by_age]
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,12 +235,14 @@ def device_class(device: Device) -> DeviceClass:
 class Ledger:
     """Tracks the free resources of each node. GPUs are discrete, and CPU devices are carved from free cores."""
 
-    def __init__(self, inventory: Inventory) -> None:
+    def __init__(self, inventory: Inventory, pods: Iterable[PodUsage] = ()) -> None:
+        """Start with nothing allocated. The memory of our `pods` counts as free for a plan that replaces them."""
+        self._pods_by_slot = {slot: pod for pod in pods for slot in pod.holds or ()}
         self.nodes: Mapping[str, Node] = {node.name: node for node in inventory.nodes}
         self._gpus = {node.name: {device.name: device for device in node.devices} for node in inventory.nodes}
         self._kinds = {node.name: _count_by_class(node.devices) for node in inventory.nodes}
         self._millis = {node.name: node.cpu_free_millis for node in inventory.nodes}
-        self._bytes = {node.name: node.memory_free_bytes for node in inventory.nodes}
+        self._bytes = {node.name: node.memory_free_bytes - node.memory_deficit_bytes for node in inventory.nodes}
         self._pods = {node.name: node.pods_free for node in inventory.nodes}
         self._cpu_names: dict[str, set[str]] = {node.name: set() for node in inventory.nodes}
         self._offers: dict[Hashable, dict[str, Offer]] = {}
@@ -276,6 +329,30 @@ class Ledger:
         """Return whether a node has this many millicores and bytes free."""
         return self._millis[node] >= millis and self._bytes[node] >= size
 
+    def get_free(self, node: str, constraints: NodeConstraints) -> tuple[int, int]:
+        """Return a node's free millicores and bytes, including those of occupants that may be preempted."""
+        millis, size = self._millis[node], self._bytes[node]
+        for occupant in filter(constraints.can_preempt, self.nodes[node].occupants):
+            millis, size = millis + occupant.millis, size + occupant.memory_bytes
+        return millis, size
+
+    def get_replaced_bytes(self, node: str, devices: Iterable[Device]) -> int:
+        """Return the memory that becomes free on a node when our current pods on these devices terminate."""
+        found = (self._pods_by_slot.get((node, device.name)) for device in devices if device.node == node)
+        return sum({(pod.namespace, pod.name): pod.beyond.get("memory", 0) for pod in found if pod}.values())
+
+    def get_occupant(self, device: Device) -> Occupant | None:
+        """Return the other workload's pod that holds a device, if any."""
+        return next((one for one in self.nodes[device.node].occupants if device.name in one.devices), None)
+
+    def get_utilization(self, name: str) -> float:
+        """Return the used fraction of a node's GPUs or, if it has none, of its cores."""
+        node = self.nodes[name]
+        if not node.devices:
+            return 1 - self._millis[name] / max(1, node.cpu_millis)
+        total = len(node.devices) + node.foreign_gpus - sum(len(occupant.devices) for occupant in node.occupants)
+        return (len(node.devices) - len(self._gpus[name]) + node.foreign_gpus) / total
+
     def count_free(
         self, node: str, constraints: NodeConstraints, millis: int = 0, size: int = 0, gpu_millis: int = 0
     ) -> Counter[DeviceClass]:
@@ -284,11 +361,16 @@ class Ledger:
         The GPU count is limited so that each GPU gets `gpu_millis` host millicores.
         """
         found: Counter[DeviceClass] = Counter()
-        left = self._millis[node] if constraints.millis is None else min(self._millis[node], constraints.millis)
+        left, free_bytes = self.get_free(node, constraints)
+        left = left if constraints.millis is None else min(left, constraints.millis)
         limits = [max(0, left - millis) // gpu_millis] if gpu_millis else []
         limits += [constraints.gpus] if constraints.gpus is not None else []
         if DeviceKind.GPU in constraints.kinds:
-            for kind, count in self._kinds[node].items():
+            gpus, kinds = self._gpus[node], self._kinds[node]
+            if occupants := self.nodes[node].occupants:
+                blocked = {name for one in occupants if not constraints.can_preempt(one) for name in one.devices}
+                kinds = _count_by_class(device for name, device in gpus.items() if name not in blocked)
+            for kind, count in kinds.items():
                 count = min([count, *limits])
                 if count > 0 and (kind.pinnable or not constraints.pinned):
                     found[kind] = count
@@ -299,7 +381,7 @@ class Ledger:
         )
         if memory > 0:
             cores = (left - millis) // (MILLIS * constraints.cores_per_device)
-            count = min(cores, (self._bytes[node] - size) // memory)
+            count = min(cores, (free_bytes - size) // memory)
             if count > 0:
                 found[DeviceClass(DeviceKind.CPU, f"cpu-{constraints.cores_per_device}", memory)] = count
         return found
@@ -320,9 +402,11 @@ class Ledger:
         offers = self._offers.setdefault(key, {})
         for name in self._stale.setdefault(key, set(self.nodes)):
             node = self.nodes[name]
+            free_millis, free_bytes = self.get_free(name, constraints)
             schedulable = (
                 self._pods[name] > 0
-                and self.has_capacity(name, millis, size)
+                and free_millis >= millis
+                and free_bytes >= size
                 and explain_unschedulable(node, constraints) is None
             )
             kinds = self.count_free(name, constraints, millis, size, gpu_millis) if schedulable else None
@@ -348,7 +432,7 @@ class Ledger:
         return self._totals[key]
 
     def pick(self, node: str, wanted: Mapping[DeviceClass, int], constraints: NodeConstraints) -> list[Device]:
-        """Pick free devices of the given classes, lowest names first, without allocating them."""
+        """Pick free devices of the given classes without allocating them: unoccupied ones first, then by name."""
         drawn: list[Device] = []
         for kind, count in sorted(wanted.items()):
             if kind.kind is DeviceKind.CPU:
@@ -358,12 +442,16 @@ class Ledger:
                 drawn += build_cpu_devices(own, cores, **space, held=held, limit=count)
             else:
                 alike = (device for device in self._gpus[node].values() if device_class(device) == kind)
-                drawn += sorted(alike, key=lambda device: _natural_sort_key(device.name))[:count]
+                drawn += sorted(alike, key=self._rank_gpu)[:count]
         return drawn
 
     def free_gpus(self) -> tuple[Device, ...]:
         """Return all free GPUs, sorted by node and name."""
         return tuple(self._gpus[node][name] for node in sorted(self._gpus) for name in sorted(self._gpus[node]))
+
+    def _rank_gpu(self, device: Device) -> tuple[float, tuple[str, int]]:
+        occupant = self.get_occupant(device)
+        return occupant.priority if occupant else -math.inf, _natural_sort_key(device.name)
 
     def _invalidate(self, node: str) -> None:
         self._totals.clear()

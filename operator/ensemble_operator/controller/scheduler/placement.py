@@ -5,7 +5,8 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -27,6 +28,7 @@ from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.planner.fold_parts import as_one
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
+from ensemble_operator.profiles.profile import Profile
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
 
@@ -38,7 +40,7 @@ FitCheck = Callable[[Counter[DeviceClass]], bool]
 _CPU_TYPE_PREFIX = "cpu-"
 _NodeRank = tuple[bool, int, int]
 
-_ZONE = "topology.kubernetes.io/zone"
+ZONE = "topology.kubernetes.io/zone"
 _MAX_CANDIDATES = 4
 """Number of single-node choices to plan, the most promising first."""
 _NEAR_BEST = 0.8
@@ -103,7 +105,10 @@ def restrict_to_gpus(request: DeviceRequest, index: int) -> DeviceRequest:
     names = request.accelerated.get(index)
     if not names:
         return request
-    members = tuple(_without_cpu_profiles(member) if member.name in names else member for member in request.members)
+    return _with_members(request, tuple(_without_cpu_profiles(m) if m.name in names else m for m in request.members))
+
+
+def _with_members(request: DeviceRequest, members: tuple[PlanMember, ...]) -> DeviceRequest:
     alike = ([member for member in members if member.name in fold.members] for fold in request.problem.folds)
     folds = tuple(filter(None, map(as_one, alike)))
     return dataclasses.replace(request, problem=dataclasses.replace(request.problem, members=members, folds=folds))
@@ -113,6 +118,86 @@ def _without_cpu_profiles(member: PlanMember) -> PlanMember:
     profiles = {type_: profile for type_, profile in member.profiles.items() if not type_.startswith(_CPU_TYPE_PREFIX)}
     pairs = {type_: profile for type_, profile in member.pairs.items() if not type_.startswith(_CPU_TYPE_PREFIX)}
     return dataclasses.replace(member, profiles=profiles, pairs=pairs)
+
+
+class HostMemoryError(EnsembleError):
+    """A replica's pod needs more host memory than its node has free."""
+
+
+def find_memory_shortfall(
+    request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacement, held: Sequence[Device] = ()
+) -> tuple[int, int] | None:
+    """Return the needed and the free bytes of a node that lacks host memory for a placement, or None.
+
+    Args:
+        request: The ensemble's request.
+        ledger: The free resources.
+        placed: The placement to check.
+        held: The replica's current devices, if the ledger still counts them and their pods as allocated.
+    """
+    for node, needed in request.host_memory(placed).items():
+        occupied = any(ledger.get_occupant(device) for device in placed.devices if device.node == node)
+        _, free = ledger.get_free(node, request.preempting_constraints if occupied else request.constraints)
+        free += ledger.get_replaced_bytes(node, placed.devices) + compute_booked_bytes(request, node, held)
+        if needed > free:
+            return needed, max(0, free)
+    return None
+
+
+def compute_booked_bytes(request: DeviceRequest, node: str, devices: Iterable[Device]) -> int:
+    """Return the memory that the ledger books on a node for a replica's devices and its pod's fixed overhead."""
+    here = [device for device in devices if device.node == node]
+    return request.pod_bytes + sum(d.memory_bytes for d in here if d.kind is DeviceKind.CPU) if here else 0
+
+
+def fit_host_memory(
+    request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacement, solve: Solve, held: Sequence[Device] = ()
+) -> ReplicaPlacement:
+    """Return the placement, or a smaller one if its pods need more host memory than is free.
+
+    It first gives up devices that only run additional cells, and then the largest batch sizes. See
+    `find_memory_shortfall` for the arguments.
+
+    Raises:
+        HostMemoryError: Even the smallest plan needs too much.
+    """
+    while (shortfall := find_memory_shortfall(request, ledger, placed, held)) is not None:
+        options = [(request, placed.devices[:-1])] if len(placed.running) > len(request.members) else []
+        if (smaller := _without_largest_batch(request, placed)) is not None:
+            options.append((smaller, placed.devices))
+        for reduced, devices in options:
+            with suppress(EnsembleError):
+                placed, request = plan_on_devices(reduced, devices, {}, solve), reduced
+                break
+        else:
+            needed, free = (f"{size // 2**20:,} MiB" for size in shortfall)
+            raise HostMemoryError(
+                f"its pod needs {needed} of host memory, and the best node has {free} free; allow smaller batch "
+                "sizes, use larger nodes, or set the memory in spec.placement.resources"
+            )
+    return placed
+
+
+def _without_largest_batch(request: DeviceRequest, placed: ReplicaPlacement) -> DeviceRequest | None:
+    """Return the request without the largest batch size in use that has a smaller alternative, or None."""
+    members = {member.name: member for member in request.members}
+    reducible = (
+        size
+        for device, name, size in placed.plan.cells
+        if (profile := members[name].profiles.get(device.type)) and profile.points[0].batch_size < size
+    )
+    if (limit := max(reducible, default=None)) is None:
+        return None
+
+    def reduce(profile: Profile) -> Profile:
+        points = tuple(point for point in profile.points if point.batch_size < limit)
+        return dataclasses.replace(profile, points=points or profile.points[:1])
+
+    smaller = (
+        dataclasses.replace(member, profiles={type_: reduce(profile) for type_, profile in member.profiles.items()})
+        for member in request.members
+    )
+    return _with_members(request, tuple(smaller))
 
 
 def _place_on_offers(
@@ -131,7 +216,7 @@ def _place_on_offers(
     """
     alike = _group_by_offer(single)
     speeds_by_class = _relative_speeds(request.members, {kind for offer in alike for kind, _ in offer})
-    zones = {name: node.labels.get(_ZONE, "") for name, node in ledger.nodes.items()} if siblings else {}
+    zones = {name: node.labels.get(ZONE, "") for name, node in ledger.nodes.items()} if siblings else {}
     in_zone: Counter[str] = Counter()
     for node, count in siblings.items():
         in_zone[zones.get(node, "")] += count
@@ -139,9 +224,12 @@ def _place_on_offers(
     found, errors = [], list[EnsembleError]()
     for node, choice in _single_node_choices(request, alike, ranking, speeds_by_class):
         try:
-            found.append(
-                (node, plan_on_devices(request, ledger.pick(node, choice, request.constraints), running, solve))
-            )
+            placed = plan_on_devices(request, ledger.pick(node, choice, request.constraints), running, solve)
+            if (shortfall := find_memory_shortfall(request, ledger, placed)) is not None:
+                other = _find_node_with_memory(request, ledger, alike, choice, ranking, shortfall[0])
+                placed = plan_on_devices(request, ledger.pick(other, choice, request.constraints), running, solve)
+                placed = fit_host_memory(request, ledger, placed, solve)
+            found.append((placed.devices[0].node, placed))
         except EnsembleError as error:
             errors.append(error)
     if found:
@@ -152,13 +240,29 @@ def _place_on_offers(
     total = _sum_offers(alike if single is offers else _group_by_offer(offers))
     speeds_by_class = _relative_speeds(request.members, total)
     for choice in _device_choices(request, total, speeds_by_class, partial(_fits_offer, request, total)):
-        try:
-            return plan_on_devices(
-                request, _pick_across_nodes(request, ledger, offers, choice, ranking), running, solve
-            )
-        except EnsembleError as error:
-            errors.append(error)
-    raise errors[-1] if errors else OutOfMemoryError("no device is free")
+        for per_node in sorted(doubling_sizes(choice.total()), reverse=True):  # more nodes have more host memory
+            try:
+                devices = _pick_across_nodes(request, ledger, offers, choice, ranking, per_node)
+                return fit_host_memory(request, ledger, plan_on_devices(request, devices, running, solve), solve)
+            except EnsembleError as error:
+                errors.append(error)
+                if not isinstance(error, HostMemoryError):
+                    break
+    closest = next((error for error in errors if isinstance(error, HostMemoryError)), errors[-1] if errors else None)
+    raise closest or OutOfMemoryError("no device is free")
+
+
+def _find_node_with_memory(
+    request: DeviceRequest,
+    ledger: Ledger,
+    alike: Mapping[Offer, list[str]],
+    choice: Counter[DeviceClass],
+    ranking: _NodeRanking,
+    needed: int,
+) -> str:
+    """Return the best-ranked node that offers the devices and `needed` bytes, or else the one with the most memory."""
+    nodes = (node for offer, names in alike.items() if choice <= Counter(dict(offer)) for node in names)
+    return min(nodes, key=lambda n: (max(0, needed - ledger.get_free(n, request.constraints)[1]), ranking(n), n))
 
 
 def find_extra_devices(request: DeviceRequest, ledger: Ledger, kept: tuple[Device, ...]) -> tuple[Device, ...]:
@@ -277,8 +381,10 @@ def _count_gpus_and_cpus(choice: Mapping[DeviceClass, int]) -> tuple[int, int]:
 
 
 def _fits_offer(request: DeviceRequest, offer: Mapping[DeviceClass, int], choice: Counter[DeviceClass]) -> bool:
-    """Return whether an offer has the host cores for a choice's GPUs, besides its CPU devices."""
+    """Return whether a choice is within the GPU quota, and an offer has the host cores for its GPUs."""
     gpus, cores = _count_gpus_and_cpus(choice)
+    if request.constraints.gpus is not None and gpus > request.constraints.gpus:
+        return False
     millis = MILLIS * request.constraints.cores_per_device
     return not cores or cores * millis + request.host_millis(gpus, cores) <= _count_gpus_and_cpus(offer)[1] * millis
 
@@ -380,16 +486,18 @@ def _pick_across_nodes(
     offers: Mapping[str, Offer],
     choice: Counter[DeviceClass],
     ranking: _NodeRanking,
+    per_node: int,
 ) -> list[Device]:
-    """Pick a choice's devices across nodes: existing nodes first, then the replica's own, then the largest offers."""
+    """Pick up to `per_node` devices on each node: existing nodes first, then the replica's own, then the largest."""
     missing, drawn, left = Counter(choice), list[Device](), dict(offers)
     while left and missing.total() > 0:
         of = {node: _available_subset(request, offer, missing) for node, offer in left.items()}
         node = min(
             of, key=lambda n: (ledger.nodes[n].pool is not None, ranking(n)[0], -of[n].total(), ranking(n)[1], n)
         )
-        drawn += ledger.pick(node, of[node], request.constraints)
-        missing -= of[node]
+        taken = Counter(sorted(of[node].elements(), key=lambda kind: (kind.kind is DeviceKind.CPU, kind))[:per_node])
+        drawn += ledger.pick(node, taken, request.constraints)
+        missing -= taken
         del left[node]
     return drawn
 
@@ -444,7 +552,9 @@ def place_replica(
     *,
     scale_up: bool = True,
 ) -> ReplicaPlacement:
-    """Find devices for a replica and plan it on them. Planned nodes are used only if needed, or cheaper for LowestCost.
+    """Find devices for a replica and plan it on them. Free devices come first, then preemptible ones, then a scale-up.
+
+    For LowestCost, planned nodes are also used if they are cheaper.
 
     Args:
         request: The ensemble's request.
@@ -452,11 +562,48 @@ def place_replica(
         siblings: The ensemble's replica count by node, for spreading.
         running: The replica's current cells, so that replanning moves few of them.
         solve: The planner.
-        scale_up: Whether planned nodes may be used.
+        scale_up: Whether planned nodes and the GPUs of occupants may be used.
 
     Raises:
         EnsembleError: The replica does not fit. The error is that of the closest candidate.
     """
+    if request.pod_priority is None or not scale_up:
+        return _place_on_free(request, ledger, siblings, running, solve, scale_up=scale_up)
+    with suppress(EnsembleError):
+        if _uses_gpus(_place_on_free(request, ledger, siblings, running, solve, scale_up=False)):
+            return _place_on_free(request, ledger, siblings, running, solve, scale_up=True)
+    for max_devices in doubling_sizes(request.max_devices):  # preempt few pods
+        modest = dataclasses.replace(request, constraints=request.preempting_constraints, max_devices=max_devices)
+        with suppress(EnsembleError):
+            placed = _place_on_free(modest, ledger, siblings, running, solve, scale_up=False)
+            if _uses_gpus(placed):
+                return placed
+    return _place_on_free(request, ledger, siblings, running, solve, scale_up=True)
+
+
+def _uses_gpus(placed: ReplicaPlacement) -> bool:
+    return any(device.kind is DeviceKind.GPU for device in placed.devices)
+
+
+def doubling_sizes(max_devices: int) -> Iterator[int]:
+    """Yield 1, 2, 4, ... and finally `max_devices`."""
+    size = 1
+    while size < max_devices:
+        yield size
+        size *= 2
+    yield max_devices
+
+
+def _place_on_free(
+    request: DeviceRequest,
+    ledger: Ledger,
+    siblings: Mapping[str, int],
+    running: RunningCells,
+    solve: Solve,
+    *,
+    scale_up: bool,
+) -> ReplicaPlacement:
+    """Plan a replica on the devices that count as free under its constraints. See `place_replica`."""
     millis, size = request.overhead
     offers = ledger.offers(
         request.constraints, request.pod_millis + millis, request.pod_bytes + size, request.gpu_millis, request.avoid

@@ -98,8 +98,7 @@ class RowSizes:
     """Determines the row size that selects each ensemble's ModelProfiles.
 
     Profiles of the first release record no row size. They apply to the oldest ensemble with that model, until a profile
-    with
-    a row size replaces them.
+    with a row size replaces them.
     """
 
     def __init__(self, cluster: ClusterIndex, parse_spec: Callable[[EnsembleRecord], EnsembleSpec | str]) -> None:
@@ -147,8 +146,7 @@ def find_missing_profiles(
     """Return the profiles for which a member has no usable point, on a device type or pair that it may use.
 
     Every single device type needs a profile. Pairs are profiled only if one is available. A hand-written profile with
-    some of
-    the batch sizes counts as complete.
+    some of the batch sizes counts as complete.
 
     Args:
         spec: The ensemble's spec.
@@ -227,7 +225,7 @@ class ProfilingDevices:
 
     def spare(self, key: ProfileKey, constraints: NodeConstraints) -> Device | None:
         """Return a free device of an existing node for background profiling, or None."""
-        device = self._free(key[1], constraints)
+        device = self._free(key[1], replace(constraints, priority=None))
         return device if device is not None and not device.awaits else None
 
     def pair_for(self, pod_key: ObjectKey, key: ProfileKey, constraints: NodeConstraints) -> DevicePair | None:
@@ -238,7 +236,11 @@ class ProfilingDevices:
         return self._pairs.get(pod_key)
 
     def _free(self, kind: str, constraints: NodeConstraints) -> Device | None:
-        # Scale up for profiling only if no existing node has a free device.
+        # Preempt or scale up for profiling only if no existing node has a free device.
+        if constraints.priority is not None:
+            device = self._free(kind, replace(constraints, priority=None))
+            if device is not None and not device.awaits:
+                return device
         for name, node in sorted(self._left.nodes.items(), key=lambda item: (item[1].pool is not None, item[0])):
             if explain_unschedulable(node, constraints) is None:
                 of_kind = {k: 1 for k in self._left.count_free(name, constraints) if k.type == kind}

@@ -1,8 +1,7 @@
 """Tracks nodes that reject a pod although the inventory shows capacity for it.
 
 The scheduler cannot foresee everything: NUMA topology, pods created in the meantime, or volumes that bind on first use.
-A
-rejection by kube-scheduler or a kubelet applies to that ensemble and node while the pod exists, and for a backoff
+A rejection by kube-scheduler or a kubelet applies to that ensemble and node while the pod exists, and for a backoff
 after.
 """
 
@@ -12,18 +11,22 @@ import math
 from collections.abc import Iterable
 
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.kube.records import ManagedPod, awaited_pool
+from ensemble_operator.controller.kube.records import ManagedPod, awaited_pool, is_gated
 from ensemble_operator.inventory.pools import make_pool_wildcard
 from ensemble_operator.manifests import labels
 
 _GRACE_SECONDS = 5.0
 """Seconds before an Unschedulable pod counts as rejected, since the blocking pod is often terminating."""
+_GATE_SECONDS = 15.0
+"""Seconds for which a pod may keep its devices behind a scheduling gate. A queue with free quota admits it sooner."""
 _INITIAL_BACKOFF, _MAX_BACKOFF = 120.0, 3600.0
 _ADMISSION_REASONS = frozenset({"UnexpectedAdmissionError", "TopologyAffinityError", "AdmissionError", "NodeAffinity"})
 """Kubelet admission failures, besides OutOfcpu, OutOfpods and the like."""
 
 NO_SURGE = ""
 """Stands in for a node name, and means that the ensemble must not surge on any node."""
+QUEUED = "?"
+"""Stands in for a node name, and means that a queue such as Kueue has not admitted one of the ensemble's pods."""
 
 RejectionKey = tuple[str, str]
 """Ensemble UID and node name."""
@@ -41,6 +44,7 @@ class NodeRejections:
         self._due_at: dict[str, float] = {}
         """By pod UID, when the rejection takes effect."""
         self._recorded: set[str] = set()
+        self._gated: set[str] = set()
 
     def update(self, pods: Iterable[ManagedPod], now: float) -> dict[RejectionKey, str]:
         """Update from the operator's pods, and return the reason for each ensemble and node to avoid."""
@@ -48,17 +52,21 @@ class NodeRejections:
         pods = tuple(pods)
         served = {(pod.owner, pod.labels.get(labels.COPY)) for pod in pods if pod.ready and not pod.deleting}
         rejected = {
-            pod.uid: pod for pod in pods if pod.owner is not None and (is_rejected(pod) or is_awaiting_node(pod))
+            pod.uid: pod
+            for pod in pods
+            if pod.owner is not None and (is_rejected(pod) or is_awaiting_node(pod) or is_gated(pod))
         }
-        self._since = {uid: self._since.get(uid, now) for uid in rejected}
+        gated = {uid for uid, pod in rejected.items() if is_gated(pod)}
+        admitted, self._gated = self._gated - gated, gated
+        self._since = {uid: now if uid in admitted else self._since.get(uid, now) for uid in rejected}
         self._due_at = {uid: self._due(uid, pod) for uid, pod in rejected.items()}
-        self._recorded &= rejected.keys()
+        self._recorded &= rejected.keys() - admitted
         found: dict[RejectionKey, str] = {}
         for uid, pod in rejected.items():
             if now < self._due_at[uid]:
                 continue
             # If the scale-up for a rollout fails, replace the serving pods in place.
-            replaces = is_awaiting_node(pod) and (pod.owner, pod.labels.get(labels.COPY)) in served
+            replaces = is_awaiting_node(pod) and uid not in gated and (pod.owner, pod.labels.get(labels.COPY)) in served
             for node in _target_nodes(pod) | ({NO_SURGE} if replaces else set()):
                 rejection = (str(pod.owner), node)
                 found[rejection] = pod.problem or ""
@@ -84,6 +92,8 @@ class NodeRejections:
 
     def _due(self, uid: str, pod: ManagedPod) -> float:
         """Return when a rejection takes effect. A kubelet's is final, whereas kube-scheduler retries."""
+        if is_gated(pod):
+            return self._since[uid] + _GATE_SECONDS
         delay = self._pool_seconds if is_awaiting_node(pod) else 0.0 if pod.node else _GRACE_SECONDS
         return self._since[uid] + delay
 
@@ -104,6 +114,8 @@ def is_awaiting_node(pod: ManagedPod) -> bool:
 
 
 def _target_nodes(pod: ManagedPod) -> frozenset[str]:
+    if is_gated(pod):
+        return frozenset({QUEUED})
     if (pool := awaited_pool(pod)) is not None:
         return frozenset({make_pool_wildcard(pool)})
     try:

@@ -387,7 +387,7 @@ def test_gpu_replica_does_not_fall_back_to_cpu_by_default() -> None:
     bound = dataclasses.replace(lost, accelerated={0: frozenset({"m0"})})
     grant = allocate([bound], inventory, solve).grants["x/a"]
     assert not grant.plans
-    assert "goes to cores only where spec.devices.kinds names CPU" in str(grant.waiting)
+    assert "spec.devices.kinds includes CPU" in str(grant.waiting)
     assert allocate([lost], inventory, solve).grants["x/a"].plans
 
 
@@ -469,7 +469,7 @@ def test_gpu_host_cpu_depends_on_cpu_devices_in_the_pod() -> None:
         found = allocate([dataclasses.replace(first, priority=1), on_a_core], inventory, solve)
         assert {key for key, grant in found.grants.items() if grant.plans} == expected, cores
     (grant,) = allocate([gpu_and_cpu_request("x/both")], cluster(node("a", 1, cores=1)), solve).grants.values()
-    assert "each GPU takes a core besides" in str(grant.waiting)
+    assert "host core" in str(grant.waiting)
 
 
 def test_running_replica_keeps_a_host_core_for_its_gpu() -> None:

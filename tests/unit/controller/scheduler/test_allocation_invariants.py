@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_operator.controller.scheduler.allocation import Allocation, allocate
+from ensemble_operator.controller.scheduler.ledger import rank_requests
 from ensemble_operator.controller.scheduler.placement import DeviceRequest, Replica
 from ensemble_operator.inventory.constraints import NodeConstraints
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, count_cores
@@ -128,7 +129,7 @@ def test_allocation_is_sound_and_order_independent(
 def test_lower_ranks_do_not_affect_higher_ones(inventory: Inventory, requests: list[DeviceRequest]) -> None:
     """A waiting ensemble would not fit either if only the higher ranks existed."""
     found = allocate(requests, inventory, solve)
-    ranked = sorted(requests, key=lambda r: r.rank)
+    ranked = rank_requests(requests)
     for position, request in enumerate(ranked):
         alone = allocate(ranked[: position + 1], inventory, solve)
         assert digests(alone)[request.key].keys() == digests(found)[request.key].keys()

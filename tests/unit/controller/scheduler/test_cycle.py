@@ -397,12 +397,12 @@ def test_cpu_fallback_after_gpu_loss_requires_cpu_in_kinds(scheduler):
         known = (profile(), cheap)
         pods = ready(pods_of(later, decide_on(later, body, *known, node("x", gpus=1)), body))
         cores = node("y", gpus=0)
-        for left in ([*pods], []):  # with and without its pods and node
+        for left in (terminating(pods), []):  # with and without its pods and node
             lost = decide_on(later, body, *known, *([not_ready(node("x", gpus=1))] if left else []), cores, *left)
             if choice:
                 assert {d.type for d in lost.plans[0].devices} == {"cpu-1"}
                 break
-            assert not lost.plans and "names CPU" in lost.waiting
+            assert not lost.plans and "includes CPU" in lost.waiting
         pods = ready(pods_of(later, lost, body)) if choice else []
         back = decide_on(later, body, *known, cores, node("z", gpus=1), *pods)
         assert {d.type for d in back.plans[0].devices} == {A100}
@@ -421,7 +421,7 @@ def test_restarted_scheduler_recovers_gpu_members_from_history(scheduler, object
     for asked in (body, edited):
         later = Scheduler(600 * 2**20, {})
         lost = decide_on(later, asked, *known, objects, history)
-        assert not lost.plans and "names CPU" in lost.waiting
+        assert not lost.plans and "includes CPU" in lost.waiting
         back = decide_on(later, asked, *known, node(), history)
         assert {d.type for d in back.plans[0].devices} == {A100}
     free = decide_on(Scheduler(600 * 2**20, {}), bound, *known, objects, history)
@@ -610,10 +610,17 @@ def not_ready(body):
     return body | {"status": body["status"] | {"conditions": [{"type": "Ready", "status": "Unknown"}]}}
 
 
-def test_replica_on_an_unready_node_is_stranded_until_it_returns(scheduler):
+def terminating(pods):
+    return [pod | {"metadata": pod["metadata"] | {"deletionTimestamp": "2026-01-01T00:05:00Z"}} for pod in pods]
+
+
+def test_replica_evicted_from_an_unready_node_is_stranded_until_it_returns(scheduler):
     body = ensemble(devices={"kinds": ["GPU"], "max": 1})
     first = decide_on(scheduler, body, profile(), node("x"))
     pods = pods_of(scheduler, first, body)
+    stays = decide_on(scheduler, body, profile(), not_ready(node("x", gpus=0)), node("y"), *pods)
+    assert stays.plans[0].digest == first.plans[0].digest
+    pods = terminating(pods)
     for _ in range(2):
         lost = decide_on(scheduler, body, profile(), not_ready(node("x")), *pods)
         assert not lost.plans and lost.stranded == {0} and "NotReady" in lost.waiting
@@ -627,6 +634,8 @@ def test_preempted_replica_is_not_stranded(scheduler):
     mine = ensemble(devices={"kinds": ["GPU"], "max": 1})
     pods = pods_of(scheduler, decide_on(scheduler, mine, profile(), node(gpus=1)), mine)
     urgent = ensemble("urgent", devices={"kinds": ["GPU"], "max": 1}, priority=5, preemption="LowerPriority")
+    assert decide_on(scheduler, mine, urgent, profile(), node(gpus=1), *pods).plans, "it is only nominated"
+    pods = terminating(pods)
     for _ in range(2):
         preempted = decide_on(scheduler, mine, urgent, profile(), node(gpus=1), *pods)
         assert preempted.preempted_by == "n/urgent" and preempted.waiting and not preempted.stranded
@@ -733,7 +742,7 @@ def test_pair_is_profiled_on_one_node(scheduler):
     decision = decide_on(scheduler, body, gpu, cores, node("bare", gpus=0), node())
 
     (missing,) = decision.missing
-    assert missing.key == (DIGEST, f"{A100}:cpu-1", "FP32", MEMORY) and decision.waiting == "waits for profiles"
+    assert missing.key == (DIGEST, f"{A100}:cpu-1", "FP32", MEMORY) and decision.waiting == "waiting for profiles"
     assert (missing.device.type, missing.second.type) == (A100, "cpu-1")
     assert missing.device.node == missing.second.node == "node"
 
@@ -774,7 +783,7 @@ def test_unavailable_pair_does_not_block_planning(scheduler):
     assert not decide_on(scheduler, whole, gpu, cores, node()).missing
     other = ensemble("other")
     taken = pods_of(scheduler, decide_on(scheduler, other, profile(), node(gpus=1), name="other"), other)
-    assert not decide_on(scheduler, body, gpu, cores, node(gpus=1), *taken).missing
+    assert not decide_on(scheduler, body, other, profile(), gpu, cores, node(gpus=1), *taken).missing
 
 
 def test_pair_being_profiled_blocks_planning(scheduler):
@@ -790,7 +799,7 @@ def test_pair_being_profiled_blocks_planning(scheduler):
     pod["metadata"] |= make_object("Pod", pod["metadata"]["name"])["metadata"]
     pod |= {"spec": pod["spec"] | {"nodeName": "node"}, "status": {"phase": "Running"}}
     again = decide_on(scheduler, body, gpu, cores, node(gpus=1), pod)
-    assert again.waiting == "waits for profiles" and again.missing[0].measuring and not again.plans
+    assert again.waiting == "waiting for profiles" and again.missing[0].measuring and not again.plans
 
 
 def test_two_cpu_devices_form_a_pair_without_gpus(scheduler):

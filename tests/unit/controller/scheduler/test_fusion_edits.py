@@ -72,13 +72,14 @@ def cells(plan):
 @pytest.mark.parametrize(
     "edit",
     [
-        "edited",
         "added last",
-        *(pytest.param(edit, marks=pytest.mark.slow) for edit in ("added first", "added between")),
+        *(pytest.param(edit, marks=pytest.mark.slow) for edit in ("edited", "added first", "added between")),
     ],
 )
 @pytest.mark.parametrize("spare", [0, 2], ids=["in its place", "beside it"])
-@pytest.mark.parametrize(("gpus", "mib"), [(1, 1024), (2, 9000)], ids=["whole", "in two parts"])
+@pytest.mark.parametrize(
+    ("gpus", "mib"), [(1, 1024), pytest.param(2, 9000, marks=pytest.mark.extended)], ids=["whole", "in two parts"]
+)
 def test_member_edit_changes_at_most_one_cell(gpus, mib, spare, edit):
     there = [node("n0", gpus=gpus + spare), *profiles(mib)]
     old, new = (folds(letters, devices={"max": gpus}) for letters in ("abcdef", EDITS[edit]))

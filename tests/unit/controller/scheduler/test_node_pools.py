@@ -184,7 +184,7 @@ def test_unlabelled_node_uses_its_pools_gpu_type() -> None:
     assert cluster.reconcile() == []
     assert planned_nodes(cluster.decide("second")) == {"new"}
     strange = Cluster(ensemble(), profile(), bare, pools=())
-    assert "no labels tell model and memory" in (strange.decide().waiting or "")
+    assert "GPU feature discovery" in (strange.decide().waiting or "")
 
 
 @pytest.mark.parametrize("restarted", [False, True])
@@ -260,8 +260,8 @@ def test_pools_do_not_move_ensembles_that_fit_existing_nodes(gpus: list[int], en
     """An ensemble that fits without pools stays on existing nodes when pools are added."""
     nodes = [node(f"node-{i}", gpus=count) for i, count in enumerate(gpus)]
     asked = [ensemble(f"e{i}", members) for i, members in enumerate(ensembles)]
-    plain = Cluster(*nodes, *asked, profile(memory_mib=20_000), pools=())
-    pooled = Cluster(*nodes, *asked, profile(memory_mib=20_000), pools=(pool(count=3),))
+    plain = Cluster(*nodes, *asked, profile(memory_mib=15_000), pools=())
+    pooled = Cluster(*nodes, *asked, profile(memory_mib=15_000), pools=(pool(count=3),))
     for body in asked:
         name = body["metadata"]["name"]
         if plain.decide(name).plans:

@@ -185,8 +185,10 @@ metadata:
     controller: true
     blockOwnerDeletion: false
   annotations:
+    cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"gpu0","node":"node-a","kind":"GPU","type":"NVIDIA-A100-SXM4-40GB","memoryBytes":41943040000,"cores":[],"uuid":null,"source":"Labels"},{"name":"gpu1","node":"node-a","kind":"GPU","type":"NVIDIA-A100-SXM4-40GB","memoryBytes":41943040000,"cores":[],"uuid":null,"source":"Labels"}]'
     ensembles.dev/cells: '[{"node":"node-a","device":"gpu0","member":"one","batchSize":8},{"node":"node-a","device":"gpu1","member":"one","batchSize":8},{"node":"node-a","device":"gpu1","member":"two","batchSize":8}]'
+    ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
@@ -381,8 +383,10 @@ metadata:
     controller: true
     blockOwnerDeletion: false
   annotations:
+    cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"gpu0","node":"node-b","kind":"GPU","type":"NVIDIA-A100-SXM4-40GB","memoryBytes":41943040000,"cores":[],"uuid":null,"source":"Labels"}]'
     ensembles.dev/cells: '[{"node":"node-b","device":"gpu0","member":"two","batchSize":32},{"node":"node-b","device":"gpu0","member":"three","batchSize":1}]'
+    ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
   enableServiceLinks: false

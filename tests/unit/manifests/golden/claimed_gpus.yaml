@@ -136,8 +136,10 @@ metadata:
     controller: true
     blockOwnerDeletion: false
   annotations:
+    cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"gpu-0","node":"node-a","kind":"GPU","type":"NVIDIA-A100-SXM4-40GB","memoryBytes":41943040000,"cores":[],"uuid":"GPU-11","source":"ResourceSlices","driver":"gpu.nvidia.com"},{"name":"gpu-1","node":"node-a","kind":"GPU","type":"NVIDIA-A100-SXM4-40GB","memoryBytes":41943040000,"cores":[],"uuid":"GPU-22","source":"ResourceSlices","driver":"gpu.nvidia.com"}]'
     ensembles.dev/cells: '[{"node":"node-a","device":"gpu-0","member":"one","batchSize":8},{"node":"node-a","device":"gpu-1","member":"two","batchSize":8},{"node":"node-a","device":"gpu-1","member":"three","batchSize":8}]'
+    ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
   enableServiceLinks: false

@@ -23,6 +23,7 @@ data:
     "inputs": [{"name": "x", "datatype": "FP32", "shape": [4], "maxLength": 1024}], "outputs": [{"name": "y", "datatype":
     "FP32", "shape": [2], "maxLength": 1024}], "devices": [{"name": "gpu3", "kind": "GPU", "type": "NVIDIA-A100-SXM4-40GB",
     "memoryBytes": 41943040000}], "batchSizes": [1, 2, 4, 8, 16, 32, 64, 128], "folds": true}'
+  fetch-0.json: '{"members": [{"name": "one", "model": {"uri": "s3://bucket/one.onnx", "format": "ONNX", "sha256": "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"}}]}'
 ---
 apiVersion: v1
 kind: Pod
@@ -74,15 +75,14 @@ spec:
     - /var/cache/ensembles
     - --termination-message
     - /dev/termination-log
+    - --pins
+    - /tmp/pins.json
     - /etc/ensemble/request.json
     env:
     - name: HOME
       value: /tmp
     - name: USER
       value: ensembles
-    envFrom:
-    - secretRef:
-        name: store
     resources:
       requests:
         cpu: 500m
@@ -128,5 +128,48 @@ spec:
             operator: In
             values:
             - node-a
+  initContainers:
+  - name: fetch-0
+    image: registry.example/runtime:full
+    imagePullPolicy: IfNotPresent
+    command:
+    - ensemble-runtime
+    - fetch
+    - --cache
+    - /var/cache/ensembles
+    - --pins
+    - /tmp/pins.json
+    - /etc/ensemble/fetch-0.json
+    env:
+    - name: HOME
+      value: /tmp
+    - name: USER
+      value: ensembles
+    - name: NVIDIA_VISIBLE_DEVICES
+      value: void
+    envFrom:
+    - secretRef:
+        name: store
+    resources:
+      requests:
+        cpu: 500m
+        memory: 2Gi
+    securityContext:
+      allowPrivilegeEscalation: false
+      capabilities:
+        drop:
+        - ALL
+      readOnlyRootFilesystem: true
+    terminationMessagePolicy: FallbackToLogsOnError
+    volumeMounts:
+    - name: config
+      mountPath: /etc/ensemble
+      readOnly: true
+    - name: tmp
+      mountPath: /tmp
+    - name: shm
+      mountPath: /dev/shm
+    - name: cache
+      mountPath: /var/cache/ensembles
   restartPolicy: Never
   activeDeadlineSeconds: 3600

@@ -89,8 +89,10 @@ metadata:
     controller: true
     blockOwnerDeletion: false
   annotations:
+    cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"cpu0","node":"node-a","kind":"CPU","type":"cpu-2","memoryBytes":8589934592,"cores":[],"uuid":null,"source":"Node"}]'
     ensembles.dev/cells: '[{"node":"node-a","device":"cpu0","member":"one","batchSize":8},{"node":"node-a","device":"cpu0","member":"two","batchSize":8},{"node":"node-a","device":"cpu0","member":"three","batchSize":8}]'
+    ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
   enableServiceLinks: false

@@ -86,8 +86,10 @@ metadata:
     controller: true
     blockOwnerDeletion: false
   annotations:
+    cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"sim0","node":"local","kind":"Simulated","type":"dream","memoryBytes":67108864,"cores":[],"uuid":null,"source":"manifest"}]'
     ensembles.dev/cells: '[{"node":"local","device":"sim0","member":"one","batchSize":8},{"node":"local","device":"sim0","member":"two","batchSize":8},{"node":"local","device":"sim0","member":"three","batchSize":8}]'
+    ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
   enableServiceLinks: false

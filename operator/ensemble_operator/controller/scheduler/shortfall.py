@@ -1,0 +1,160 @@
+"""Explains in the status why a replica has no devices."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+
+from ensemble_operator.controller.scheduler.ledger import (
+    DeviceClass,
+    DeviceRequest,
+    Ledger,
+    Offer,
+)
+from ensemble_operator.controller.scheduler.placement import (
+    HostMemoryError,
+)
+from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
+from ensemble_operator.planner.problem import PlanMember
+from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
+
+_GIB = 2**30
+_MAX_NOTES = 3
+_HOST_CPU_NOTE = "each GPU also needs one host core in a pod with CPU devices, and half a core in other pods"
+
+
+def explain_shortfall(request: DeviceRequest, free: Ledger, capacity: Ledger, error: EnsembleError) -> str:
+    """Explain why an ensemble waits, e.g. "needs 2 devices of 40 GiB, the best node has 1 of 24 GiB".
+
+    Args:
+        request: The waiting ensemble's request.
+        free: The devices that are free for it.
+        capacity: All devices, free or allocated.
+        error: The planner's error for the closest candidate.
+    """
+    if isinstance(error, HostMemoryError):
+        return str(error)
+    usable = _usable_offers(request, capacity)
+    if not usable or not all(member.profiles or member.pairs for member in request.members):
+        return explain_no_devices(request.constraints, capacity, request.pod_millis, request.pod_bytes)
+    if not isinstance(error, OutOfMemoryError):
+        return str(error)
+    quota = _describe_quota(request.constraints)
+    size, count = _estimate_need(request, {kind for kinds in usable for kind, _ in kinds})
+    if size == 0:
+        return str(error)
+    if count > request.max_devices:
+        permitted = _format_devices(request.max_devices)
+        limit = f"spec.devices.max permits {permitted}; the members need {count} of {_format_gib(size)}"
+        return f"{limit}: raise it, or permit smaller batch sizes"
+    left = _usable_offers(request, free)
+    enough, _, best = max((_describe_offer(kinds, size) for kinds in left), default=(0, 0, "no free device"))
+    held = _count_offered(usable) - _count_offered(left)
+    others = f"; {_format_devices(held)} that it may use {'is' if held == 1 else 'are'} taken" if held > 0 else ""
+    host_note = f"; {_HOST_CPU_NOTE}" if enough >= count and request.gpu_exclusive_millis else ""
+    return f"needs {_format_devices(count)} of {_format_gib(size)}, the best node has {best}{others}{host_note}{quota}"
+
+
+def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: int = 0, size: int = 0) -> str:
+    """Explain why no node has a usable device: the excluded nodes by reason, and the notes on the others' GPUs.
+
+    Args:
+        constraints: The ensemble's node constraints.
+        capacity: All devices, free or allocated.
+        millis: Millicores that a pod requests besides its devices.
+        size: Bytes that a pod requests besides its devices.
+    """
+    excluded: Counter[str] = Counter()
+    details: dict[str, set[str]] = defaultdict(set)
+    notes: list[str] = []
+    pools: dict[str, str] = {}
+    for name, node in capacity.nodes.items():
+        reason = explain_unschedulable(node, constraints)
+        word, _, detail = (reason or "").partition(": ")
+        if node.pool is not None:
+            pools[node.pool] = _format_rejection(word or "NoRoom", 0, {detail} - {""})
+        elif reason is not None:
+            excluded[word] += 1
+            details[word] |= {detail} - {""}
+        elif not capacity.has_capacity(name, millis, size):
+            excluded["NoRoom"] += 1
+        else:
+            notes += [f"{name}: {note}" for note in node.notes]
+    parts = ["no node has a device that it may use"]
+    if excluded:
+        parts.append(
+            "nodes refused: " + ", ".join(_format_rejection(*one, details[one[0]]) for one in sorted(excluded.items()))
+        )
+    if pools:
+        parts.append("pools refused: " + ", ".join(f"{pool} {reason}" for pool, reason in sorted(pools.items())))
+    more = [f"and {len(notes) - _MAX_NOTES} more nodes with such notes"] if len(notes) > _MAX_NOTES else []
+    return "; ".join([*parts, *notes[:_MAX_NOTES], *more]) + _describe_quota(constraints)
+
+
+def _describe_quota(constraints: NodeConstraints) -> str:
+    """Return a clause with the namespace's remaining quota, or an empty string."""
+    limits = [f"{constraints.gpus} GPUs"] if constraints.gpus is not None else []
+    limits += [f"{constraints.millis / 1000:g} cores"] if constraints.millis is not None else []
+    return f"; quotas leave its namespace {' and '.join(limits)}" if limits else ""
+
+
+def _format_rejection(word: str, count: int, details: set[str]) -> str:
+    """Format a node count with its reason and details, e.g. "3 NotSelected (pool is not gpu)"."""
+    text = "; ".join(sorted(details)[:_MAX_NOTES])
+    many = f"{count} {word}" if count else word
+    return f"{many} ({text})" if text else many
+
+
+def _usable_offers(request: DeviceRequest, ledger: Ledger) -> Counter[Offer]:
+    """Count the nodes by their offer of devices that the ensemble can use."""
+    found: Counter[Offer] = Counter()
+    offers = Counter(
+        ledger.offers(request.constraints, request.pod_millis, request.pod_bytes, request.gpu_millis).values()
+    )
+    for offer, nodes in offers.items():
+        usable = frozenset((k, c) for k, c in offer if any(k.type in m.profiles for m in request.members))
+        if usable:
+            found[usable] += nodes
+    return found
+
+
+def _count_offered(offers: Counter[Offer]) -> int:
+    return sum(count * nodes for offer, nodes in offers.items() for _, count in offer)
+
+
+def _estimate_need(request: DeviceRequest, kinds: set[DeviceClass]) -> tuple[int, int]:
+    """Estimate the device size in bytes and the device count at the smallest batch sizes, by first-fit decreasing."""
+    least = sorted((_min_memory(member, kinds) for member in request.members), reverse=True)
+    sufficient = sorted(kind.memory_bytes for kind in kinds if kind.memory_bytes >= least[0])
+    size = sufficient[0] if sufficient else least[0]
+    free: list[int] = []
+    for need in least:
+        at = next((i for i, space in enumerate(free) if space >= need), None)
+        if at is None:
+            free.append(size - need)
+        else:
+            free[at] -= need
+    return size, len(free)
+
+
+def _min_memory(member: PlanMember, kinds: set[DeviceClass]) -> int:
+    sizes = (p.memory_bytes for kind in kinds if (f := member.profiles.get(kind.type)) for p in f.points)
+    return min(sizes, default=0)
+
+
+def _describe_offer(offer: Offer, size: int) -> tuple[int, int, str]:
+    """Return the number of large enough devices in an offer, the largest size, and a description."""
+    enough = sum(count for kind, count in offer if kind.memory_bytes >= size)
+    largest = max(kind.memory_bytes for kind, _ in offer)
+    count = enough or sum(c for kind, c in offer if kind.memory_bytes == largest)
+    return enough, largest, f"{count} of {_format_gib(largest)}"
+
+
+def _format_devices(count: int) -> str:
+    return f"{count} device" if count == 1 else f"{count} devices"
+
+
+def _format_gib(size: int) -> str:
+    """Format bytes as GiB, e.g. "40 GiB" or "0.5 GiB"."""
+    value = size / _GIB
+    return f"{math.ceil(value * 10) / 10:g} GiB"
