@@ -55,7 +55,7 @@ class Tracing(Schema):
     """Export of request traces to an OpenTelemetry collector."""
 
     endpoint: Annotated[str, StringConstraints(pattern=r"^https?://[^/?#@\s]+(/[^?#\s]*)?$", max_length=255)] = Field(
-        description="The collector's OTLP/HTTP endpoint, e.g. http://collector:4318"
+        description="The collector's OTLP/HTTP endpoint, such as `http://collector:4318`."
     )
     share: float = Field(
         0.01,
