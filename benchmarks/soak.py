@@ -15,6 +15,7 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
@@ -124,6 +125,7 @@ def _expected(paths: Sequence[Path], rows: Rows) -> Rows:
 
 async def _play(scene: Scene, config: RuntimeConfig, server: int, seconds: float) -> tuple[Usage, Usage]:
     """Run all clients concurrently; return the server's resource usage before and after."""
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(16))  # one for each synchronous client
     async with (
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), headers=AUTHORIZATION) as session,
         tritonclient.grpc.aio.InferenceServerClient(scene.grpc) as client,

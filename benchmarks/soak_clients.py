@@ -236,10 +236,13 @@ def _build_message(rows: Rows) -> Any:
     return request
 
 
-def _open_channel(scene: Scene) -> grpc.aio.Channel:
-    """Open a separate connection whose small receive window lets a slow reader block the server's writes."""
+def _open_channel(scene: Scene) -> grpc.Channel:
+    """Open a separate connection whose small receive window lets a slow reader block the server's writes.
+
+    It is synchronous, because grpc.aio reports INTERNAL instead of the status of a stream that ends during a write.
+    """
     options = [("grpc.use_local_subchannel_pool", 1), ("grpc.http2.bdp_probe", 0)]
-    return grpc.aio.insecure_channel(scene.grpc, options)
+    return grpc.insecure_channel(scene.grpc, options)
 
 
 def over_stream(delay: float) -> Request:
@@ -247,14 +250,14 @@ def over_stream(delay: float) -> Request:
 
     async def ask(scene: Scene, random: Any) -> None:
         parts = [slice(0, MAX_ROWS) if delay else scene.some(random, 64) for _ in range(STREAM_REQUESTS)]
-        async with _open_channel(scene) as channel:
+        with _open_channel(scene) as channel:
             responses = service_pb2_grpc.GRPCInferenceServiceStub(channel).ModelStreamInfer(
                 (_build_message(scene.rows[part]) for part in parts), metadata=tuple(AUTHORIZATION.items())
             )
             await asyncio.sleep(delay)
             try:
-                received = [response async for response in responses]
-            except grpc.aio.AioRpcError as error:
+                received = await asyncio.to_thread(list, responses)
+            except grpc.RpcError as error:
                 raise _classify(error.code() is grpc.StatusCode.UNAVAILABLE, error.details()) from None
         assert len(received) == len(parts), f"{len(received)} of {len(parts)} responses"
         for response, part in zip(received, parts, strict=True):
@@ -272,11 +275,11 @@ async def without_key(scene: Scene, random: Any) -> None:
     target = scene.target(slice(0, MAX_ROWS))
     async with aiohttp.ClientSession() as session:
         assert (await post(session, target.url, target.body, target.headers)).status == 401
-    async with _open_channel(scene) as channel:
+    with _open_channel(scene) as channel:
         stub, message = service_pb2_grpc.GRPCInferenceServiceStub(channel), _build_message(scene.rows[:MAX_ROWS])
-        for call in (stub.ModelInfer(message), stub.ModelStreamInfer(iter([message] * 10))):
-            if (code := await call.code()) is not grpc.StatusCode.UNAUTHENTICATED:
-                raise _classify(code is grpc.StatusCode.UNAVAILABLE, f"{code}: {await call.details()}")
+        for call in (stub.ModelInfer.future(message), stub.ModelStreamInfer(iter([message] * 10))):
+            if (code := await asyncio.to_thread(call.code)) is not grpc.StatusCode.UNAUTHENTICATED:
+                raise _classify(code is grpc.StatusCode.UNAVAILABLE, f"{code}: {call.details()}")
 
 
 def _head(target: Target, length: int) -> bytes:
