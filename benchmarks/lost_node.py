@@ -15,6 +15,7 @@ from common import Effort, Report, main, progress
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
+from support.sample_objects import FAST_FAILOVER
 from support.testbed import binaries, enclosure
 from support.testbed.cluster import Cluster
 from support.testbed.machines import GRACE_SECONDS, Machines
@@ -32,7 +33,7 @@ def benchmark(effort: Effort) -> Report:
     ):
         cluster = Cluster.installed(machines, programs["helm"])
         devices = machines.whole_nodes()
-        only = Served(cluster, "default", "only", 3, devices=devices)
+        only = Served(cluster, "default", "only", 3, devices=devices, placement=FAST_FAILOVER)
         only.profiles(f"cpu-{devices['cpuCoresPerDevice']}")
         only.apply()
         for _ in range(effort.rounds):
