@@ -1239,7 +1239,7 @@ spec:
                     type: object
                     properties:
                       endpoint:
-                        description: The collector's OTLP/HTTP endpoint, e.g. http://collector:4318
+                        description: The collector's OTLP/HTTP endpoint, such as `http://collector:4318`.
                         maxLength: 255
                         pattern: ^https?://[^/?#@\s]+(/[^?#\s]*)?$
                         type: string
@@ -1480,6 +1480,13 @@ spec:
                           - PreferNoSchedule
                           - NoExecute
                           type: string
+                        tolerationSeconds:
+                          description: Seconds for which a pod stays on a node with this taint; requires effect NoExecute.
+                            Kubernetes defaults to 300 for node.kubernetes.io/not-ready and node.kubernetes.io/unreachable,
+                            and to no limit for others.
+                          maximum: 2147483647
+                          minimum: 0
+                          type: integer
                   spot:
                     default: Allowed
                     description: 'Use of spot nodes, which can be reclaimed at short notice: Allowed, Never or Only.'
@@ -1489,7 +1496,8 @@ spec:
                     - Only
                     type: string
                   priorityClassName:
-                    description: PriorityClass of the pods.
+                    description: PriorityClass of the pods. It ranks the ensemble against those of other namespaces, and lets
+                      it use GPUs that other pods of lower priority hold.
                     maxLength: 253
                     pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                     type: string
@@ -1537,7 +1545,7 @@ spec:
                     type: string
                   resources:
                     default: {}
-                    description: Requests and limits of every container. They override the values from the plan.
+                    description: Requests and limits of every container. They override the planned values; GPUs are not allowed.
                     type: object
                     properties:
                       requests:
