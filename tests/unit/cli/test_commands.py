@@ -70,7 +70,7 @@ def test_plan_reports_gateway_bottleneck(ensemblectl: Run, manifest: Path, setti
     done = ensemblectl("plan", manifest, "-o", "json")
     assert (done.returncode, done.stderr) == (0, "")
     assert (
-        "1 gateway can read about 30,000 rows/s; 6 would do" in json.loads(done.stdout).get("wayIn", "")
+        "1 gateway can read about 30,000 rows/s; set serving.gateways to 6" in json.loads(done.stdout).get("wayIn", "")
     ) is is_limited
     assert ("gateway: " in ensemblectl("plan", manifest).stdout) is is_limited
 
