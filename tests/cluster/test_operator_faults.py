@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from support.sample_objects import FAST_FAILOVER
 from support.testbed.controlplane import ControlPlane
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import Operator, Space
@@ -207,7 +208,7 @@ def devices_of(space: Space, name: str) -> set[tuple[str, str]]:
 
 def test_a_lost_node_moves_only_what_was_on_it(space: Space, operator: Operator, kwok: Kwok) -> None:
     for name in ("one", "two", "three"):
-        space.apply(name, {"a": 1.0}, devices={"kinds": ["GPU"], "max": 3})
+        space.apply(name, {"a": 1.0}, devices={"kinds": ["GPU"], "max": 3}, placement=FAST_FAILOVER)
         space.wait(name)
     operator.idle()
     before, homes = uids(space), {p["metadata"]["name"]: p["spec"]["nodeName"] for p in space.pods()}

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from support.sample_objects import FAST_FAILOVER
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import Operator, Space
 from support.testbed.processes import wait_for
@@ -135,7 +136,7 @@ def test_recreate_and_on_delete_also_roll_back(space: Space, operator: Operator)
 
 
 def test_on_delete_recreates_lost_replica_at_old_revision(space: Space, operator: Operator, kwok: Kwok) -> None:
-    space.apply("digits", **ONE, rollout={"strategy": "OnDelete"})
+    space.apply("digits", **ONE, rollout={"strategy": "OnDelete"}, placement=FAST_FAILOVER)
     before, revision = settle(space, "digits"), served(space, "digits")
 
     def move() -> None:
@@ -157,7 +158,7 @@ def test_on_delete_recreates_lost_replica_at_old_revision(space: Space, operator
 
     move()
     assert revisions(space, "digits") == {revision} and not before.items() & uids(space, "digits").items()
-    space.apply("digits", {"a": 1.0, "b": 2.0}, **ONE, rollout={"strategy": "OnDelete"})
+    space.apply("digits", {"a": 1.0, "b": 2.0}, **ONE, rollout={"strategy": "OnDelete"}, placement=FAST_FAILOVER)
     wait_for(lambda: reason(space, "digits", "Progressing") == "UpgradeBlocked", "it waits for a deletion")
     move()
     assert revisions(space, "digits") == {revision} == {served(space, "digits")}

@@ -71,7 +71,7 @@ def test_restarted_operator_waits_for_missing_gpus(space: Space, operator: Opera
         space.plane.admin.delete(f"/api/v1/namespaces/{space.namespace}/pods/{pod}")
         wait_for(lambda: not space.items("pods"), "the pod is gone")
         operator.start()
-        wait_for(lambda: "names CPU" in space.condition("digits", "Planned")[2], "it waits for GPUs")
+        wait_for(lambda: "includes CPU" in space.condition("digits", "Planned")[2], "it waits for GPUs")
         assert not space.pods("digits")
     settled(space, operator, "digits")
     assert devices(space, "digits") == {"gpu0"}

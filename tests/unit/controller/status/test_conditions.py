@@ -72,10 +72,10 @@ def conditions(written):
     ("rate", "says", "expected"),
     [
         (29_000, {}, None),
-        (100_000, {}, "1 gateway can read about 30,000 rows/s; 4 would do, with cores of their own (serving.gateways)"),
+        (100_000, {}, "1 gateway can read about 30,000 rows/s; set serving.gateways to 4, each with its own core"),
         (100_000, {"serving": {"gateways": 4}}, None),
         (100_000, {"objective": {"requestRows": 8}}, None),
-        (10**7, {"serving": {"gateways": 2}}, "2 gateways can read about 60,000 rows/s; it takes larger requests"),
+        (10**7, {"serving": {"gateways": 2}}, "2 gateways can read about 60,000 rows/s; use larger requests"),
     ],
 )
 def test_gateway_bottleneck_is_reported(rate, says, expected):
