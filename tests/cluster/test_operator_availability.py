@@ -34,8 +34,10 @@ def use_nodes(kwok: Kwok, space: Space) -> Iterator[Any]:
             kwok.cordon(name, on=index >= count)
 
     yield use
-    space.clear()
-    use(len(NAMES))
+    try:
+        space.clear()
+    finally:
+        use(len(NAMES))
 
 
 @dataclass

@@ -12,7 +12,7 @@ from ensemble_runtime.config.base import Choice
 
 
 class Goal(Choice):
-    """The quantity that the planner optimises."""
+    """The quantity that the planner optimizes."""
 
     THROUGHPUT = "Throughput"
     LATENCY = "Latency"
@@ -37,7 +37,7 @@ class Objective(Schema):
     goal: Goal = Field(
         Goal.THROUGHPUT,
         description=(
-            "Throughput: maximise rows per second. Latency: minimise p99 latency at `rate`. Goodput: maximise "
+            "Throughput: maximize rows per second. Latency: minimize p99 latency at `rate`. Goodput: maximize "
             "rows per second with a p99 within `p99Ms`. FewestDevices: use the fewest devices that sustain "
             "`rate` within `p99Ms`. LowestCost: use the cheapest such devices, by the node pool prices in the "
             "inventory."

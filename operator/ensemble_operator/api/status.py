@@ -39,11 +39,13 @@ class ConditionType(StrEnum):
 class Condition(Schema):
     """One aspect of the ensemble's state, in the form of Kubernetes' metav1.Condition."""
 
-    type: str = Field(max_length=316)
-    status: Literal["True", "False", "Unknown"]
-    reason: Text
-    message: LongText
-    last_transition_time: str = Field(json_schema_extra={"format": "date-time"})
+    type: str = Field(max_length=316, description="The aspect, e.g. Ready or UpToDate.")
+    status: Literal["True", "False", "Unknown"] = Field(description="Whether the condition holds.")
+    reason: Text = Field(description="Machine-readable cause, in CamelCase.")
+    message: LongText = Field(description="Details, and a remedy if there is one.")
+    last_transition_time: str = Field(
+        description="When `status` last changed.", json_schema_extra={"format": "date-time"}
+    )
     observed_generation: int | None = Field(
         None, ge=0, description="Generation that the condition refers to. For Ready, the last one that served."
     )
@@ -52,30 +54,30 @@ class Condition(Schema):
 class PlacedMember(Schema):
     """A member on a device."""
 
-    member: Name
-    batch_size: int = Field(ge=1)
+    member: Name = Field(description="Name of the member.")
+    batch_size: int = Field(ge=1, description="Its maximum batch size on this device.")
 
 
 class MatrixRow(Schema):
     """A device in use, and the members on it."""
 
-    node: Text
-    device: Text
-    type: Text
+    node: Text = Field(description="Name of the node.")
+    device: Text = Field(description="Name of the device on its node.")
+    type: Text = Field(description="Device type, by which profiles are keyed.")
     uuid: Text | None = Field(None, description="GPU UUID, once the pod has reported it. Absent for CPU devices.")
     source: Text = Field(
         description="Inventory source: Labels, ResourceSlices, Static, or a pod that holds the device."
     )
-    cells: tuple[PlacedMember, ...] = Field((), max_length=MAX_MEMBERS)
+    cells: tuple[PlacedMember, ...] = Field((), max_length=MAX_MEMBERS, description="The members on this device.")
 
 
 class LastFailure(Schema):
     """The most recent container failure."""
 
-    pod: Text
-    container: Text
-    exit_code: int
-    message: LongText
+    pod: Text = Field(description="Name of the pod.")
+    container: Text = Field(description="Name of the container.")
+    exit_code: int = Field(description="The container's exit code.")
+    message: LongText = Field(description="The container's termination message.")
 
 
 class SeenInventory(Schema):
@@ -92,7 +94,9 @@ class EnsembleStatus(Schema):
     model_config = ConfigDict(extra="ignore")
 
     observed_generation: int | None = Field(None, ge=0, description="Generation that this status refers to.")
-    conditions: tuple[Condition, ...] = Field((), max_length=32, json_schema_extra=keyed_list("type"))
+    conditions: tuple[Condition, ...] = Field(
+        (), max_length=32, description="The ensemble's conditions.", json_schema_extra=keyed_list("type")
+    )
     replicas: int | None = Field(None, ge=0, description="Replicas that exist.")
     ready_replicas: int | None = Field(None, ge=0, description="Replicas that are ready.")
     selector: str | None = Field(None, max_length=2048, description="Label selector of the pods, for autoscalers.")

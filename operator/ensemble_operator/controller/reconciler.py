@@ -390,9 +390,10 @@ class Reconciler:
         for (resource, namespace, name), ensemble in self._cache.orphans.items():
             if self.is_managed(namespace):
                 by_ensemble[namespace, ensemble].append((resource, name))
-        claimed = {key for key in by_ensemble if self._cache.get(ENSEMBLES, *key) is not None}
-        self._metrics.orphans.set(sum(r is PODS for key in by_ensemble.keys() - claimed for r, _ in by_ensemble[key]))
-        await _run_bounded(_MAX_CONCURRENT, (self._adopt(key, by_ensemble[key]) for key in sorted(claimed)))
+        claimed = sorted(key for key in by_ensemble if self._cache.get(ENSEMBLES, *key) is not None)
+        await _run_bounded(_MAX_CONCURRENT, (self._adopt(key, by_ensemble[key]) for key in claimed))
+        left = (found for key, found in by_ensemble.items() if self._cache.get(ENSEMBLES, *key) is None)
+        self._metrics.orphans.set(sum(resource is PODS for found in left for resource, _ in found))
 
     async def _adopt(self, key: ObjectKey, orphans: Iterable[tuple[Resource, str]]) -> None:
         if self._backoff.is_waiting(("adoption", *key), time.monotonic()):

@@ -59,8 +59,9 @@ def test_draining_node_of_the_only_replica_fails_no_request(machines: Machines, 
         plane.kubectl("uncordon", home)
     print(load.summary())
     assert nodes(one) != [home] and not load.failures, load.summary()
-    evictions = [r for r in plane.requests() if r.resource == "pods/eviction" and r.namespace == one.space.namespace]
-    assert evictions and not [r for r in evictions if r.code < 300], "the budget held every eviction"
+    asked = [r for r in plane.requests() if r.namespace == one.space.namespace and r.resource.startswith("pods")]
+    removals = [(r.resource, r.code) for r in asked if r.resource == "pods/eviction" or r.verb == "delete"]
+    assert set(removals[: removals.index(("pods", 200))]) == {("pods/eviction", 429)}, "held until it was replaced"
 
 
 def operator(cluster: Cluster) -> tuple[str, str]:

@@ -198,7 +198,7 @@ class ControlPlane(Access):
 
     def install_crds(self, folder: Path) -> None:
         """Apply every CRD of a folder and wait until the API server serves them."""
-        self.kubectl("apply", "--server-side", "-f", str(folder))
+        self.kubectl("apply", "--server-side", "--force-conflicts", "-f", str(folder))
         self.kubectl("wait", "--for=condition=Established", "--timeout=30s", "-f", str(folder))
 
     def requests(self, user: str | None = None, since: int = 0) -> list[Request]:
