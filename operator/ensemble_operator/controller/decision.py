@@ -26,7 +26,7 @@ from ensemble_operator.inventory.slices import ResourceSlice, TaintRule
 from ensemble_operator.inventory.static import StaticInventory, parse_static_inventory
 from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
 from ensemble_operator.manifests.profiling import RowSize
-from ensemble_operator.manifests.resource_limits import ResourceLimits, merge_limits
+from ensemble_operator.manifests.resource_limits import ResourceLimits
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import Partition
@@ -89,10 +89,6 @@ class ClusterIndex:
         """By namespace and name."""
         self.volumes = {(volume.namespace, volume.claim): volume for volume in state.volumes.values()}
         """By namespace and name of the bound claim."""
-        self.quota_left = {
-            namespace: merge_limits(list(quotas.values())).most for namespace, quotas in _nest(state.quotas).items()
-        }
-        """The remaining quota of CPU, memory and GPUs, by namespace."""
         self.rejections = _nest(state.rejections)
         self.preemption_failures = _nest(state.preemption_failures)
         self.profiling_failures = _nest(state.profiling_failures)
