@@ -82,4 +82,4 @@ def test_cascade_is_explained_with_stage_ratios_from_pods(capsys: pytest.Capture
     for profile in profiles:
         profile["spec"]["points"][0]["seconds"] = 5e-5
     show_explanation(FakeCluster(body, pods, profiles), "trio", OutputFormat.TABLE)
-    assert "1 gateway can read about 30,000 rows/s; 3 would do" in capsys.readouterr().out
+    assert "1 gateway can read about 30,000 rows/s; set serving.gateways to 3" in capsys.readouterr().out
