@@ -58,6 +58,8 @@ nav:
       - how-to/expose.md
       - how-to/rollouts.md
       - how-to/node-maintenance.md
+      - how-to/share-a-cluster.md
+      - how-to/cluster-add-ons.md
       - how-to/write-a-plugin.md
       - how-to/troubleshooting.md
   - Reference:
