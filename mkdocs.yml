@@ -57,6 +57,8 @@ nav:
       - how-to/upgrade.md
       - how-to/expose.md
       - how-to/rollouts.md
+      - how-to/autoscale.md
+      - how-to/gitops.md
       - how-to/node-maintenance.md
       - how-to/share-a-cluster.md
       - how-to/cluster-add-ons.md
