@@ -171,7 +171,10 @@ class EnsembleSpec(Schema):
         0,
         ge=-1_000_000_000,
         le=1_000_000_000,
-        description="When devices are scarce, ensembles with higher priority get them first, then older ones.",
+        description=(
+            "Rank among the ensembles of this namespace: when devices are scarce, higher priorities get them first, "
+            "then older ensembles. Across namespaces, `placement.priorityClassName` decides."
+        ),
     )
     preemption: Preemption = Field(
         Preemption.NEVER, description="LowerPriority allows preempting ensembles of lower priority."
