@@ -309,3 +309,16 @@ def test_any_json_yields_boxes_or_a_data_error(document: Any, tmp_path_factory: 
         assert str(error).startswith("--labels")
     else:
         assert all(box[0] <= box[2] and box[5] >= 0 for box in labels.boxes[0])
+
+
+def test_input_columns_are_matched_by_name_and_target_selects_the_output(tmp_path: Path) -> None:
+    (file := tmp_path / "x.csv").write_text("id,age,price,rooms\n7,30,9.5,2\n")
+    manifest, price = ensemble(PLAIN), declare("Regression", [1], name="price")
+    variance = declare("Variance", [1], name="variance", of="price")
+    inputs = (TensorSpec(name="x", datatype=Datatype.FP32, shape=(2,), columns=("rooms", "age")),)
+    spec = manifest.spec.model_copy(update={"inputs": inputs, "outputs": (PLAIN, price, variance)})
+    manifest = manifest.model_copy(update={"spec": spec})
+    held = read_held_out(manifest, file, "price", DataOptions(), "variance")
+    assert held.arrays["x"].tolist() == [[2, 30]] and held.output == price and held.labels.tolist() == [[9.5]]
+    with pytest.raises(DataError, match="--target"):
+        read_held_out(manifest, file, "price", DataOptions(), "cost")

@@ -150,7 +150,7 @@ def _conclusions(report: Report) -> Iterator[str]:
             f"Using only {' + '.join(subset['members'])} saves {1 - subset['secondsPerRow'] / whole:.0%} of the "
             f"device time, with no significant change in {_title(report)}."
         )
-    if "rows" in report["disagreement"] and report["measure"] not in ("dice", "iou"):
+    if "rows" in report["disagreement"] and report.get("kind") not in ("Segmentation", "Detection"):
         yield f"All members agree on {1 - report['disagreement']['rows']:.1%} of the rows."
     yield from _describe_cascades(report)
     if "frontier" in report and count > 1:

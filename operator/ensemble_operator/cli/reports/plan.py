@@ -68,7 +68,7 @@ def _render_allocation(plan: Plan) -> RenderableType:
 
     heat = Text.from_markup(terminal(plan))
     if has_colour() and fits_stdout(heat):
-        title = f"Batch sizes, coloured by share of device time; device {plan.bottleneck} is the bottleneck\n\n"
+        title = f"Batch sizes, colored by share of device time; device {plan.bottleneck} is the bottleneck\n\n"
         return Text.assemble((title, "bold"), heat, "\n")
     return matrix if fits_stdout(matrix := _matrix_table(plan)) else _cells_table(plan)
 
