@@ -49,6 +49,11 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_unconfigure() -> None:
+    """Let extension modules be finalized, which otherwise report leaks after the summary."""
+    gc.unfreeze()
+
+
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeScheduling:
     """Distribute serial groups and single files over the workers, in the order of collection."""
     config.option.loadscopereorder = False  # the groups with the most tests are not the longest ones

@@ -15,7 +15,6 @@ import pytest
 
 from ensemble_runtime.config import IN_FLIGHT, Device
 from ensemble_runtime.devices.cuda import CudaContext
-from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.engines.cuda.executor import BatchExecutor
 from ensemble_runtime.engines.cuda.memory import DeviceInputs
 from ensemble_runtime.engines.cuda.selection import select_executor
@@ -87,7 +86,6 @@ def test_members_run_concurrently_in_one_process(gpu: Device, tmp_path: Path) ->
 
 def test_profiler_times_copies_separately(gpu: Device, suffix: str, tmp_path: Path) -> None:
     member = Member(tmp_path, suffix, LARGE, gpu)
-    batches = SyntheticBatches(member.member.name, member.model, member.inputs, member.outputs, LARGEST)
 
     def mean(compute: object) -> float:
         assert callable(compute)
@@ -96,6 +94,6 @@ def test_profiler_times_copies_separately(gpu: Device, suffix: str, tmp_path: Pa
             compute()
         return (time.perf_counter() - begin) / 50
 
-    found = GpuProfiler(member.member, batches).seconds(LARGEST, mean)
+    found = GpuProfiler(member.member, member.model, member.inputs, member.outputs).seconds(LARGEST, mean)
     assert found.keys() in ({"seconds"}, {"seconds", "uploadSeconds", "downloadSeconds"})
     assert all(0 < seconds < 1 for seconds in found.values())

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from ensemble_runtime.engines import autotune
+from ensemble_runtime.engines.fusion.group import FusionGroup
+from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.engines.registry import load_engine
 
 
 def build_with(name: str, target: object) -> Any:
     """Build a target with the named engine, which must apply to it."""
     engine = load_engine(name)
+    if isinstance(target, FusionGroup):
+        target = replace(target, models=list(map(unwrap_engine, target.models)))
     assert engine.applies(target)
     return engine.build(target)
 

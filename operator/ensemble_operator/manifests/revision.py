@@ -24,7 +24,18 @@ POD_TEMPLATE_VERSION = 1
 """Increase this only if the pods of older operators must be replaced, because it restarts every ensemble."""
 
 _MEMBER_FIELDS = {"name", "model", "weight", "precision", "shadow", "partition"} | {
-    *("inputs", "outputs", "predictions", "classes", "rows_interact", "prepare", "columns", "detection", "dropout"),
+    *(
+        "inputs",
+        "outputs",
+        "predictions",
+        "classes",
+        "rows_interact",
+        "prepare",
+        "columns",
+        "detection",
+        "dropout",
+        "engines",
+    ),
 }
 _WHOLE = ("restarted_at", "inputs", "outputs", "combination", "serving")
 _PLACEMENT_FIELDS = {

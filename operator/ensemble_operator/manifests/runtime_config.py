@@ -177,6 +177,7 @@ def to_runtime_member(member: MemberSpec, digest: str) -> Member:
         columns=member.columns,
         detection=member.detection,
         dropout=member.dropout,
+        engines=member.engines,
     )
 
 

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.backends.base import Array, Model, dtype_of
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.devices.cuda import is_gpu_unavailable
+from ensemble_runtime.devices.cuda import is_gpu_unavailable, shorten_cuda_message
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.util.synthetic_texts import synthetic_texts
 
@@ -33,6 +33,7 @@ _OUT_OF_MEMORY_PHRASES = (
     "is smaller than requested bytes",  # ONNX Runtime, at a session's GPU memory limit
     "bad_alloc",
     "bad allocation",
+    "nvml_success == r internal assert failed",  # older torch on a MIG instance
     "_status_alloc_failed",  # cuBLAS and cuDNN workspace allocation
 )
 
@@ -265,7 +266,7 @@ def summarize_error(error: BaseException) -> str:
     if any(line.startswith("Traceback of TorchScript") for line in lines):
         cause = lines[-1][:500]
         return cause if re.match(r"[\w.]*(Error|Exception): ", cause) else f"{type(error).__name__}: {cause}"
-    return f"{type(error).__name__}: {lines[0][:500]}"
+    return f"{type(error).__name__}: {shorten_cuda_message(lines[0])}"
 
 
 def _batch_shape(spec: TensorSpec, rows: int, length: int) -> tuple[int, ...]:

@@ -74,6 +74,8 @@ class Tokenizer:
             (field := TOKEN_TENSORS[spec.name], dtype_of(spec), pad_values.get(field, 0)) for spec in tensors
         ]
         self._pad_left = padding.get("direction") == "left"
+        self.lengths: Sequence[int] = ()
+        """If set, rows are padded to the next of these ascending token counts."""
         self._tokenizer.no_padding()
         self.set_truncation(longest)
 
@@ -88,7 +90,11 @@ class Tokenizer:
     def encode_buckets(self, texts: Array) -> list[tuple[Sequence[int], list[Array]]]:
         """Tokenize a batch into buckets of similar length, and return each bucket's row indices and tensors."""
         found = self._encode(texts)
-        return [(rows, self._pad([found[row] for row in rows])) for rows in bucket_by_length(list(map(len, found)))]
+        buckets = bucket_by_length([self._round_up(len(row)) for row in found])
+        return [(rows, self._pad([found[row] for row in rows])) for rows in buckets]
+
+    def _round_up(self, length: int) -> int:
+        return next((padded for padded in self.lengths if padded >= length), length)
 
     def _encode(self, texts: Array) -> list[Any]:
         rows = np.char.decode(texts.reshape(len(texts), -1), "utf-8").tolist()
@@ -97,7 +103,7 @@ class Tokenizer:
 
     def _pad(self, rows: Sequence[Any]) -> list[Array]:
         """Pad to the longest row, and to at least one token: models reject the empty row of an empty text."""
-        length = max(1, *map(len, rows))
+        length = self._round_up(max(1, *map(len, rows)))
         arrays = [np.full((len(rows), length), pad_value, dtype) for _, dtype, pad_value in self._fields]
         for index, row in enumerate(rows):
             taken = slice(length - len(row), None) if self._pad_left else slice(len(row))

@@ -29,7 +29,15 @@ from ensemble_runtime.config.base import (
     format_path,
 )
 from ensemble_runtime.config.combination import Cascade, Combination, check_cascade, check_classes, check_inputs
-from ensemble_runtime.config.member import Detection, Member, ModelSource, Partition, TensorSpec, with_short_labels
+from ensemble_runtime.config.member import (
+    Detection,
+    Engines,
+    Member,
+    ModelSource,
+    Partition,
+    TensorSpec,
+    with_short_labels,
+)
 from ensemble_runtime.config.runtime_config import (
     IN_FLIGHT,
     LONG_BATCH_SECONDS,
@@ -61,6 +69,7 @@ __all__ = [
     "DetectionLayout",
     "Device",
     "DeviceKind",
+    "Engines",
     "Hosting",
     "Listen",
     "Member",

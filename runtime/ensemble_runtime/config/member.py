@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from fnmatch import fnmatchcase
 from itertools import cycle, islice
 from typing import Annotated, Self
 
@@ -263,6 +264,25 @@ class Partition(Schema):
         return self
 
 
+_EngineName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.*-]+$", max_length=128)]
+
+
+class Engines(Schema):
+    """Overrides the automatic selection of the engines that execute a member."""
+
+    pin: tuple[_EngineName, ...] | None = optional(
+        "Engines to use without timing them, such as torch.cpu.onnxruntime. Other engines of the same kind are not "
+        "tried. A pinned engine is still verified, and demoted if it fails.",
+        min_length=1,
+        max_length=8,
+    )
+    disable: tuple[_EngineName, ...] | None = optional(
+        "Engines that are never used. `*` matches any text: `*.cuda-graph` disables CUDA graphs, and `*` all engines.",
+        min_length=1,
+        max_length=32,
+    )
+
+
 class Member(Schema):
     """One model of the ensemble."""
 
@@ -304,6 +324,7 @@ class Member(Schema):
     )
     detection: Detection | None = optional("This member's detection settings, which replace the output's.")
     dropout: bool | None = optional("Keep a torch model's dropout on (MC dropout). By default it is switched off.")
+    engines: Engines | None = optional("Pins or disables engines, in serving and in profiling.")
     prepare: ModelSource | None = Field(
         None,
         description=(
@@ -317,6 +338,19 @@ class Member(Schema):
         """The member's files, model first."""
         return (self.model,) if self.prepare is None else (self.model, self.prepare)
 
+    def is_engine_pinned(self, name: str) -> bool:
+        """Return whether `engines.pin` names an engine."""
+        return any(fnmatchcase(name, pattern) for pattern in (self.engines and self.engines.pin) or ())
+
+    def allows_engine(self, name: str) -> bool:
+        """Return whether an engine, named ``<framework>.<kind>.<name>``, may be tried."""
+        if self.engines is None:
+            return True
+        kind = name.rpartition(".")[0]
+        has_rival = any(fnmatchcase(kind, pattern.rpartition(".")[0]) for pattern in self.engines.pin or ())
+        is_disabled = any(fnmatchcase(name, pattern) for pattern in self.engines.disable or ())
+        return not is_disabled and (self.is_engine_pinned(name) or not has_rival)
+
     @property
     def can_fuse(self) -> bool:
         """Whether the member's settings allow it to run in a fused group."""
@@ -326,13 +360,15 @@ class Member(Schema):
     def digest(self) -> str | None:
         """The key of the member's profiles; None if the model is not pinned.
 
-        It is the model's digest, or a hash that also covers the other factors of its cost: the `prepare` file and
-        `rowsInteract`.
+        It is the model's digest, or a hash that also covers the other factors of its cost: the `prepare` file,
+        `rowsInteract` and `engines`.
         """
         independent_rows = self.partition is not None or not self.rows_interact
-        if self.model.sha256 is None or (self.prepare is None and independent_rows):
+        if self.model.sha256 is None or (self.prepare is None and self.engines is None and independent_rows):
             return self.model.sha256
         parts = [*(source.sha256 for source in reversed(self.sources)), *([] if independent_rows else ["rowsInteract"])]
+        if self.engines is not None:
+            parts += ["pin", *sorted(self.engines.pin or ()), "disable", *sorted(self.engines.disable or ())]
         return hashlib.sha256(" ".join(map(str, parts)).encode()).hexdigest()
 
     @model_validator(mode="after")
@@ -349,6 +385,12 @@ class Member(Schema):
             raise ValueError(
                 "`prepare.secretName`: expected the same as `model.secretName`; one Secret can hold the keys of both"
             )
+        return self
+
+    @model_validator(mode="after")
+    def _check_engines(self) -> Self:
+        if self.engines is not None and self.model.sha256 is None:
+            raise ValueError("`engines`: needs `model.sha256`, because the member's profiles are stored under both")
         return self
 
     @model_validator(mode="after")

@@ -216,7 +216,7 @@ class RuntimeConfig(Schema):
 
 
 def _fusion_key(member: Member) -> tuple[object, ...]:
-    return member.model.format, member.precision, member.prepare and member.prepare.sha256
+    return member.model.format, member.precision, member.engines, member.prepare and member.prepare.sha256
 
 
 def check_fused_groups(config: RuntimeConfig) -> Iterator[str]:
@@ -237,7 +237,7 @@ def check_fused_groups(config: RuntimeConfig) -> Iterator[str]:
         if any(own != cells[0] for own in cells) or any(second for _, _, second in cells[0]):
             yield f"folds[{i}]: expected cells on the same devices, at the same batch sizes, each on one device"
         if len({_fusion_key(members[name]) for name in group}) > 1:
-            yield f"folds[{i}]: expected members of one format, precision and `prepare`"
+            yield f"folds[{i}]: expected members of one format, precision, `engines` and `prepare`"
         if any(members[name].shadow or not members[name].can_fuse for name in group):
             yield f"folds[{i}]: shadows, and members with `columns` or `dropout`, cannot be fused"
         if any(set(stage) & set(group) and not set(group) <= set(stage) for stage in stages):

@@ -25,7 +25,7 @@ DEFAULT_ARENA_BYTES = 256 * 2**20
 
 MAX_ARENA_BYTES = 768 * 2**20
 """The budget if rows are so large that `_MIN_QUEUE_ROWS` of them exceed the default."""
-_MIN_QUEUE_ROWS = 64
+_MIN_QUEUE_ROWS, _MAX_QUEUE_ROWS = 64, 8192
 
 PREPROCESS_CACHE_BYTES = 128 * 2**20
 """Size of the cache of one shared preprocessing graph; see `members.preprocess_cache`."""
@@ -76,7 +76,16 @@ def queue_rows(config: RuntimeConfig) -> int:
     batches = _SHARD_BATCHES * max(cell.batch_size for cell in config.cells) if config.shard else 0
     row_bytes = tensor_bytes(config)
     min_rows = max(1, min(_MIN_QUEUE_ROWS, MAX_ARENA_BYTES // row_bytes))
-    return max(min_rows, batches, min(8192, DEFAULT_ARENA_BYTES // row_bytes))
+    return max(min_rows, batches, min(_MAX_QUEUE_ROWS, DEFAULT_ARENA_BYTES // row_bytes))
+
+
+def input_mirror_bytes(inputs: Sequence[TensorSpec]) -> int:
+    """Return the GPU memory that profiles reserve for a copy of the arena's inputs, which a GPU's members share.
+
+    It suffices for the default queue of one gateway. With a larger arena, each member uploads its own rows.
+    """
+    has_mirror = all(spec.fixed and not spec.text for spec in inputs)
+    return min(_MAX_QUEUE_ROWS * sum(map(row_stride, inputs)), DEFAULT_ARENA_BYTES) if has_mirror else 0
 
 
 def batches_in_flight(config: RuntimeConfig, cell: Cell) -> int:

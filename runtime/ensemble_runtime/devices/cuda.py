@@ -258,7 +258,13 @@ def find_cuda_error(error: BaseException) -> str | None:
     it.
     """
     lines = [line.strip() for line in str(error).splitlines() if _CUDA_ERROR.search(line)]
-    return lines[-1][:500] if lines else None
+    return shorten_cuda_message(lines[-1]) if lines else None
+
+
+def shorten_cuda_message(line: str) -> str:
+    """Limit an error line to 500 characters. ONNX Runtime puts a long C++ signature before the cause."""
+    cause = re.search(r"\bCU\w+ failure -?\d+:", line)
+    return line[cause.start() if cause else 0 :][:500]
 
 
 def is_gpu_unavailable(error: BaseException) -> bool:

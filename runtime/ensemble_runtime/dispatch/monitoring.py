@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from ensemble_runtime.combine.disagreement import predicted_classes
-from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.dispatch.leases import Array, RowLease, TensorViews
 from ensemble_runtime.dispatch.port import Agreement, CellStatus, Health, MemberBatch, RemoteStatus, RequestOptions
@@ -31,6 +31,8 @@ class HealthReader:
         self._needed = needed
         self._names = [member.name for member in config.members]
         self._combined = [i for i, member in enumerate(config.members) if not member.shadow]
+        real = {device.name for device in config.devices if device.kind is not DeviceKind.SIMULATED}
+        self._real_cells = {c for c, cell in enumerate(config.cells) if cell.device in real}
         self._columns: dict[tuple[str, str], list[int]] = {}
         """Cell indices by (device, member): one cell, or one per connection for a remote."""
         for c, cell in enumerate(config.cells):
@@ -96,6 +98,8 @@ class HealthReader:
         index = next((c for c in cells if arena.state[c] == READY), cells[0])
         cell, process = self._config.cells[index], arena.geometry.hosts[index]
         batches, rows, nanoseconds, errors = arena.counters[cells].sum(axis=0).tolist()
+        # The leader of a fused group decides for the whole group.
+        caches = [arena.tuning_caches[each] for each in (arena.geometry.reporters[index], index)]
         return CellStatus(
             device=cell.device,
             member=cell.member,
@@ -108,6 +112,8 @@ class HealthReader:
             busy_seconds=nanoseconds / 1e9,
             errors=errors,
             observed_device=arena.observed[process].get(),
+            engines=tuple(caches[0].list_active()) if index in self._real_cells else (),
+            demoted_engines=tuple(dict.fromkeys(name for cache in caches for name in cache.list_demoted())),
         )
 
 

@@ -158,6 +158,9 @@ class CellStatus:
     errors: int
     observed_device: str
     """The real device: GPU UUID and PCI bus id, or the cores it is pinned to."""
+    engines: tuple[str, ...] = ()
+    """The engines in use, or only "reference"; none if the cell does not run a model in this pod."""
+    demoted_engines: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,66 +2,33 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
-from functools import cached_property, partial
-from typing import Generic, Protocol
+from functools import partial
+from typing import Generic
 
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.checks import is_out_of_memory, random_rows, summarize_error, synthetic_inputs
+from ensemble_runtime.backends.checks import is_out_of_memory, max_magnitude, summarize_error, synthetic_inputs
 from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.devices.cuda import CudaError, find_cuda_error
 from ensemble_runtime.engines.base import Candidate, ResultT
+from ensemble_runtime.engines.guard import EngineGuard, GuardedModel
+from ensemble_runtime.engines.probes import UNVERIFIED, find_distinct_rows, varied_rows
+from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 
 logger = logging.getLogger(__name__)
-
-REFERENCE = "reference"
-"""The engine name of the unoptimized model."""
 
 _MIN_SAMPLES, _MAX_SAMPLES = 2, 15
 _SAMPLE_SECONDS = 0.002
 _TIME_BUDGET_SECONDS = 1.0
 """Timing stops after this long, once every call has the minimum number of samples."""
-
-
-class TextStore(Protocol):
-    """A string that outlives the process, such as a field in shared memory."""
-
-    def get(self) -> str:
-        """Return the stored string."""
-
-    def set(self, message: str) -> None:
-        """Replace the stored string."""
-
-
-class TuningCache:
-    """Decisions made while loading a model, kept so that a restarted worker need not repeat the measurements."""
-
-    def __init__(self, store: TextStore | None = None) -> None:
-        """Read from and write to `store`. Without a store, nothing is cached."""
-        self._store = store
-
-    def __getitem__(self, key: str) -> str | int | None:
-        """Return the cached value, or None."""
-        return self._read().get(key)
-
-    def __setitem__(self, key: str, value: str | int) -> None:
-        if self._store is not None:
-            self._store.set(json.dumps({**self._read(), key: value}))
-
-    def _read(self) -> dict[str, str | int]:
-        try:
-            values: dict[str, str | int] = json.loads((self._store and self._store.get()) or "{}")
-        except ValueError:  # the writer died in the middle of a write
-            return {}
-        return values
 
 
 class Policy(Enum):
@@ -105,6 +72,7 @@ class Choice(Generic[ResultT]):
     engine: str
     result: ResultT
     close: Callable[[ResultT], None] | None = None
+    tolerance: float | None = None
 
 
 def autotune(
@@ -117,6 +85,7 @@ def autotune(
     reference_ratio: float = 1.0,
     cache: TuningCache | None = None,
     key: str = "engine",
+    reuse: bool = True,
     on_reject: Callable[[str, str | Exception], None] | None = None,
 ) -> dict[int, Choice[ResultT]]:
     """Select the fastest candidate whose outputs match the reference's.
@@ -127,12 +96,13 @@ def autotune(
     Args:
         subject: What is tuned, for the log, such as ``member 'a'``.
         reference: The unoptimized model. It is selected if no candidate wins.
-        candidates: The engines to try, in order. They may be generated lazily if there is no cache.
+        candidates: The engines to try, in order. They may be generated lazily unless a cached decision exists.
         benchmark: Verifies and times the results.
         policy: How to select.
         reference_ratio: Multiplies a candidate's `max_time_ratio` when it competes with the reference.
-        cache: A cached decision is rebuilt without verification or timing.
+        cache: Records the decision, and the engine to blame for a crash. Its demoted engines are not tried.
         key: The name of the decision in the cache.
+        reuse: Whether to rebuild a cached decision without verification or timing.
         on_reject: Called with the name of a candidate that fails, and the mismatch or the exception. It may raise.
 
     Returns:
@@ -142,8 +112,11 @@ def autotune(
         Exception: A candidate with `propagates_out_of_memory` ran out of memory.
     """
     baseline = Choice(REFERENCE, reference)
+    cache = cache or TuningCache()
+    demoted = cache.list_demoted()
+    candidates = (candidate for candidate in candidates if candidate.name not in demoted)
     choices = None
-    if cache is not None and (cached := cache[key]) is not None:
+    if reuse and (cached := cache[key]) is not None:
         candidates = list(candidates)
         try:
             choices = _rebuild(str(cached).split(","), baseline, candidates, benchmark)
@@ -151,10 +124,8 @@ def autotune(
             logger.info("%s: ignoring the cached autotuning result: %s", subject, summarize_error(error))
     source = "autotuning" if choices is None else "the tuning cache"
     if choices is None:
-        tournament = _Tournament(subject, baseline, benchmark, policy, reference_ratio, on_reject)
-        choices = tournament.run(candidates)
-        if cache is not None:
-            cache[key] = ",".join(choice.engine for choice in choices.values())
+        choices = _Tournament(subject, baseline, benchmark, policy, reference_ratio, on_reject, cache).run(candidates)
+        cache[key] = ",".join(choice.engine for choice in choices.values())
     names = [choice.engine for choice in choices.values()]
     by_size = ", ".join(f"'{choice.engine}' up to batch size {size}" for size, choice in choices.items())
     logger.info("%s: %s selected %s", subject, source, by_size if len(set(names)) > 1 else f"'{names[0]}'")
@@ -177,7 +148,7 @@ def _rebuild(
     for candidate in candidates:
         if candidate.name in names and (result := candidate.build()) is not None:
             benchmark.warm_up(result)
-            built[candidate.name] = Choice(candidate.name, result, candidate.close)
+            built[candidate.name] = Choice(candidate.name, result, candidate.close, candidate.tolerance)
     return {size: built[name] for size, name in zip(benchmark.sizes, names, strict=True)}
 
 
@@ -192,9 +163,11 @@ class _Tournament(Generic[ResultT]):
         policy: Policy,
         reference_ratio: float,
         on_reject: Callable[[str, str | Exception], None] | None,
+        cache: TuningCache,
     ) -> None:
         self._subject, self._baseline, self._benchmark, self._policy = subject, baseline, benchmark, policy
-        self._reference_ratio, self._on_reject = reference_ratio, on_reject
+        self._reference_ratio, self._on_reject, self._cache = reference_ratio, on_reject, cache
+        self._may_have_lost_gpu = False
         self._best = dict.fromkeys(benchmark.sizes, baseline)
 
     def run(self, candidates: Iterable[Candidate[ResultT]]) -> dict[int, Choice[ResultT]]:
@@ -212,15 +185,23 @@ class _Tournament(Generic[ResultT]):
         return self._best
 
     def _try(self, candidate: Candidate[ResultT]) -> None:
+        """Try one candidate. After a CUDA error it stays on trial, because all later work on the GPU may fail."""
+        if not self._may_have_lost_gpu:
+            self._cache.set_on_trial(candidate.name)
         try:
             mismatch = self._challenge(candidate)
         except Exception as error:  # libraries raise many classes without a common base
+            is_cuda_error = isinstance(error, CudaError) or find_cuda_error(error) is not None
+            self._may_have_lost_gpu |= is_cuda_error and not is_out_of_memory(error)
             if candidate.propagates_out_of_memory and is_out_of_memory(error):
                 raise
             self._reject(candidate.name, error)
         else:
             if mismatch is not None:
                 self._reject(candidate.name, mismatch)
+        finally:
+            if not self._may_have_lost_gpu:
+                self._cache.set_on_trial()
 
     def _challenge(self, candidate: Candidate[ResultT]) -> str | None:
         """Build, verify and time a candidate. Return the mismatch if verification fails."""
@@ -228,7 +209,7 @@ class _Tournament(Generic[ResultT]):
         if result is None:
             logger.info("%s: engine '%s' does not support the model", self._subject, candidate.name)
             return None
-        challenger = Choice(candidate.name, result, candidate.close)
+        challenger = Choice(candidate.name, result, candidate.close, candidate.tolerance)
         alive = {challenger, *self._best.values()}
         try:
             mismatch = self._benchmark.verify(result, candidate.tolerance)
@@ -258,7 +239,8 @@ class _Tournament(Generic[ResultT]):
 
     def _reject(self, name: str, reason: str | Exception) -> None:
         text = reason if isinstance(reason, str) else summarize_error(reason)
-        logger.info("%s: skipping engine '%s': %s", self._subject, name, text)
+        level = logging.WARNING if isinstance(reason, str) and self._on_reject is None else logging.INFO
+        logger.log(level, "%s: skipping engine '%s': %s", self._subject, name, text)
         if self._on_reject is not None:
             self._on_reject(name, reason)
 
@@ -295,7 +277,7 @@ def are_outputs_close(expected: Sequence[Array], actual: Sequence[Array], tolera
         if reference.dtype.kind == "S":
             is_close = np.array_equal(output, reference)
         else:
-            scale = float(np.abs(reference).max(initial=0)) if reference.dtype.kind == "f" else 0.0
+            scale = max_magnitude(reference) if reference.dtype.kind == "f" else 0.0
             is_close = np.allclose(output, reference, rtol=tolerance, atol=tolerance * scale, equal_nan=True)
         if not is_close:
             return False
@@ -315,26 +297,61 @@ class ModelBenchmark(Benchmark[Model]):
     """Applies to engines that declare no tolerance."""
     matches: Matches = are_outputs_close
     max_seconds: float = math.inf
+    _cases: list[tuple[list[Array], list[Array]]] = field(default_factory=list, init=False)
+    """The inputs and the reference's outputs of each batch."""
 
     def verify(self, result: Model, tolerance: float | None) -> str | None:
         """See `Benchmark.verify`."""
         tolerance = self.tolerance if tolerance is None else tolerance
-        for batch, expected in zip(self._batches(), self._expected, strict=True):
+        self.record_cases(tolerance)
+        for batch, expected in self._cases:
             if not self.matches(expected, result.predict(batch), tolerance):
                 return f"outputs differ from the reference by more than {tolerance:g} at batch size {len(batch[0])}"
-        return None
+        return None if self._cases else UNVERIFIED
 
     def time(self, best: Model, challenger: Model, size: int) -> Sequence[float]:
         """See `Benchmark.time`."""
         batch = synthetic_inputs(best, self.inputs, size)
         return time_calls([partial(model.predict, batch) for model in (best, challenger)])
 
-    def _batches(self) -> Iterable[list[Array]]:
-        random = np.random.default_rng(0)
-        for size, length in self.shapes:
-            yield [random_rows(spec, size, length, random) for spec in self.inputs]
+    def record_cases(self, tolerance: float | None = None) -> None:
+        """Record the reference's outputs, unless that is done. Verification does so when it first needs them."""
+        self._cases = self._cases or self._run_distinct_batches(tolerance or self.tolerance)
 
-    @cached_property
-    def _expected(self) -> list[list[Array]]:
-        # Copied, because a model may reuse its output buffers.
-        return [[output.copy() for output in self.reference.predict(batch)] for batch in self._batches()]
+    def run_reference(self) -> None:
+        """Run the reference on the largest recorded batch, so that it allocates its peak memory."""
+        if self._cases:
+            self.reference.predict(max((batch for batch, _ in self._cases), key=lambda batch: batch[0].size))
+
+    def guard(
+        self, subject: str, choices: Iterable[Choice[Model]], model: Model, fallback: Model, cache: TuningCache | None
+    ) -> Model:
+        """Return the selected `model` with a fallback while it serves, unless it is the reference itself."""
+        engines = {
+            choice.engine: choice.tolerance or self.tolerance for choice in choices if choice.engine != REFERENCE
+        }
+        if not engines:
+            return model
+        self.record_cases()  # a cached decision has not been verified
+        scales = [max(map(max_magnitude, each)) for each in zip(*(outputs for _, outputs in self._cases), strict=True)]
+        guard = EngineGuard(subject, list(engines), max(engines.values()), cache or TuningCache(), scales)
+        return GuardedModel(model, fallback, guard)
+
+    def _run_distinct_batches(self, tolerance: float) -> list[tuple[list[Array], list[Array]]]:
+        """Run the reference on batches that start with distinct rows. Return none if there are no such rows."""
+        random, is_fixed = np.random.default_rng(0), all(spec.fixed for spec in self.inputs)
+        distinct: dict[int, list[Array] | None] = {}
+        cases = []
+        for turn, (size, length) in enumerate(self.shapes):
+            length = 1 if is_fixed else length
+            if length not in distinct:
+                largest = max(rows for rows, other in self.shapes if is_fixed or other == length)
+                distinct[length] = find_distinct_rows(self.reference, self.inputs, length, tolerance, largest)
+            if (known := distinct[length]) is None:
+                return []
+            batch = [varied_rows(spec, size, length, random) for spec in self.inputs]
+            for values, rows in zip(batch, known, strict=True):
+                values[: len(rows)] = np.roll(rows, -turn, axis=0)[:size]
+            # Copied, because a model may reuse its output buffers.
+            cases.append((batch, [output.copy() for output in self.reference.predict(batch)]))
+        return cases

@@ -9,11 +9,11 @@ kind              target                      result
 ================  ==========================  ===============================================================
 ``cpu``, ``gpu``  `ModelTarget`               A `Model` that replaces the member's.
 ``fusion``        `fusion.group.FusionGroup`  A `Model` that returns the outputs of all members, in order.
-``stream``        `cuda.streams.StreamTarget` A `cuda.streams.StreamModel`.
+``stream``        `Model`                     A `cuda.streams.CompilerFactory`.
 ================  ==========================  ===============================================================
 
 An engine is imported only when a model of its framework needs its kind, so its module may import heavy libraries.
-It does not verify or time its result: `autotune.autotune` does.
+It does not verify or time its result: `autotune.autotune` does, and `guard` watches it while it serves.
 
 Example::
 
@@ -41,6 +41,7 @@ from ensemble_runtime.config import Device, Member, TensorSpec
 
 TargetT = TypeVar("TargetT")
 ResultT = TypeVar("ResultT")
+OtherT = TypeVar("OtherT")
 
 
 class UnstackableError(Exception):
@@ -71,6 +72,10 @@ class Candidate(Generic[ResultT]):
     tolerance: float | None = None
     propagates_out_of_memory: bool = False
     close: Callable[[ResultT], None] | None = None
+
+    def with_build(self, build: Callable[[], OtherT | None]) -> Candidate[OtherT]:
+        """Return the candidate under the same name and terms, with a build that makes more of its result."""
+        return Candidate(self.name, build, self.max_time_ratio, self.tolerance, self.propagates_out_of_memory)
 
 
 class Engine(ABC, Generic[TargetT, ResultT]):

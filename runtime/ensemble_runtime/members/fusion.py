@@ -9,10 +9,13 @@ from dataclasses import replace
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import find_working_length, relative_difference
 from ensemble_runtime.backends.wrappers import PostprocessedFusedModel, strip_postprocessing
-from ensemble_runtime.engines.autotune import ModelBenchmark, Policy, TuningCache, autotune
+from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.engines.autotune import ModelBenchmark, Policy, autotune
 from ensemble_runtime.engines.base import Candidate
 from ensemble_runtime.engines.fusion.group import FusionGroup, tuning_batch_sizes
+from ensemble_runtime.engines.guard import PaddedModel, unwrap_engine, unwrap_reference
 from ensemble_runtime.engines.registry import find_candidates
+from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.members.postprocess import read_outputs
 from ensemble_runtime.members.preprocess import PreprocessedModel
 
@@ -64,26 +67,34 @@ def fuse_members(group: FusionGroup, batch_size: int, cache: TuningCache | None 
 
 def fusion_candidates(group: FusionGroup) -> list[Candidate[Model]]:
     """Return the fusion engines that apply to a group whose models have no pre- or postprocessing."""
-    return find_candidates(group.models[0], "fusion", group)
+    bare = replace(group, models=list(map(unwrap_engine, group.models)))
+    return find_candidates(group.members[0], bare.models[0], "fusion", bare)
 
 
 def _autotune_group(group: FusionGroup, batch_size: int, cache: TuningCache | None) -> Model:
     reference: Model = SequentialModel(group.models)
     sizes, length = tuning_batch_sizes(batch_size), find_working_length(reference, group.inputs, _PROBE_LENGTH)
     tolerance = _FP32_TOLERANCE if group.members[0].precision.full else _HALF_TOLERANCE
+    subject = f"fusion group of '{group.members[0].name}'"
+    benchmark = ModelBenchmark(
+        reference, group.inputs, [(size, length) for size in sizes], sizes, tolerance, _is_within
+    )
     choices = autotune(
-        f"fusion group of '{group.members[0].name}'",
+        subject,
         reference,
         fusion_candidates(group),
-        ModelBenchmark(reference, group.inputs, [(size, length) for size in sizes], sizes, tolerance, _is_within),
+        benchmark,
         policy=Policy.PER_SIZE if group.is_small else Policy.BEST,
         reference_ratio=1.0 if group.is_small else _LARGE_GROUP_TIME_RATIO,
         cache=cache,
         key="fusion",
     )
-    if len(set(choices.values())) == 1:
-        return choices[batch_size].result
-    return BatchSizeRouter({size: choice.result for size, choice in choices.items()})
+    fused = choices[batch_size].result
+    if len(set(choices.values())) > 1:
+        fused = BatchSizeRouter({size: choice.result for size, choice in choices.items()})
+    fallback = SequentialModel(list(map(unwrap_reference, group.models)))
+    fused = benchmark.guard(subject, choices.values(), fused, fallback, cache)
+    return PaddedModel(fused) if group.device.kind is DeviceKind.GPU else fused
 
 
 def _is_within(expected: Sequence[Array], actual: Sequence[Array], tolerance: float) -> bool:

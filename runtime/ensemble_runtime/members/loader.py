@@ -13,8 +13,8 @@ from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.backends.registry import describe_missing_package, explain_format_mismatch, get_backend
 from ensemble_runtime.config import Device, Member, Predictions, TensorSpec
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.engines.autotune import TuningCache
 from ensemble_runtime.engines.registry import optimize_model
+from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.detection import Detector
 from ensemble_runtime.members.postprocess import add_postprocessing, read_outputs

@@ -6,11 +6,18 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
 from pathlib import Path
+from typing import Self
 
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.checks import classify_error, is_out_of_memory, summarize_error
+from ensemble_runtime.backends.checks import (
+    classify_error,
+    is_out_of_memory,
+    random_rows,
+    relative_difference,
+    summarize_error,
+)
 from ensemble_runtime.backends.registry import read_signature
 from ensemble_runtime.backends.tokenizer import MAX_BATCH_TOKENS, Tokenizer, find_text_input, token_specs
 from ensemble_runtime.config import Datatype, Device, Member, Precision, TensorSpec
@@ -71,20 +78,20 @@ class PreprocessedModel:
             passed: Indices of the manifest inputs that pass through to the model.
         """
         self.model, self.given = model, given
-        self._graph, self._taken, self._passed = graph, taken, passed
+        self.step, self.taken, self.passed = graph, taken, passed
         self._prepare: Callable[[Sequence[Array]], list[Array]] = graph.predict
 
     def use_cache(self, rows: PreprocessCache) -> None:
         """Share preprocessed rows with other members through a cache, if that pays off for these shapes."""
-        if rows.allocate(self.given[: len(self.given) - len(self._passed)]):
-            self._prepare = partial(rows.get_or_compute, compute=self._graph.predict)
+        if rows.allocate(self.given[: len(self.given) - len(self.passed)]):
+            self._prepare = partial(rows.get_or_compute, compute=self.step.predict)
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
-        prepared = self._prepare([inputs[index] for index in self._taken])
-        return self.model.predict([*prepared, *(inputs[index] for index in self._passed)])
+        prepared = self._prepare([inputs[index] for index in self.taken])
+        return self.model.predict([*prepared, *(inputs[index] for index in self.passed)])
 
-    def before(self, model: Model) -> PreprocessedModel:
+    def before(self, model: Model) -> Self:
         """Return a copy with the same preprocessing and another model."""
         found = copy(self)
         found.model = model
@@ -196,9 +203,22 @@ class TextModel(PreprocessedModel):
         super().__init__(tokenizer, model, given, [text], passed)
         self._tokenizer, self._text = tokenizer, text
 
+    def pad_to_lengths(self, lengths: Sequence[int], tolerance: float) -> bool:
+        """Pad texts to these ascending token counts if that leaves the outputs unchanged; return whether it does."""
+        random = np.random.default_rng(0)
+        others = [random_rows(spec, 1, 1, random) for spec in self.given[len(self.given) - len(self.passed) :]]
+        results = []
+        for padded in ((), lengths):
+            self._tokenizer.lengths = padded
+            tokens = self._tokenizer.predict([np.array([b"the end of it"])])
+            results.append([output.copy() for output in self.model.predict([*tokens, *others])])
+        if relative_difference(results[0], results[1]) > tolerance:
+            self._tokenizer.lengths = ()
+        return bool(self._tokenizer.lengths)
+
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
-        texts, others = inputs[self._text], [inputs[index] for index in self._passed]
+        texts, others = inputs[self._text], [inputs[index] for index in self.passed]
         buckets = self._tokenizer.encode_buckets(texts)
         if len(buckets) == 1:
             return self.model.predict([*buckets[0][1], *others])

@@ -26,7 +26,7 @@ from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.devices.cuda import find_cuda_error
-from ensemble_runtime.engines.autotune import TuningCache
+from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 
 logger = logging.getLogger(__name__)
@@ -224,12 +224,14 @@ def limit_length(member: str, model: Model, inputs: Sequence[TensorSpec]) -> Mod
     if longest is None or longest == _declared_max_length(inputs):
         return model
     logger.warning("member '%s': %s", member, _length_hint(inputs, longest))
-    return _LengthLimitedModel(model, inputs, longest)
+    return LengthLimitedModel(model, inputs, longest)
 
 
-class _LengthLimitedModel:
+class LengthLimitedModel:
+    """Rejects rows that are longer than the model accepts."""
+
     def __init__(self, model: Model, inputs: Sequence[TensorSpec], longest: int) -> None:
-        self._model, self._inputs, self._longest = model, inputs, longest
+        self.model, self._inputs, self._longest = model, inputs, longest
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
@@ -237,7 +239,7 @@ class _LengthLimitedModel:
             length = max((n for n, dim in zip(values.shape[1:], spec.shape, strict=True) if dim == -1), default=0)
             if length > self._longest:
                 raise ValueError(f"'{spec.name}' has {length} elements per row, expected at most {self._longest}")
-        return self._model.predict(inputs)
+        return self.model.predict(inputs)
 
 
 def _declared_max_length(inputs: Sequence[TensorSpec]) -> int | None:

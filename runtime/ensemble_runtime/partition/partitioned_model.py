@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model, cast_output
-from ensemble_runtime.backends.checks import random_rows, summarize_error
+from ensemble_runtime.backends.checks import max_magnitude, random_rows, summarize_error
 from ensemble_runtime.backends.onnx.graph import read_graph_with_weights
 from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import Device, DeviceKind, Member, Partition, PartitionObjective, TensorSpec
@@ -22,7 +22,9 @@ from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.devices.resources import eager_memory_release
 from ensemble_runtime.engines.autotune import Benchmark, autotune, sole_result
 from ensemble_runtime.engines.base import Candidate, Engine
+from ensemble_runtime.engines.guard import EngineGuard, GuardedModel
 from ensemble_runtime.engines.registry import load_engine
+from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.graph.operator_graph import Graph, parse_graph
@@ -155,7 +157,7 @@ class SplitEngine(Engine[SplitTarget, Model]):
 
     def applies(self, target: SplitTarget) -> bool:
         """Return whether the second device is a CPU set, as its process requires."""
-        return target.base.devices[1].kind is DeviceKind.CPU
+        return target.base.devices[1].kind is DeviceKind.CPU and target.base.member.allows_engine(self.name)
 
     def build(self, target: SplitTarget) -> Model:
         """See `Engine.build`."""
@@ -171,7 +173,7 @@ class MultithreadedEngine(Engine[PartitionTarget, Model]):
 
     def applies(self, target: PartitionTarget) -> bool:
         """Return whether both devices are pinned CPU sets."""
-        return are_pinned_cpus(target.devices)
+        return are_pinned_cpus(target.devices) and target.member.allows_engine(self.name)
 
     def build(self, target: PartitionTarget) -> Model:
         """See `Engine.build`."""
@@ -206,6 +208,23 @@ def load_partitioned(
     if limit is not None and (took := 1000 * time_models([best], target.full_batch)[0]) > limit:
         logger.warning("a batch takes %.3g ms, latencyMs permits %.3g", took, limit, extra=target.log_fields)
     return best
+
+
+def guard_partition(model: Model, target: PartitionTarget, cache: TuningCache) -> Model:
+    """Return a partitioned model with the whole model on CPU as its fallback, and other models unchanged."""
+    if not isinstance(model, PartitionedModel):
+        return model
+    cache["engine"] = _SPLIT_ENGINE
+    try:
+        whole = target.load_whole(target.devices[target.is_on_gpu])
+    except (ModelInvalidError, OutOfMemoryError) as error:  # for example, the CPU does not support FP16 LSTMs
+        target.warn(f"the partition has no fallback: {error}")
+        return model
+    tolerance = output_tolerance(target.member.precision, target.devices)
+    scales = [max_magnitude(output) for output in whole.predict([x[:1] for x in target.full_batch])]
+    guard = EngineGuard(f"member '{target.member.name}'", [_SPLIT_ENGINE], tolerance, cache, scales)
+    guard.is_demoted = _SPLIT_ENGINE in cache.list_demoted()  # the whole model may not fit on the first device
+    return GuardedModel(model, whole, guard)
 
 
 def load_split(

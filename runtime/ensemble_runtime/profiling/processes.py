@@ -20,13 +20,17 @@ from typing import Any, Protocol, Self
 
 from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
+from ensemble_runtime.config.sizes import input_mirror_bytes
 from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.devices.resources import available_memory, retain_freed_memory
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
+from ensemble_runtime.engines.fusion.group import MAX_SMALL_GROUP_BYTES, FusionGroup
+from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TextStore, TuningCache
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.loader import Model, load_member, preload_modules
 from ensemble_runtime.members.validation import check_length
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
+from ensemble_runtime.storage.external_data import total_model_bytes
 from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_spawner
 
 logger = logging.getLogger(__name__)
@@ -58,9 +62,15 @@ class ProfilingProcess:
         if device.kind is DeviceKind.CPU:
             # Import once, for forked processes to inherit. CUDA does not survive a fork, so GPU processes are spawned.
             import_libraries(subject.member)
-        context: Any = multiprocessing.get_context("fork" if device.kind is DeviceKind.CPU else "spawn")
-        self._pipe, theirs = context.Pipe()
-        self._process = context.Process(target=_run_process, args=(theirs, subject, device, copies), daemon=True)
+        self._context: Any = multiprocessing.get_context("fork" if device.kind is DeviceKind.CPU else "spawn")
+        self._decisions = _SharedString(self._context.RawArray("c", CACHE_BYTES))
+        self._arguments = subject, device, copies, self._decisions
+        self._task: tuple[int, bool] | None = None
+        self._start_process()
+
+    def _start_process(self) -> None:
+        self._pipe, theirs = self._context.Pipe()
+        self._process = self._context.Process(target=_run_process, args=(theirs, *self._arguments), daemon=True)
         self._process.start()
         theirs.close()
 
@@ -101,19 +111,41 @@ class ProfilingProcess:
         self._pipe.close()
 
     def _send(self, task: tuple[int, bool]) -> None:
+        self._task = task
         with contextlib.suppress(OSError):  # the next receive reports that the process has exited
             self._pipe.send(task)
 
     def _receive(self, activity: str) -> Any:
+        """Return the next result. If an engine crashed the process, restart it without that engine."""
         try:
             message = self._pipe.recv()
         except (EOFError, ConnectionResetError):
-            raise process_exit_error(
-                self._process, f"member '{self._name}' on {self.device.name}, {activity}"
-            ) from None
-        if isinstance(message, EnsembleError):
+            message = process_exit_error(self._process, f"member '{self._name}' on {self.device.name}, {activity}")
+        if not isinstance(message, EnsembleError):
+            return message
+        if (engine := TuningCache(self._decisions).demote_on_trial()) is None:
             raise message
-        return message
+        logger.warning("member '%s' is profiled without engine '%s', which crashed: %s", self._name, engine, message)
+        self.end()
+        self._start_process()
+        task, self._task = self._task, None
+        if task is not None:
+            self.loaded()
+            self._send(task)
+        return self._receive(activity)
+
+
+@dataclass(frozen=True, slots=True)
+class _SharedString:
+    """A `TextStore` in a `multiprocessing` array of characters."""
+
+    array: Any
+
+    def get(self) -> str:
+        return str(self.array.value.decode())
+
+    def set(self, message: str) -> None:
+        self.array.value = message.encode()
 
 
 def process_exit_error(process: Any, where: str) -> EnsembleError:
@@ -187,29 +219,36 @@ def profiling_processes(
         process.end()
 
 
-def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copies: int) -> None:
+def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copies: int, store: TextStore) -> None:
     """Load the member, then run commands: a batch size, and whether to time it or to run it until the next command."""
     os.dup2(2, 1)  # keeps library output out of the records on stdout
     die_with_spawner()
-    name = subject.member.name
+    name, cache = subject.member.name, TuningCache(store)
     try:
         retain_freed_memory()  # as in serving: page faults would make a batch a fifth slower
         bind(device)
         import_libraries(subject.member)
-        meter: _MemoryMeter = GpuMemoryMeter(device).begin() if device.kind is DeviceKind.GPU else _CpuMemoryMeter()
+        on_gpu = device.kind is DeviceKind.GPU
+        meter: _MemoryMeter = (
+            GpuMemoryMeter(device).begin(input_mirror_bytes(subject.inputs)) if on_gpu else _CpuMemoryMeter()
+        )
         path, prepare = verified_path(subject.model), verified_prepare_path(subject.model)
-        model = load_member(subject.member, path, subject.inputs, subject.outputs, device, prepare=prepare)
+        model = load_member(subject.member, path, subject.inputs, subject.outputs, device, prepare=prepare, cache=cache)
         check_length(name, model, subject.inputs)
         rows = SyntheticBatches(name, model, subject.inputs, subject.outputs, subject.largest)
-        costs = (
-            _batch_timer(subject, device, rows) if copies == 1 else _fusion_timer(subject, device, model, path, copies)
-        )
+        if copies == 1:
+            costs = _batch_timer(subject, device, rows, cache)
+        else:
+            costs = _fusion_timer(subject, device, model, path, copies, cache)
+        # A small fused group keeps its members as the fallback, so it holds their weights twice.
+        weights = total_model_bytes(path)
+        fused_copy = weights if on_gpu and weights <= MAX_SMALL_GROUP_BYTES // 2 else 0
         pipe.send(meter.peak_bytes())
         while True:
             size, measure = pipe.recv()
             if measure:
                 seconds = costs(size)
-                pipe.send({**seconds, "memoryBytes": meter.peak_bytes(), **meter.extra_fields()})
+                pipe.send({**seconds, "memoryBytes": meter.peak_bytes() + fused_copy, **meter.extra_fields()})
                 continue
             compute = rows.batch(size)
             pipe.send(size)
@@ -222,22 +261,21 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
 
 
 def _fusion_timer(
-    subject: ProfiledMember, device: Device, model: Model, path: Path, copies: int
+    subject: ProfiledMember, device: Device, model: Model, path: Path, copies: int, cache: TuningCache
 ) -> Callable[[int], dict[str, float]]:
     """Return a function that times copies of a member at a batch size, both fused and sequentially."""
     from ensemble_runtime.engines.autotune import time_calls
-    from ensemble_runtime.engines.fusion.group import FusionGroup  # lazy: few members are fused
     from ensemble_runtime.members.fusion import SequentialModel, fuse_members
 
     if device.kind is DeviceKind.GPU:
         from ensemble_runtime.profiling.gpu import measure_fused_on_gpu  # lazy: needs the CUDA driver
 
         return measure_fused_on_gpu(
-            subject.member, path, subject.inputs, subject.outputs, device, subject.largest, copies
+            subject.member, path, subject.inputs, subject.outputs, device, subject.largest, copies, cache
         )
     inputs, outputs = subject.inputs, subject.outputs
     group = FusionGroup([subject.member] * copies, [model] * copies, [path] * copies, inputs, outputs, device)
-    fused_model = fuse_members(group, subject.largest)
+    fused_model = fuse_members(group, subject.largest, cache)
     fused, sequential = (
         SyntheticBatches(subject.member.name, each, inputs, outputs * copies, subject.largest)
         for each in (fused_model, SequentialModel(group.models))
@@ -250,12 +288,14 @@ def _fusion_timer(
     return costs
 
 
-def _batch_timer(subject: ProfiledMember, device: Device, rows: SyntheticBatches) -> Callable[[int], dict[str, float]]:
+def _batch_timer(
+    subject: ProfiledMember, device: Device, rows: SyntheticBatches, cache: TuningCache
+) -> Callable[[int], dict[str, float]]:
     """Return a function that times a batch size."""
-    if device.kind is DeviceKind.GPU and all(spec.fixed for spec in (*subject.inputs, *subject.outputs)):
+    if device.kind is DeviceKind.GPU:
         from ensemble_runtime.profiling.gpu import GpuProfiler  # lazy: needs the CUDA driver
 
-        profiler = GpuProfiler(subject.member, rows)
+        profiler = GpuProfiler(subject.member, rows.adapter.model, subject.inputs, subject.outputs, cache)
         return lambda size: profiler.seconds(size, _mean_seconds)
     return lambda size: {"seconds": _mean_seconds(rows.batch(size))}
 
@@ -293,18 +333,19 @@ class _CpuMemoryMeter:
 
 
 class GpuMemoryMeter:
-    """Measures the drop in a GPU's free memory. The allocators of torch and ONNX Runtime retain their peak."""
+    """Measures the drop in a GPU's free memory, including what the allocators of torch and ONNX Runtime cache."""
 
     def __init__(self, device: Device) -> None:
         self._uuid = str(device.uuid)
         self._before = self._free_bytes()
         self._context = 0
 
-    def begin(self) -> Self:
-        """Create this process's CUDA context, and record its size."""
+    def begin(self, shared_bytes: int = 0) -> Self:
+        """Create this process's CUDA context, and record its size with `shared_bytes` that a GPU's members share."""
         from ensemble_runtime.devices.cuda import CudaContext  # lazy: needs the CUDA driver
 
         CudaContext()
+        self._before += shared_bytes
         self._context = self.peak_bytes()
         return self
 

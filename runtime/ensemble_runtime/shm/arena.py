@@ -33,6 +33,7 @@ from ensemble_runtime.config.sizes import (
     tensor_bytes,
 )
 from ensemble_runtime.devices.resources import available_memory
+from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TuningCache
 from ensemble_runtime.errors import SharedMemoryError
 from ensemble_runtime.members.preprocess_cache import CACHE_LOCKS, CacheRegion, PreprocessCache
 from ensemble_runtime.shm.codes import ACTIVE, HIGH, NORMAL, RETRY, SLOT, TAILS
@@ -251,7 +252,7 @@ class Arena:
         self.services = (*SERVICES, *gateway_roles(geo.gateways)[1:])
         self.service_pids = self._allocator.words(len(self.services))
         self.errors = [SharedText(self._allocator.bytes(TEXT_BYTES)) for _ in range(cells)]
-        self.tuning_caches = [SharedText(self._allocator.bytes(TEXT_BYTES)) for _ in range(cells)]
+        self.tuning_caches = [TuningCache(SharedText(self._allocator.bytes(CACHE_BYTES))) for _ in range(cells)]
         """Each cell's autotuning results, kept for the process that replaces it after a crash."""
         self.combiner_error = SharedText(self._allocator.bytes(TEXT_BYTES))
         self.observed = [SharedText(self._allocator.bytes(TEXT_BYTES)) for _ in range(len(geo.processes))]

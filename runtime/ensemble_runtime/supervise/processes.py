@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from ensemble_runtime.dispatch.monitoring import required_members
 from ensemble_runtime.errors import EnsembleError, StartupError
 from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
-from ensemble_runtime.shm.codes import FAILED, LOADING, READY, WARMING
+from ensemble_runtime.shm.codes import FAILED, LOADING, READY, STARTING, WARMING
 from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_parent
 
 logger = logging.getLogger(__name__)
@@ -58,6 +58,20 @@ def startup_error(arena: Arena, cells: tuple[int, ...], status: int) -> Ensemble
         return error_from_exit_code(code, message)
     member = arena.config.cells[_last_loading_cell(arena, cells)].member
     return StartupError(f"the process of member '{member}' {describe_exit(code)} while starting{crash_hint(code)}")
+
+
+def demote_crashed_engines(arena: Arena, cells: tuple[int, ...], status: int) -> bool:
+    """Demote the engines that a process was trying when it exited, and return whether there were any."""
+    demoted = {cell: engine for cell in cells if (engine := arena.tuning_caches[cell].demote_on_trial())}
+    for cell, engine in demoted.items():
+        logger.error(
+            "member '%s': demoted engine '%s', because the process %s while it was trying that engine",
+            *(arena.config.cells[cell].member, engine, describe_status(status)),
+        )
+    for cell in cells if demoted else ():
+        arena.state[cell] = STARTING
+        arena.errors[cell].set("")
+    return bool(demoted)
 
 
 def record_load_crash(arena: Arena, cells: tuple[int, ...], status: int) -> None:

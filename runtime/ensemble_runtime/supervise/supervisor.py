@@ -36,6 +36,7 @@ from ensemble_runtime.supervise.processes import (
     FORK_SERVER,
     ProcessRecord,
     UnannouncedExits,
+    demote_crashed_engines,
     describe_status,
     error_from_exit_code,
     failure_log_fields,
@@ -372,13 +373,19 @@ class Supervisor:
             raise StartupError(f"the {role} process {describe_status(status)} {record.early_exits} times in a row")
 
     def _handle_worker_exit(self, process: int, status: int) -> None:
-        """Requeue the process's in-flight work. An exit during the first start ends the runtime."""
+        """Requeue the process's in-flight work. An exit during the first start ends the runtime.
+
+        If an engine caused the exit, the process restarts without that engine.
+        """
         self.arena.pids[process] = 0
         self.arena.idle[process] = self.arena.waits_for_device[process] = self.arena.asleep_since[process] = 0
         cells = self.arena.geometry.processes[process]
-        if not self._started:
+        if demote_crashed_engines(self.arena, cells, status):
+            self._records[str(process)].early_exits = 0
+        elif not self._started:
             raise startup_error(self.arena, cells, status)
-        record_load_crash(self.arena, cells, status)
+        else:
+            record_load_crash(self.arena, cells, status)
         for cell in cells:
             if self.arena.state[cell] != FAILED:
                 self.arena.state[cell] = STARTING

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import gc
 import os
 import sys
@@ -42,9 +41,8 @@ def install_hint(error: ImportError) -> str | None:
 
 
 def reduce_garbage_collection() -> None:
-    """Collect garbage less often, and not at exit. By default, that takes a third of the time of importing torch."""
+    """Collect garbage less often. By default, it takes a quarter of the time of importing torch."""
     gc.set_threshold(_GC_THRESHOLD)
-    atexit.register(gc.freeze)
 
 
 def run_main(module: str, name: str) -> None:

@@ -6,6 +6,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -17,7 +18,16 @@ from ensemble_runtime.backends.simulated import SimulatedModel
 from ensemble_runtime.config import IN_FLIGHT
 from ensemble_runtime.devices.simulated import STAGES
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
-from ensemble_runtime.engines.cuda.executor import BatchExecutor, RequestIds, ThreadBoundModel, create_compute_thread
+from ensemble_runtime.engines.cuda.executor import (
+    BatchExecutor,
+    FinishBatch,
+    LaunchBatch,
+    SyncExecutor,
+    ThreadBoundModel,
+    create_compute_thread,
+)
+from ensemble_runtime.engines.cuda.memory import RequestIds
+from ensemble_runtime.engines.guard import NOT_FINITE, EngineGuard
 from ensemble_runtime.members.preprocess_cache import PreprocessCache
 from ensemble_runtime.shm.arena import Arena, batch_input_shapes, read_variable_rows, write_variable_rows
 from ensemble_runtime.shm.codes import ROW_COUNT
@@ -36,7 +46,7 @@ class ComputeFunction(Protocol):
     """Computes a batch synchronously."""
 
     def __call__(self, rows: Rows, *, individually: bool = True) -> NonFiniteRows:
-        """See `TableAdapter.compute`."""
+        """See `BatchAdapter.compute`."""
 
 
 class ModelInstance(Protocol):
@@ -59,7 +69,7 @@ class BatchFuture(Protocol):
         """Return whether `result` would return at once."""
 
     def result(self) -> NonFiniteRows:
-        """Wait until the outputs are written; returns and raises like `TableAdapter.compute`."""
+        """Wait until the outputs are written; returns and raises like `BatchAdapter.compute`."""
 
 
 class AsyncInstance(ModelInstance, Protocol):
@@ -77,7 +87,7 @@ class AsyncInstance(ModelInstance, Protocol):
             cell: The cell that it belongs to.
             rows: Its rows in the arena.
             requests: The generation of each row's request, so that rows uploaded for another cell are reused.
-            individually: See `TableAdapter.compute`.
+            individually: See `BatchAdapter.compute`.
 
         Raises:
             Exception: Anything the model raises synchronously.
@@ -162,7 +172,11 @@ class GpuInstance:
     in_order = False
 
     def __init__(
-        self, adapters: Mapping[int, BatchAdapter], create_executor: Callable[[int], BatchExecutor], doorbell: int
+        self,
+        adapters: Mapping[int, BatchAdapter],
+        create_executor: Callable[[int], BatchExecutor],
+        doorbell: int,
+        create_guard: Callable[[int, BatchExecutor], EngineGuard | None] = lambda *_: None,
     ) -> None:
         """Create each cell's executor in the cell's own thread, one after the other.
 
@@ -170,26 +184,65 @@ class GpuInstance:
             adapters: The adapter of each cell.
             create_executor: Creates the executor of a cell.
             doorbell: Rung whenever a batch finishes.
+            create_guard: Creates the guard of a cell's executor, or returns None if it needs none.
         """
         self.batches = len(adapters) + IN_FLIGHT - 1
         self._adapters = adapters
         self._doorbell = doorbell
         self._launch_threads = {cell: create_compute_thread(f"cell-{cell}") for cell in adapters}
-        self._result_threads = {cell: ThreadPoolExecutor(1, f"cell-{cell}-answers") for cell in adapters}
+        self._result_threads = {cell: ThreadPoolExecutor(1, f"cell-{cell}-results") for cell in adapters}
         self._executors = {
             cell: thread.submit(create_executor, cell).result() for cell, thread in self._launch_threads.items()
         }
+        self._guards = {cell: create_guard(cell, executor) for cell, executor in self._executors.items()}
         self._last: dict[int, Future[NonFiniteRows]] = {}
 
     def begin(self, cell: int, rows: Rows, requests: RequestIds, *, individually: bool = True) -> BatchFuture:
         """See `AsyncInstance.begin`."""
-        queued = self._launch_threads[cell].submit(
-            self._executors[cell].begin(rows, requests, individually=individually)
-        )
-        found = self._result_threads[cell].submit(lambda: queued.result()())
+        guard, started = self._guards[cell], time.perf_counter()
+        if guard is not None and guard.is_demoted:
+            guard, self._executors[cell] = None, SyncExecutor(self._adapters[cell])
+        try:
+            launch: LaunchBatch = self._executors[cell].begin(rows, requests, individually=individually)
+        except Exception as error:  # it is handled in batch order, like an error of the computation
+            launch = partial(_raise, error)
+        queued = self._launch_threads[cell].submit(launch)
+
+        def finish() -> NonFiniteRows:
+            return queued.result()()
+
+        guarded = guard and partial(self._finish_guarded, cell, guard, finish, rows, started, individually=individually)
+        found = self._result_threads[cell].submit(guarded or finish)
         found.add_done_callback(self._notify)
         self._last[cell] = found
         return found
+
+    def _finish_guarded(
+        self, cell: int, guard: EngineGuard, finish: FinishBatch, rows: Rows, started: float, *, individually: bool
+    ) -> NonFiniteRows:
+        """Finish a batch, and compute it again without the executor if it failed or is due as a sample."""
+        adapter = self._adapters[cell]
+        recompute = partial(self.compute_function(cell), rows, individually=individually)
+        try:
+            non_finite = finish()
+        except Exception as error:  # an engine may raise anything
+            non_finite = recompute()
+            guard.record_failure(error)
+            return non_finite
+        if non_finite is not None or guard.is_demoted:
+            confirmed = recompute()
+            if non_finite is not None and confirmed is None:
+                guard.record_failure(NOT_FINITE)
+            return confirmed
+        finished = time.perf_counter()
+        if not guard.is_sample_due((finished - started) / IN_FLIGHT):  # the batches in flight share that time
+            return None
+        first = 0 if individually or adapter.sums is None else len(adapter.outputs)
+        tables = adapter.written[first:]
+        actual = [table[rows].copy() for table in tables]
+        non_finite = recompute()
+        guard.compare([table[rows] for table in tables], actual, finished, first)
+        return non_finite
 
     def compute_function(self, cell: int) -> ComputeFunction:
         """See `ModelInstance.compute_function`. It bypasses the executor, on which the batch has often just failed."""
@@ -212,6 +265,10 @@ class GpuInstance:
 
     def _notify(self, _: object) -> None:
         ring(self._doorbell)
+
+
+def _raise(error: Exception) -> FinishBatch:
+    raise error
 
 
 class _PendingBatch(NamedTuple):

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.codes import SLOT
+from ensemble_runtime.shm.codes import CANCELLED, SLOT
 from ensemble_runtime.shm.doorbells import Doorbells, wait_for_ring_timeout
 from ensemble_runtime.shm.member_queue import QueueConsumer
 from ensemble_runtime.shm.rings import WORDS, Entries, entry_rows_from_words
@@ -97,7 +97,8 @@ class OverlappingWorker(Worker):
         if not self._in_flight:
             self._arena.batch_started[self._cell] = now
         running: BatchFuture | Exception | None = None
-        if self._variable_shapes is None and not self._has_cancelled(words[SLOT::WORDS]):
+        # Leaving cancelled requests out would send the others to the reference model, which stalls the whole device.
+        if self._variable_shapes is None and not all(self._flags[slot] & CANCELLED for slot in words[SLOT::WORDS]):
             try:
                 row_generations = self._arena.requests.row_generations(words)
                 wanted = self._needs_member_outputs(words[SLOT::WORDS])

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import warm_up
@@ -14,12 +15,14 @@ from ensemble_runtime.backends.simulated import SimulatedFusedModel, SimulatedMo
 from ensemble_runtime.combine.partial_sums import fused_sum_terms
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.config.fusion import summed_groups
+from ensemble_runtime.config.sizes import input_mirror_bytes
 from ensemble_runtime.devices.binding import SchedBatchPolicy, bind, reclaim_cores, release_cores
 from ensemble_runtime.devices.resources import trim_heap
-from ensemble_runtime.engines.autotune import TuningCache
 from ensemble_runtime.engines.batch_adapter import BatchAdapter
 from ensemble_runtime.engines.cuda.executor import BatchExecutor, SyncExecutor
 from ensemble_runtime.engines.fusion.sums import FusedSums
+from ensemble_runtime.engines.guard import EngineGuard
+from ensemble_runtime.engines.tuning_cache import REFERENCE
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import FAILED, LOADING, WARMING
@@ -53,13 +56,33 @@ def create_instance(
         trim_heap()
     fixed = all(spec.fixed for spec in (*arena.config.inputs, *arena.config.outputs))
     adapters = {cell: _create_adapter(arena, cell, model) for cell, model in loaded.items()} if fixed else {}
+    instance: SyncInstance | AsyncInstance
     if max(arena.geometry.in_flight[cell] for cell in cells) == 1:
-        return SyncInstance(loaded, adapters)
-    if device.kind is DeviceKind.SIMULATED:
-        return SimulatedInstance(adapters)
-    return GpuInstance(
-        adapters, _executor_factory(arena, adapters), doorbells.descriptor(arena.geometry.hosts[cells[0]])
-    )
+        instance = SyncInstance(loaded, adapters)
+    elif device.kind is DeviceKind.SIMULATED:
+        instance = SimulatedInstance(adapters)
+    else:
+        doorbell = doorbells.descriptor(arena.geometry.hosts[cells[0]])
+        create_guard = partial(_create_executor_guard, arena, adapters)
+        instance = GpuInstance(adapters, _executor_factory(arena, adapters), doorbell, create_guard)
+    for cell in cells:
+        arena.tuning_caches[cell].set_on_trial()
+        arena.tuning_caches[cell].is_serving = True
+    return instance
+
+
+def _create_executor_guard(
+    arena: Arena, adapters: Mapping[int, BatchAdapter], cell: int, executor: BatchExecutor
+) -> EngineGuard | None:
+    """Return the guard of a GPU cell's executor, or None if the executor only calls the cell's model."""
+    from ensemble_runtime.engines.cuda.selection import TOLERANCE
+
+    cache, adapter = arena.tuning_caches[cell], adapters[cell]
+    engines = [str(name) for name in (cache["fusion"], cache["stream"]) if name not in (None, REFERENCE)]
+    if not engines or (isinstance(executor, SyncExecutor) and executor.model is adapter.model):
+        return None
+    tolerance = TOLERANCE[arena.config.members[arena.geometry.member_of[cell]].precision]
+    return EngineGuard(f"member '{adapter.member}'", engines, tolerance, cache, executor.scales)
 
 
 def _executor_factory(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Callable[[int], BatchExecutor]:
@@ -70,18 +93,20 @@ def _executor_factory(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Cal
     from ensemble_runtime.engines.cuda.selection import select_executor
 
     config = arena.config
+    tables = next(iter(adapters.values())).inputs
     try:
-        uploads = DeviceInputs(CudaContext(), next(iter(adapters.values())).inputs)
+        is_planned = sum(table.nbytes for table in tables) <= input_mirror_bytes(config.inputs)
+        uploads = DeviceInputs(CudaContext(), tables, is_mirrored=is_planned)
     except EnsembleError as error:
         logger.warning("falling back to synchronous copies to the GPU: %s", error)
         return lambda cell: SyncExecutor(adapters[cell])
 
     def create_executor(cell: int) -> BatchExecutor:
-        model = adapters[cell].model
-        if isinstance(model, GpuFusedModel):
-            return model.select_executor(config.inputs, adapters[cell], config.cells[cell].batch_size, uploads)
+        adapter, batch_size, cache = adapters[cell], config.cells[cell].batch_size, arena.tuning_caches[cell]
+        if isinstance(adapter.model, GpuFusedModel):
+            return adapter.model.select_executor(config.inputs, adapter, batch_size, uploads, cache)
         member = config.members[arena.geometry.member_of[cell]]
-        return select_executor(member, config.inputs, adapters[cell], config.cells[cell].batch_size, uploads)
+        return select_executor(member, config.inputs, adapter, batch_size, uploads, cache)
 
     return create_executor
 
@@ -90,6 +115,16 @@ def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, Fet
     """Load a cell's model; for a fused group, one model that returns the outputs of all members."""
     config, cells = arena.config, arena.geometry.computed[cell]
     loaded = [_load_member(arena, each, device, models) for each in cells]
+    members = [config.members[arena.geometry.member_of[each]] for each in cells]
+    batch_size, cache, overlaps = (
+        config.cells[cell].batch_size,
+        arena.tuning_caches[cell],
+        arena.geometry.in_flight[cell] > 1,
+    )
+    if len(cells) == 1 and device.kind is DeviceKind.GPU and config.second_device(cell) is None:
+        from ensemble_runtime.members.gpu_graphs import compile_blocking
+
+        return compile_blocking(members[0], loaded[0], config.inputs, batch_size, cache, overlaps=overlaps)
     if len(cells) == 1:
         return loaded[0]
     if device.kind is DeviceKind.SIMULATED:
@@ -97,14 +132,13 @@ def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, Fet
     from ensemble_runtime.engines.fusion.group import FusionGroup  # deferred: most ensembles fuse nothing
     from ensemble_runtime.members.fusion import fuse_members, fusion_candidates
 
-    members = [config.members[arena.geometry.member_of[each]] for each in cells]
     paths = [verified_path(models[member.name]) for member in members]
-    fold = FusionGroup(members, loaded, paths, config.inputs, config.outputs, device)
-    if device.kind is DeviceKind.GPU and arena.geometry.in_flight[cell] > 1 and members[0].prepare is None:
+    group = FusionGroup(members, loaded, paths, config.inputs, config.outputs, device)
+    if device.kind is DeviceKind.GPU and overlaps and members[0].prepare is None:
         from ensemble_runtime.engines.cuda.fused import GpuFusedModel
 
-        return GpuFusedModel(members, loaded, fusion_candidates(fold))
-    return fuse_members(fold, config.cells[cell].batch_size, TuningCache(arena.tuning_caches[cell]))
+        return GpuFusedModel(members, loaded, fusion_candidates(group), keep_members=group.is_small)
+    return fuse_members(group, batch_size, cache)
 
 
 def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> Model:
@@ -120,21 +154,27 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
 
     path = verified_path(models[member.name])
     combined = (config.shard and config.shard.predictions) or config.combination.predictions
+    cache = arena.tuning_caches[cell]
     model: Model
     if second is None:
         prepare = verified_prepare_path(models[member.name])
         shared = arena.prepared.get(cell)
-        findings = TuningCache(arena.tuning_caches[cell])
-        model = load_member(member, path, config.inputs, config.outputs, device, combined, prepare, shared, findings)
+        model = load_member(member, path, config.inputs, config.outputs, device, combined, prepare, shared, cache)
     else:
         from ensemble_runtime.members.validation import ensure_row_independence
-        from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
+        from ensemble_runtime.partition.partitioned_model import (
+            PartitionedModel,
+            PartitionTarget,
+            guard_partition,
+            load_partitioned,
+        )
 
         left = release_cores(device, second)
-        booked = config.cells[cell].scarce_bytes
-        model = load_partitioned(member, path, config.inputs, config.outputs, (device, second), batch_size, booked)
+        arguments = member, path, config.inputs, config.outputs, (device, second), batch_size
+        model = load_partitioned(*arguments, config.cells[cell].scarce_bytes)
         if not isinstance(model, PartitionedModel):  # the unpartitioned model can use those cores
             reclaim_cores(left)
+        model = guard_partition(model, PartitionTarget(*arguments), cache)
         model = ensure_row_independence(member, model, config.inputs, device)
         model = add_postprocessing(combined, member, model, config.inputs, config.outputs)
     arena.state[cell] = WARMING
@@ -147,18 +187,18 @@ def _create_adapter(arena: Arena, cell: int, model: Model) -> BatchAdapter:
     config = arena.config
     members = [arena.geometry.member_of[each] for each in arena.geometry.computed[cell]]
     inputs = [arena.input_rows(i) for i in range(len(config.inputs))]
-    answers = [arena.member_rows(member, o) for member in members for o in range(len(config.outputs))]
+    outputs = [arena.member_rows(member, o) for member in members for o in range(len(config.outputs))]
     names = ", ".join(config.members[member].name for member in members)
     sums = _create_sums(arena, members) if tuple(members) in summed_groups(config) else None
-    return BatchAdapter(names, model, inputs, answers, config.outputs * len(members), arena.prepared.get(cell), sums)
+    return BatchAdapter(names, model, inputs, outputs, config.outputs * len(members), arena.prepared.get(cell), sums)
 
 
-def _create_sums(arena: Arena, fold: Sequence[int]) -> FusedSums:
+def _create_sums(arena: Arena, group: Sequence[int]) -> FusedSums:
     """Create a fused group's summation. A group of all members writes directly to the combined output."""
-    config, first = arena.config, fold[0]
+    config, first = arena.config, group[0]
     outputs = range(len(config.outputs))
     tables = [arena.partial_rows(first, o) if first in arena.partials else arena.output_rows(o) for o in outputs]
-    return FusedSums(fused_sum_terms(config, fold), tables)
+    return FusedSums(fused_sum_terms(config, group), tables)
 
 
 def run_prediction(arena: Arena, doorbells: Doorbells, process: int, models: Mapping[str, FetchedModel]) -> int:

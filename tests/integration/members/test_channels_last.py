@@ -23,6 +23,7 @@ from ensemble_runtime.config import (
 )
 from ensemble_runtime.engines import channels_last as engine_module
 from ensemble_runtime.engines.channels_last import optimize_convolutions
+from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.engines.registry import optimize_model
 from support.engines import fake_timings
 
@@ -117,7 +118,7 @@ def is_selected(model: TorchModel, precision: Precision) -> bool:
     source = ModelSource(uri="file:///none", format=ModelFormat.TORCH_EXPORT)
     gpu = Device(name="gpu0", kind=DeviceKind.GPU, type="any", memory_bytes=2**30)
     member = Member(name="m", model=source, precision=precision)
-    return optimize_model(model, member, Path("none"), INPUTS, (), gpu) is not model
+    return unwrap_engine(optimize_model(model, member, Path("none"), INPUTS, (), gpu)) is not model
 
 
 INPUTS = (TensorSpec(name="x", datatype=Datatype.FP32, shape=(3, 8, 8)),)

@@ -13,6 +13,7 @@ from torch import nn
 
 from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Datatype, ModelFormat
+from ensemble_runtime.engines.guard import unwrap_engine
 
 ONNX, SCRIPT = ModelFormat.ONNX, ModelFormat.TORCH_SCRIPT
 
@@ -102,5 +103,5 @@ def test_independent_model_keeps_batching_without_warning(loaded, spec, onnx_mlp
         loaded(onnx_mlp(), inputs, [spec("y", 3)], ONNX),
         loaded(traced(net, torch.randn(8, 4)), inputs, [spec("y", 3)], SCRIPT),
     ):
-        assert type(model).__name__ in ("OnnxModel", "TorchModel")
+        assert type(unwrap_engine(model)).__name__ in ("OnnxModel", "TorchModel")
     assert not caplog.text

@@ -14,10 +14,11 @@ from torch import nn
 
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, TensorSpec
-from ensemble_runtime.engines.autotune import TuningCache
 from ensemble_runtime.engines.base import UnstackableError
 from ensemble_runtime.engines.fusion import group
 from ensemble_runtime.engines.fusion.group import FusionGroup
+from ensemble_runtime.engines.guard import unwrap_engine
+from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.members.fusion import SequentialModel, fuse_members
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.shm.arena import TEXT_BYTES
@@ -255,7 +256,9 @@ def test_large_group_keeps_one_engine(tmp_path: Path, core: Any, monkeypatch: py
     """An engine that is slower at any batch size is not selected."""
     models, members, paths, inputs, outputs = members_of(tmp_path, "dense", SCRIPT, core, 2)
     monkeypatch.setattr(group, "MAX_SMALL_GROUP_BYTES", 0)
-    for full, kind in ((2.0, SequentialModel), (0.9, type(models[0]))):
+    for full, kind in ((2.0, SequentialModel), (0.9, type(unwrap_engine(models[0])))):
         timings = iter([[1.0, 0.5], [1.0, 0.5], [1.0, full]] * 2)
         fake_timings(monkeypatch, timings.__next__)
-        assert isinstance(fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64), kind)
+        assert isinstance(
+            unwrap_engine(fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64)), kind
+        )

@@ -12,6 +12,7 @@ from torch import nn
 from ensemble_runtime.backends.torch.graph import flatten_program, script_module, suppress_warnings
 from ensemble_runtime.config import Device, DeviceKind, ModelFormat
 from ensemble_runtime.engines import torch_onnx
+from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.engines.torch_onnx import convert_to_session
 from support.engines import fake_timings
 
@@ -156,7 +157,7 @@ def test_faster_library_is_selected(loaded, spec, tmp_path, monkeypatch, seconds
     traced(net, torch.rand(2, 6)).save(str(tmp_path / "net.pt"))
     fake_timings(monkeypatch, lambda: seconds)
     model = loaded(tmp_path / "net.pt", [spec("x", 6)], [spec("p", 3)], ModelFormat.TORCH_SCRIPT)
-    assert isinstance(model.module, torch_onnx.OnnxSession) == is_selected
+    assert isinstance(unwrap_engine(model).module, torch_onnx.OnnxSession) == is_selected
     x = np.random.default_rng(0).random((5, 6), np.float32)
     with torch.inference_mode():
         np.testing.assert_allclose(model.predict([x])[0], net(torch.from_numpy(x)), rtol=1e-4)

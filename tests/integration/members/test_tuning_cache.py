@@ -12,7 +12,7 @@ from torch import nn
 from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Member, ModelFormat, ModelSource
 from ensemble_runtime.engines import autotune
-from ensemble_runtime.engines.autotune import TuningCache
+from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.members import validation
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.shm.arena import TEXT_BYTES

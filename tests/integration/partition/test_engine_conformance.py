@@ -19,8 +19,9 @@ from ensemble_runtime.devices.cuda import CudaContext
 from ensemble_runtime.engines.base import Engine, ModelTarget
 from ensemble_runtime.engines.cuda import torch_graphs
 from ensemble_runtime.engines.cuda.memory import DeviceInputs
-from ensemble_runtime.engines.cuda.streams import StreamTarget, padded_sizes
+from ensemble_runtime.engines.cuda.streams import create_stream_executor, padded_sizes
 from ensemble_runtime.engines.fusion.group import FusionGroup
+from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.engines.registry import ENGINES, load_engine
 from support.engines import build_with
 from support.gpu.deferred_torch import CORE, DeferredTorchStream
@@ -79,8 +80,8 @@ def test_stream_engine_computes_overlapping_batches(name: str, gpu, tmp_path: Pa
     suffix = SUFFIXES[name.split(".")[0]]
     member = Member(tmp_path, suffix, SMALL, DEVICE if suffix == "onnx" else CORE)
     adapter = member.adapter()
-    model = build_with(name, StreamTarget(adapter, DeviceInputs(CudaContext(), [member.x])))
-    check_batches(member, adapter, model.create_executor(padded_sizes(LARGEST)))
+    uploads, factory = DeviceInputs(CudaContext(), [member.x]), build_with(name, unwrap_engine(member.model))
+    check_batches(member, adapter, create_stream_executor(adapter, uploads, padded_sizes(LARGEST), factory))
 
 
 FUSE_ONNX = """

@@ -13,9 +13,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.config import IN_FLIGHT
+from ensemble_runtime.config import IN_FLIGHT, Engines
 from ensemble_runtime.devices.cuda import CudaContext
-from ensemble_runtime.engines.batch_adapter import BatchAdapter, SyntheticBatches
+from ensemble_runtime.engines.batch_adapter import BatchAdapter
 from ensemble_runtime.engines.cuda import selection, torch_graphs
 from ensemble_runtime.engines.cuda.executor import SyncExecutor
 from ensemble_runtime.engines.cuda.memory import DeviceInputs, contiguous_ranges
@@ -170,13 +170,10 @@ def test_contiguous_ranges_cover_rows_in_order(rows: list[int]) -> None:
     assert all(a + count != b for (a, count), (b, _) in itertools.pairwise(found)), "no two could cross together"
 
 
-@pytest.mark.parametrize("slower_alone", [True, False])
-def test_profile_separates_copies_if_streams_are_faster(gpu: AbsentGpu, member: Member, slower_alone: bool) -> None:
+@pytest.mark.usefixtures("overlapping_wins")
+def test_profile_separates_copies_if_streams_are_faster(gpu: AbsentGpu, member: Member) -> None:
     """The timer really runs each function, and returns scripted times."""
-    rows = SyntheticBatches(member.member.name, member.model, member.inputs, member.outputs, LARGEST)
-    on_gpu = GpuProfiler(member.member, rows)
-    costs = iter([9.0 if slower_alone else 0.5, 1.0, 0.25, 0.125] * 2)
-    crossed = []
+    costs, crossed = itertools.cycle([1.0, 0.25, 0.125]), []
 
     def mean(compute: Callable[[], object]) -> float:
         gpu.clear()
@@ -185,10 +182,13 @@ def test_profile_separates_copies_if_streams_are_faster(gpu: AbsentGpu, member: 
         crossed.append((len(gpu.up) > 0, len(gpu.down) > 0))
         return next(costs)
 
-    found = on_gpu.seconds(4, mean)
-    if not slower_alone:
-        assert found == {"seconds": 0.5}
-        return
+    found = GpuProfiler(member.member, member.model, member.inputs, member.outputs).seconds(4, mean)
     assert found == {"seconds": 1.0, "uploadSeconds": 0.25, "downloadSeconds": 0.125}
-    assert crossed[2:] == [(True, False), (False, True)]
-    assert not crossed[1][0], "rows that are there need not cross again"
+    assert crossed[1:3] == [(True, False), (False, True)]
+    assert not crossed[0][0], "rows that are there need not cross again"
+
+
+def test_profile_obeys_disabled_engines(gpu: AbsentGpu, member: Member) -> None:
+    disabled = member.member.model_copy(update={"engines": Engines(disable=("*.stream.*",))})
+    profiler = GpuProfiler(disabled, member.model, member.inputs, member.outputs)
+    assert profiler.seconds(4, lambda _: 0.5) == {"seconds": 0.5}

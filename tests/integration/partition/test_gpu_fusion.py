@@ -74,7 +74,7 @@ def test_unfused_members_share_one_upload(
     assert [(up.host, up.size) for up in gpu.crossed if not up.down] == [(x[4:].ctypes.data, 5 * x[0].nbytes)]
 
 
-def in_streams(member, inputs, adapter, largest, uploads):
+def in_streams(member, inputs, adapter, largest, uploads, cache):
     uploads.cuda.make_current()
     return stream_executor(adapter, uploads, padded_sizes(largest))
 
@@ -132,15 +132,15 @@ def test_fusion_cost_is_reported_only_if_fusion_is_faster(
     costs = measure_fused_on_gpu(*subject)
     assert all(costs(size).keys() == {"seconds", "apartSeconds"} for size in (1, 2, LARGEST))
     monkeypatch.setattr(module, "_MAX_TIME_RATIO", 0)
-    with pytest.raises(ModelInvalidError, match="no quicker as one model"):
+    with pytest.raises(ModelInvalidError, match="not faster when fused"):
         measure_fused_on_gpu(*subject)
 
 
-def test_member_models_are_released_after_fusion(
+def test_members_of_a_large_group_are_released_after_fusion(
     gpu: AbsentGpu, suffix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf)
-    group = create_group(tmp_path, suffix, LARGE)
+    group = GpuGroup(tmp_path, suffix, LARGE, DEVICE if suffix == "onnx" else CORE, keep_members=False)
     own = [weakref.ref(member.model) for member in group.members]
     for member in group.members:
         del member.model

@@ -5,6 +5,7 @@ torch uses its real CUDA backend, and ONNX Runtime a fake provider (`support.gpu
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import re
@@ -210,6 +211,40 @@ def test_missing_gpu_or_memory_fails_startup_with_reason(
     server = serve(ensemble())
     assert server.process.wait(60) == code, server.log.read_text()
     assert words in server.log.read_text().splitlines()[-1]
+
+
+class LargeActivations(torch.nn.Module):
+    """Needs 1 MiB of activations per row."""
+
+    def forward(self, x):
+        return (x[:, :32, None] * x[:, None, :]).relu().sum(2)[:, :3]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("queue_rows", [None, pytest.param(16_384, marks=pytest.mark.slow)], ids=["mirror", "none"])
+def test_serving_stays_within_profiled_memory(serve, ensemble, tmp_path, monkeypatch, queue_rows) -> None:
+    """The first batch is also computed by the reference model, as a sample."""
+    path, size = tmp_path / "net.pt", 32
+    torch.jit.trace(LargeActivations(), torch.ones(2, 4096)).save(str(path))
+    model = {"uri": path.as_uri(), "format": "TorchScript", "sha256": hashlib.sha256(path.read_bytes()).hexdigest()}
+    config = ensemble(
+        members=[{"name": "m0", "model": model, "engines": {"pin": ["torch.stream.cuda-graph"]}}],
+        inputs=[{"name": "x", "datatype": "FP32", "shape": [4096]}],
+        cells=[{"device": "gpu0", "member": "m0", "batchSize": size}],
+        serving={"queueRows": queue_rows},
+    )
+    request = {name: config[name] for name in ("members", "inputs", "outputs", "devices")} | {"batchSizes": [size]}
+    command = [sys.executable, "-m", "ensemble_runtime", "profile", "/dev/stdin", "--cache", tmp_path]
+    done = subprocess.run(command, input=json.dumps(request), capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    (planned,) = {json.loads(line).get("memoryBytes") for line in done.stdout.splitlines()} - {None}
+
+    monkeypatch.setenv("STUB_CUDA_PEAK", str(tmp_path / "peak"))
+    server = serve(config)
+    for rows in (size - 1, size, 5):
+        server.infer(np.random.default_rng(rows).random((rows, 4096), np.float32))
+    assert "cuda-graph" in str(server.metric("ensemble_cell_engine"))
+    assert planned / 4 < int((tmp_path / "peak").read_text()) <= planned
 
 
 @pytest.mark.slow

@@ -21,9 +21,10 @@ from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 from ensemble_runtime.engines.cuda.executor import BatchExecutor
 from ensemble_runtime.engines.cuda.fused import GpuFusedModel
 from ensemble_runtime.engines.cuda.memory import DeviceInputs
-from ensemble_runtime.engines.cuda.streams import StreamExecutor, StreamTarget, padded_sizes
+from ensemble_runtime.engines.cuda.streams import StreamExecutor, create_stream_executor, padded_sizes
 from ensemble_runtime.engines.fusion import group
 from ensemble_runtime.engines.fusion.sums import FusedSums
+from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.members.fusion import fusion_candidates
 from ensemble_runtime.members.loader import load_member
 from support.engines import build_with
@@ -38,8 +39,9 @@ def stream_executor(
     adapter: BatchAdapter, uploads: DeviceInputs, sizes: Sequence[int], *, graphs: bool = True
 ) -> StreamExecutor:
     """Build the adapter's model with a stream engine, without autotuning."""
-    name = f"{adapter.model.framework}.stream.{'cuda-graph' if graphs else 'eager'}"
-    return build_with(name, StreamTarget(adapter, uploads)).create_executor(sizes)
+    model = unwrap_engine(adapter.model)
+    name = f"{model.framework}.stream.{'cuda-graph' if graphs else 'eager'}"
+    return create_stream_executor(adapter, uploads, sizes, build_with(name, model))
 
 
 class Member:
@@ -112,6 +114,7 @@ class GpuGroup:
         device: Device,
         before: Callable[[], object] = lambda: None,
         overflowing: int | None = None,
+        keep_members: bool = True,
     ) -> None:
         """Create three members, with an output table each and one for their mean.
 
@@ -128,7 +131,10 @@ class GpuGroup:
         paths = [each.path for each in self.members]
         candidates = fusion_candidates(group.FusionGroup(members, models, paths, first.inputs, first.outputs, device))
         self.model = GpuFusedModel(
-            members, models, [replace(each, build=lambda each=each: (before(), each.build())[1]) for each in candidates]
+            members,
+            models,
+            [replace(each, build=lambda each=each: (before(), each.build())[1]) for each in candidates],
+            keep_members=keep_members,
         )
         results = [np.full((ROWS, CLASSES), np.nan, np.float32) for _ in members]
         self.mean = np.full((ROWS, CLASSES), np.nan, np.float32)

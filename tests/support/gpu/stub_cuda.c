@@ -6,10 +6,12 @@
    stub_. Tests of whole programs use these environment variables:
 
    STUB_CUDA_FAULT  a file; the first process that finds it while computing removes it and loses the device
+   STUB_CUDA_PEAK   a file into which the peak of allocated bytes is written
    STUB_CUDA_MIB    how much memory the device has for each process */
 #define _GNU_SOURCE
 #include <pthread.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <time.h>
@@ -94,7 +96,12 @@ int stub_take(size_t size) {
     pthread_mutex_lock(&all);
     int room = held + size <= capacity;
     if (room) held += size;
-    if (held > most_held) most_held = held;
+    if (held > most_held) {
+        const char *path = getenv("STUB_CUDA_PEAK");
+        FILE *file = path ? fopen(path, "w") : NULL;
+        most_held = held;
+        if (file) fprintf(file, "%zu", most_held), fclose(file);
+    }
     pthread_mutex_unlock(&all);
     return room;
 }

@@ -118,9 +118,12 @@ int nvmlDeviceGetPciInfo_v3(struct device *device, struct pci *pci) {
     snprintf(pci->bus_id, sizeof pci->bus_id, "%s", device->bus);
     return SUCCESS;
 }
+/* The allocations of this process, if the stub of the CUDA driver is preloaded. */
+__attribute__((weak)) size_t stub_held(void);
 int nvmlDeviceGetMemoryInfo(struct device *device, struct memory *memory) {
     MAY_FAIL_ON(device);
-    *memory = (struct memory){mib(device, 0), mib(device, 1), mib(device, 0) - mib(device, 1)};
+    size_t held = stub_held ? stub_held() : 0;
+    *memory = (struct memory){mib(device, 0), mib(device, 1) - held, mib(device, 0) - mib(device, 1) + held};
     return SUCCESS;
 }
 int nvmlDeviceGetComputeMode(struct device *device, unsigned *mode) {

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from ensemble_runtime.engines.autotune import REFERENCE, Benchmark, Policy, TuningCache, autotune
+from ensemble_runtime.engines.autotune import Benchmark, Policy, autotune
 from ensemble_runtime.engines.base import Candidate
+from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 
 
 @dataclass

@@ -18,6 +18,8 @@ ONE = np.array([1])
 class Scripted:
     """An executor that fails at a given step or reports bad rows, and records that it finished."""
 
+    scales = ()
+
     def __init__(self, ended: list[str], name: str, fails: str = "", bad: list[bool] | None = None) -> None:
         self._ended, self._name, self.fails, self._bad = ended, name, fails, bad
 

@@ -13,7 +13,8 @@ import pytest
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
-from ensemble_runtime.engines.cuda.executor import BatchExecutor, FinishBatch, RequestIds, SyncExecutor
+from ensemble_runtime.engines.cuda.executor import BatchExecutor, FinishBatch, SyncExecutor
+from ensemble_runtime.engines.cuda.memory import RequestIds
 from ensemble_runtime.workers.instances import GpuInstance
 
 ONE = np.array([1])

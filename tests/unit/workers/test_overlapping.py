@@ -13,7 +13,7 @@ import pytest
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.engines.batch_adapter import Rows
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.codes import NORMAL, RETRY
+from ensemble_runtime.shm.codes import CANCELLED, NORMAL, RETRY
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.workers.overlapping import OverlappingWorker, report_finished, select_next_worker
 
@@ -102,6 +102,15 @@ def test_partial_batch_waits_while_device_is_busy(play: Callable[..., Scene]) ->
     assert not worker.can_begin()
     device.free = True
     assert worker.can_begin()
+
+
+@pytest.mark.parametrize(("cancelled", "batches"), [([1], 1), ([0, 1], 0)])
+def test_batch_stays_on_the_executor_unless_all_requests_are_cancelled(play, cancelled, batches) -> None:
+    arena, _, device, (worker, _) = play()
+    arena.queues[0][NORMAL].push(np.array([(slot, slot, 1, 0) for slot in (0, 1)], np.uint32).tobytes())
+    arena.requests.flags[cancelled] = CANCELLED
+    worker.begin()
+    assert len(device.begun[0]) == batches
 
 
 def test_partial_batch_waits_for_batch_delay(play: Callable[..., Scene]) -> None:

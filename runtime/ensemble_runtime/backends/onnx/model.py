@@ -274,7 +274,7 @@ def execution_providers(
         "device_id": 0,  # the process is bound to this one device
         "gpu_mem_limit": device.memory_bytes,
         "arena_extend_strategy": "kSameAsRequested",
-        # Exhaustive search repeats for every new batch size; CUDA graphs use only a few sizes, captured at load time.
+        # With cuDNN 9, EXHAUSTIVE times nothing: it selects the slower, more accurate heuristic, once per shape.
         "cudnn_conv_algo_search": "EXHAUSTIVE" if graphs else "HEURISTIC",
         "use_tf32": int(tf32),
     }

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,16 +16,6 @@ from numpy.typing import NDArray
 from ensemble_runtime.backends.base import Array, Model, Rows
 from ensemble_runtime.engines.batch_adapter import BatchAdapter
 from ensemble_runtime.engines.cuda.memory import DeviceInputs, RequestIds
-
-__all__ = [
-    "BatchExecutor",
-    "FinishBatch",
-    "LaunchBatch",
-    "RequestIds",
-    "SyncExecutor",
-    "ThreadBoundModel",
-    "create_compute_thread",
-]
 
 FinishBatch = Callable[[], NDArray[np.bool_] | None]
 """Waits for a batch and writes its outputs. It returns and raises like `BatchAdapter.compute`."""
@@ -37,6 +29,9 @@ class BatchExecutor(Protocol):
     Each step is called in batch order. Different steps of different batches may overlap.
     """
 
+    scales: Sequence[float]
+    """The largest value of each written table in the verification; see `EngineGuard`."""
+
     def begin(self, rows: Rows, requests: RequestIds, *, individually: bool = True) -> LaunchBatch:
         """Start uploading rows to the device. For `individually`, see `BatchAdapter.compute`."""
 
@@ -49,7 +44,8 @@ class SyncExecutor:
 
     def __init__(self, adapter: BatchAdapter) -> None:
         """Run the adapter's model."""
-        self._adapter = adapter
+        self._adapter, self.model = adapter, adapter.model
+        self.scales: Sequence[float] = ()
 
     def rebind(self, adapter: BatchAdapter, _: object) -> SyncExecutor:
         """See `BatchExecutor.rebind`."""
@@ -82,8 +78,36 @@ class ThreadBoundModel:
         return self._thread.submit(self._model.predict, inputs).result()
 
 
+@contextmanager
+def search_convolution_algorithms() -> Iterator[None]:
+    """Let cuDNN time its algorithms for the shapes that this thread runs in torch for the first time.
+
+    The search repeats for each thread and batch size and delays readiness, so it pays off only for full batches.
+    """
+    if (torch := _find_torch()) is None:
+        yield
+        return
+    before, torch.backends.cudnn.benchmark = torch.backends.cudnn.benchmark, True
+    try:
+        yield
+    finally:
+        torch.backends.cudnn.benchmark = before
+
+
+def release_device_memory() -> None:
+    """Return the device memory of discarded objects to the driver. torch would keep it in its cache."""
+    gc.collect()
+    if (torch := _find_torch()) is not None:
+        torch.cuda.empty_cache()
+
+
 def _use_own_stream() -> None:
     """Give this thread its own stream. By default, torch uses one stream for all threads of a process."""
-    torch = sys.modules.get("torch")
-    if torch is not None and torch.cuda.is_available():
+    if (torch := _find_torch()) is not None:
         torch.cuda.set_stream(torch.cuda.Stream())
+
+
+def _find_torch() -> Any:
+    """Return torch if a member has imported it and it can use the GPU."""
+    torch = sys.modules.get("torch")
+    return torch if torch is not None and torch.cuda.is_available() else None

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import gc
-import sys
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -25,10 +23,12 @@ from ensemble_runtime.engines.cuda.executor import (
     LaunchBatch,
     ThreadBoundModel,
     create_compute_thread,
+    release_device_memory,
 )
 from ensemble_runtime.engines.cuda.memory import DeviceInputs, RequestIds
-from ensemble_runtime.engines.cuda.selection import TOLERANCE, SyntheticWorkload, select_executor
+from ensemble_runtime.engines.cuda.selection import TOLERANCE, SyntheticWorkload, reopen_model, select_executor
 from ensemble_runtime.engines.fusion.group import tuning_batch_sizes
+from ensemble_runtime.engines.tuning_cache import TuningCache
 
 _MAX_TIME_RATIO = 1.02
 """The fused model is selected if no batch size takes more than this multiple of the time on separate streams."""
@@ -44,6 +44,9 @@ class ConcurrentExecutor:
     ) -> None:
         """Each executor must have been created in its thread, and write to its member's outputs of the adapter."""
         self._executors, self._threads, self._adapter = executors, threads, adapter
+        self.scales: Sequence[float] = [scale for executor in executors for scale in executor.scales]
+        if len(self.scales) != len(adapter.outputs):  # a member without a stream engine has none
+            self.scales = ()
 
     def rebind(self, adapter: BatchAdapter, device_inputs: DeviceInputs) -> ConcurrentExecutor:
         """See `BatchExecutor.rebind`."""
@@ -101,10 +104,18 @@ class GpuFusedModel:
     """The model of a fusion group on a GPU. It returns the outputs of all members in order."""
 
     def __init__(
-        self, members: Sequence[Member], models: Sequence[Model], candidates: Sequence[Candidate[Model]]
+        self,
+        members: Sequence[Member],
+        models: Sequence[Model],
+        candidates: Sequence[Candidate[Model]],
+        *,
+        keep_members: bool = True,
     ) -> None:
-        """Wrap the members' warmed-up models. The fusion `candidates` are built only by `select_executor`."""
-        self._members, self._models, self._candidates = members, models, candidates
+        """Wrap the members' warmed-up models. The fusion `candidates` are built only by `select_executor`.
+
+        Without `keep_members`, a selected fused model replaces them, and so is its own fallback.
+        """
+        self._members, self._models, self._candidates, self._keeps_members = members, models, candidates, keep_members
         self._threads = [create_compute_thread(member.name) for member in members]
         self._active: Sequence[Model] = list(map(ThreadBoundModel, models, self._threads))
         self.seconds: dict[int, Sequence[float]] = {}
@@ -115,23 +126,38 @@ class GpuFusedModel:
         return [output for model in self._active for output in model.predict(inputs)]
 
     def select_executor(
-        self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, max_batch_size: int, device_inputs: DeviceInputs
+        self,
+        inputs: Sequence[TensorSpec],
+        adapter: BatchAdapter,
+        max_batch_size: int,
+        device_inputs: DeviceInputs,
+        cache: TuningCache | None = None,
     ) -> BatchExecutor:
         """Return the fastest executor for the group; see `selection.select_executor`."""
-        executor, fused_model = self._autotune(inputs, adapter, max_batch_size, device_inputs)
+        executor, fused_model = self._autotune(inputs, adapter, max_batch_size, device_inputs, cache)
         self._candidates = []  # they refer to the members' models
-        if fused_model is not None:
-            self._active, self._models = [fused_model], []
-            for thread in self._threads:
+        if fused_model is None:
+            return executor
+        for thread, model in zip(self._threads, self._models, strict=True):
+            if self._keeps_members:
+                thread.submit(reopen_model, model).result()  # releases its CUDA graphs
+            else:
                 thread.shutdown()
-            _free_memory()
+        if not self._keeps_members:
+            self._active, self._models = [fused_model], []
+        release_device_memory()
         return executor
 
     def _autotune(
-        self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, max_batch_size: int, device_inputs: DeviceInputs
+        self,
+        inputs: Sequence[TensorSpec],
+        adapter: BatchAdapter,
+        max_batch_size: int,
+        device_inputs: DeviceInputs,
+        cache: TuningCache | None,
     ) -> _Execution:
         def select(member: Member, part: BatchAdapter, model: Model) -> BatchExecutor:
-            return select_executor(member, inputs, replace(part, model=model), max_batch_size, device_inputs)
+            return select_executor(member, inputs, replace(part, model=model), max_batch_size, device_inputs, cache)
 
         def build(candidate: Candidate[Model]) -> _Execution | None:
             if (model := candidate.build()) is None:
@@ -147,12 +173,18 @@ class GpuFusedModel:
         ]
         reference = _Execution(ConcurrentExecutor(executors, self._threads, adapter))
         candidates: list[Candidate[_Execution]] = [
-            Candidate(each.name, partial(build, each), _MAX_TIME_RATIO, each.tolerance) for each in self._candidates
+            Candidate(x.name, partial(build, x), None if x.max_time_ratio is None else _MAX_TIME_RATIO, x.tolerance)
+            for x in self._candidates
         ]
-        create_workload = partial(SyntheticWorkload, inputs, adapter, device_inputs=device_inputs)
-        benchmark = _GroupBenchmark(create_workload, max_batch_size, TOLERANCE[first.precision], self.seconds)
+        tolerance = TOLERANCE[first.precision]
+        create_workload = partial(SyntheticWorkload, inputs, adapter, device_inputs=device_inputs, tolerance=tolerance)
         subject = f"fusion group of '{first.name}'"
-        return sole_result(autotune(subject, reference, candidates, benchmark, policy=Policy.FIRST))
+        benchmark = _GroupBenchmark(create_workload, max_batch_size, self.seconds)
+        return sole_result(
+            autotune(
+                subject, reference, candidates, benchmark, policy=Policy.FIRST, cache=cache, key="fusion", reuse=False
+            )
+        )
 
 
 class _GroupBenchmark(Benchmark[_Execution]):
@@ -162,19 +194,15 @@ class _GroupBenchmark(Benchmark[_Execution]):
         self,
         create_workload: Callable[[int], SyntheticWorkload],
         max_batch_size: int,
-        tolerance: float,
         seconds: dict[int, Sequence[float]],
     ) -> None:
         self.sizes = tuning_batch_sizes(max_batch_size)
-        self._create_workload, self._tolerance, self._seconds = create_workload, tolerance, seconds
+        self._create_workload, self._seconds = create_workload, seconds
         self._workloads: dict[int, SyntheticWorkload] = {}
 
     def verify(self, result: _Execution, tolerance: float | None) -> str | None:
-        for size in self.sizes:
-            workload = self._workloads[size] = self._create_workload(size)
-            if mismatch := workload.verify(result.executor, self._tolerance if tolerance is None else tolerance):
-                return f"{mismatch} at batch size {size}"
-        return None
+        self._workloads = {size: self._create_workload(size) for size in self.sizes}
+        return self._workloads[self.sizes[-1]].verify(result.executor, tolerance)
 
     def time(self, best: _Execution, challenger: _Execution, size: int) -> Sequence[float]:
         workload = self._workloads[size]
@@ -184,7 +212,7 @@ class _GroupBenchmark(Benchmark[_Execution]):
     def reset(self) -> None:
         while self._workloads:
             self._workloads.popitem()[1].drain()
-        _free_memory()
+        release_device_memory()
 
 
 def _split_adapter(adapter: BatchAdapter, count: int) -> list[BatchAdapter]:
@@ -194,11 +222,3 @@ def _split_adapter(adapter: BatchAdapter, count: int) -> list[BatchAdapter]:
         replace(adapter, outputs=adapter.outputs[i : i + width], specs=adapter.specs[i : i + width], sums=None)
         for i in range(0, len(adapter.outputs), width)
     ]
-
-
-def _free_memory() -> None:
-    """Return the device memory of discarded models to the driver. torch would keep it in its cache."""
-    gc.collect()
-    torch = sys.modules.get("torch")
-    if torch is not None and torch.cuda.is_available():
-        torch.cuda.empty_cache()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import mmap
 from collections.abc import Sequence
+from functools import cached_property
 from math import prod
 from typing import Any
 
@@ -78,22 +79,41 @@ class DeviceInputs:
     A row keeps its index, on the host and on the device, until all members have completed it.
     """
 
-    def __init__(self, cuda: CudaContext, tables: Sequence[Array]) -> None:
-        """Allocate mirrors of the tables.
+    def __init__(self, cuda: CudaContext, tables: Sequence[Array], *, is_mirrored: bool = True) -> None:
+        """Prepare to upload from the tables. Without a mirror, each member uploads its own rows."""
+        self.is_mirrored = is_mirrored
+        self.cuda = cuda
+        self.tables = tables
+        self.stream = Stream(cuda)
+        self._requests = np.full(len(tables[0]), _NO_REQUEST, np.int64)
+        """The ID of the request whose data each device row holds."""
+        self._pinned: list[PinnedMemory] = []
+
+    def allocate(self) -> None:
+        """Allocate the mirrors now, so that no batch fails for lack of memory."""
+        _ = self.mirrors
+
+    @cached_property
+    def mirrors(self) -> list[DeviceRows]:
+        """The device copy of each table. It is allocated on first use, because not every member can use it.
 
         Raises:
             OutOfMemoryError: The device has too little free memory.
         """
-        self.cuda = cuda
-        self.tables = tables
-        self.mirrors = [DeviceRows(cuda, table, len(table)) for table in tables]
-        self.stream = Stream(cuda)
-        self._requests = np.full(len(tables[0]), _NO_REQUEST, np.int64)
-        """The ID of the request whose data each device row holds."""
-        self._pinned = pin_arrays(cuda, tables)
+        mirrors = [DeviceRows(self.cuda, table, len(table)) for table in self.tables if self.is_mirrored]
+        self._pinned = pin_arrays(self.cuda, self.tables)
+        return mirrors
+
+    def upload_ranges(self, ranges: Sequence[tuple[int, int]], buffers: Sequence[DeviceRows]) -> None:
+        """Enqueue the upload of runs of rows to the start of a buffer for each table."""
+        for table, buffer in zip(self.tables, buffers, strict=True):
+            filled, size = 0, buffer.row_bytes
+            for first, count in ranges:
+                self.stream.upload(MemoryCopy(buffer.at(filled), table.ctypes.data + first * size, count * size))
+                filled += count
 
     def upload_missing(self, rows: Rows, requests: RequestIds) -> None:
-        """Enqueue the upload of the rows that are neither on the device nor in flight."""
+        """Enqueue the upload of the rows that are neither in the mirror nor in flight."""
         indices = np.arange(rows.start, rows.stop) if isinstance(rows, slice) else np.asarray(rows)
         missing = self._requests[indices] != requests
         if not missing.any():

@@ -18,35 +18,38 @@ from itertools import count
 from math import prod
 from typing import Any
 
+import numpy as np
 import onnxruntime
 
-from ensemble_runtime.backends.base import SumTerms
+from ensemble_runtime.backends.base import Array, Model, SumTerms
 from ensemble_runtime.backends.onnx.graph import sum_name
 from ensemble_runtime.backends.onnx.model import OnnxModel, run_options
 from ensemble_runtime.devices.cuda import Stream
 from ensemble_runtime.engines.base import Engine
 from ensemble_runtime.engines.cuda.memory import DeviceRows
-from ensemble_runtime.engines.cuda.streams import StreamModel, StreamTarget
+from ensemble_runtime.engines.cuda.streams import CompilerFactory
 
 Run = Callable[[], None]
 
 _WARM_UP_RUNS = 2
+_MIN_GRAPH_RELEASE = (1, 30)
+"""Earlier graphs read a pinned buffer that runs of other shapes reuse (microsoft/onnxruntime, pull request 32121)."""
 
 
-class OnnxStreamEngine(Engine[StreamTarget, StreamModel]):
+class OnnxStreamEngine(Engine[Model, CompilerFactory]):
     """Runs the session on a stream, and waits for each batch."""
 
     priority = 20
     _graphs = False
 
-    def applies(self, target: StreamTarget) -> bool:
+    def applies(self, target: Model) -> bool:
         """See `Engine.applies`."""
-        return isinstance(target.adapter.model, OnnxModel) and target.adapter.model.has_plain_io
+        return isinstance(target, OnnxModel) and target.has_plain_io
 
-    def build(self, target: StreamTarget) -> StreamModel:
+    def build(self, target: Model) -> CompilerFactory:
         """See `Engine.build`."""
-        assert isinstance(target.adapter.model, OnnxModel)
-        return StreamModel(target, partial(OnnxCompiler, target.adapter.model, graphs=self._graphs))
+        assert isinstance(target, OnnxModel)
+        return partial(OnnxCompiler, target, graphs=self._graphs)
 
 
 class OnnxGraphEngine(OnnxStreamEngine):
@@ -54,6 +57,11 @@ class OnnxGraphEngine(OnnxStreamEngine):
 
     priority = 10
     _graphs = True
+
+    def applies(self, target: Model) -> bool:
+        """See `Engine.applies`."""
+        release = tuple(int(part) for part in onnxruntime.__version__.split(".")[:2])
+        return release >= _MIN_GRAPH_RELEASE and super().applies(target)
 
 
 class OnnxCompiler:
@@ -74,6 +82,15 @@ class OnnxCompiler:
         # smaller sizes reuse its memory
         largest_first = [self._bind(inputs, outputs, size) for size in reversed(sizes)]
         return largest_first[::-1]
+
+    def run_from_host(self, inputs: Sequence[Array], outputs: Sequence[DeviceRows]) -> None:
+        """Run on host arrays of any shape without a graph, and leave the outputs on the device."""
+        binding, arrays = self._session.io_binding(), [np.ascontiguousarray(x) for x in inputs]
+        for name, array in zip(self._model.input_names, arrays, strict=True):
+            binding.bind_input(name, "cpu", 0, array.dtype, array.shape, array.ctypes.data)
+        for name, rows in zip(self._output_names, outputs, strict=True):
+            binding.bind_output(name, "cuda", 0, rows.dtype, (len(arrays[0]), *rows.shape[1:]), rows.at(0))
+        self._session.run_with_iobinding(binding, onnxruntime.RunOptions())
 
     def _bind(self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], size: int) -> Run:
         session, model = self._session, self._model

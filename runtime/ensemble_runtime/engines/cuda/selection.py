@@ -9,22 +9,31 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from statistics import median
-from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.backends.base import Array, Rows
-from ensemble_runtime.backends.checks import classify_error, random_rows, summarize_error
+from ensemble_runtime.backends.base import Array, Model, Rows
+from ensemble_runtime.backends.checks import classify_error, max_magnitude, summarize_error
+from ensemble_runtime.backends.wrappers import strip_postprocessing
 from ensemble_runtime.config import IN_FLIGHT, Member, Precision, TensorSpec
 from ensemble_runtime.devices.cuda import CudaError
 from ensemble_runtime.engines.autotune import Benchmark, Policy, autotune, sole_result
 from ensemble_runtime.engines.base import Candidate
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, allocate_shared_table
-from ensemble_runtime.engines.cuda.executor import BatchExecutor, SyncExecutor
+from ensemble_runtime.engines.cuda.executor import (
+    BatchExecutor,
+    SyncExecutor,
+    release_device_memory,
+    search_convolution_algorithms,
+)
 from ensemble_runtime.engines.cuda.memory import DeviceInputs, RequestIds
-from ensemble_runtime.engines.cuda.streams import StreamModel, StreamTarget, padded_sizes
+from ensemble_runtime.engines.cuda.streams import CompilerFactory, Preprocessed, create_stream_executor, padded_sizes
+from ensemble_runtime.engines.guard import is_close, unwrap_engine
+from ensemble_runtime.engines.probes import UNVERIFIED, find_distinct_rows, varied_rows
 from ensemble_runtime.engines.registry import find_candidates
+from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import EnsembleError
 
 TOLERANCE = {Precision.FP32_STRICT: 1e-3, Precision.FP32: 1e-2, Precision.FP16: 5e-2, Precision.BF16: 5e-2}
@@ -38,6 +47,7 @@ def select_executor(
     adapter: BatchAdapter,
     max_batch_size: int,
     device_inputs: DeviceInputs,
+    cache: TuningCache | None = None,
 ) -> BatchExecutor:
     """Return the fastest executor for a warmed-up model. Call this in the thread that will run the batches.
 
@@ -47,23 +57,39 @@ def select_executor(
         adapter: The model and the tables that it will serve.
         max_batch_size: The largest batch.
         device_inputs: The mirror of the adapter's inputs.
+        cache: Records the decision, and holds the demoted engines.
 
     Raises:
         EnsembleError: The model itself fails, for example because other members have since taken the memory.
     """
     reference: BatchExecutor = SyncExecutor(adapter)
-    candidates = [_as_executor(each, max_batch_size) for each in stream_candidates(adapter, device_inputs)]
-    if not candidates:
+    engines = _find_pipelines(member, strip_postprocessing(adapter.model), inputs)
+    if not engines:
         return reference
     device_inputs.cuda.make_current()  # otherwise only threads that torch has used have a context
     try:
-        workload = SyntheticWorkload(inputs, adapter, max_batch_size, device_inputs)
-        benchmark = _StreamBenchmark(workload, TOLERANCE[member.precision])
-        choices = autotune(f"member '{member.name}'", reference, candidates, benchmark, policy=Policy.FIRST)
-        if sole_result(choices) is reference:
-            reopen_model(adapter)
-            workload.run_model()
-        return sole_result(choices)
+        release_device_memory()  # the warm-up ran on another stream, whose cached blocks this thread cannot reuse
+        workload = SyntheticWorkload(inputs, adapter, max_batch_size, device_inputs, TOLERANCE[member.precision])
+
+        def build(stages: Sequence[Candidate[CompilerFactory]]) -> BatchExecutor | None:
+            factories = [factory for stage in stages if (factory := stage.build()) is not None]
+            if len(factories) < len(stages):
+                return None
+            return workload.compile(*factories).rebind(adapter, device_inputs)
+
+        candidates = [stages[0].with_build(partial(build, stages)) for stages in engines]
+        subject, benchmark = f"member '{member.name}'", _StreamBenchmark(workload)
+        executor: BatchExecutor = sole_result(
+            autotune(
+                subject, reference, candidates, benchmark, policy=Policy.FIRST, cache=cache, key="stream", reuse=False
+            )
+        )
+        if executor is reference:
+            reopen_model(adapter.model)
+        executor.scales = workload.scales
+        release_device_memory()
+        workload.run_model()  # the fallback needs its memory beside the engine's
+        return executor
     except EnsembleError:
         raise
     except Exception as error:  # libraries raise many classes
@@ -71,60 +97,90 @@ def select_executor(
         raise classify_error(error, message) from error
 
 
-def stream_candidates(adapter: BatchAdapter, device_inputs: DeviceInputs) -> list[Candidate[StreamModel]]:
-    """Return the stream engines that apply to the adapter's model."""
-    return find_candidates(adapter.model, "stream", StreamTarget(adapter, device_inputs))
+def _find_pipelines(
+    member: Member, model: Model, inputs: Sequence[TensorSpec]
+) -> list[list[Candidate[CompilerFactory]]]:
+    """Return each stream engine of a model, followed by the matching engine of its preprocessing step."""
+    if any(spec.text for spec in inputs):
+        return []
+    if not isinstance(model, Preprocessed):
+        return [[engine] for engine in stream_candidates(member, model)]
+    steps = stream_candidates(member.model_copy(update={"engines": None}), model.step)
+    if not steps or not all(spec.fixed for spec in model.given):
+        return []
+    by_kind = {step.name.rpartition(".")[2]: step for step in steps}
+    return [[x, by_kind.get(x.name.rpartition(".")[2], steps[-1])] for x in stream_candidates(member, model.model)]
 
 
-def reopen_model(adapter: BatchAdapter) -> None:
-    """Restore the model's original session, if a stream engine has replaced it."""
-    if hasattr(adapter.model, "reopen"):
-        adapter.model.reopen()
+def stream_candidates(member: Member, model: Model) -> list[Candidate[CompilerFactory]]:
+    """Return the stream engines that apply to a model without pre- and postprocessing."""
+    return find_candidates(member, bare := unwrap_engine(model), "stream", bare)
 
 
-def _as_executor(candidate: Candidate[Any], max_batch_size: int) -> Candidate[BatchExecutor]:
-    """Make a stream engine's candidate build an executor for all batch sizes."""
-
-    def build() -> BatchExecutor | None:
-        model: StreamModel | None = candidate.build()
-        return None if model is None else model.create_executor(padded_sizes(max_batch_size))
-
-    return replace(candidate, build=build, close=None)
+def reopen_model(model: Model) -> None:
+    """Restore the original sessions of a model, in case a stream engine has replaced them."""
+    model = unwrap_engine(strip_postprocessing(model))
+    if isinstance(model, Preprocessed):
+        reopen_model(model.step)
+        reopen_model(model.model)
+    elif hasattr(model, "reopen"):
+        model.reopen()
 
 
 class SyntheticWorkload:
     """Synthetic batches in private tables, with the outputs that the model itself returns for them."""
 
     def __init__(
-        self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, batch_size: int, device_inputs: DeviceInputs
+        self,
+        inputs: Sequence[TensorSpec],
+        adapter: BatchAdapter,
+        batch_size: int,
+        device_inputs: DeviceInputs,
+        tolerance: float,
     ) -> None:
         """Generate batches of up to `batch_size` rows, and run the adapter's model on them."""
-        self.batch_size, self._last_request, self._rotation = batch_size, 0, 0
+        self.batch_size, self._tolerance, self._last_request = batch_size, tolerance, 0
         rows = IN_FLIGHT * batch_size
         tables, outputs = ([allocate_shared_table(spec, rows) for spec in specs] for specs in (inputs, adapter.specs))
         sums = adapter.sums
         if sums is not None:  # other cells may already be serving from the real tables
             sums = replace(sums, tables=[np.zeros((rows, *x.shape[1:]), x.dtype) for x in sums.tables])
-        self.adapter = replace(adapter, inputs=tables, outputs=outputs, sums=sums)
+        self.adapter = replace(adapter, inputs=tables, outputs=outputs, sums=sums, shared=None)
         self._outputs = self.adapter.written
-        self._device_inputs = DeviceInputs(device_inputs.cuda, tables)
-        random = np.random.default_rng(0)
+        self._device_inputs = DeviceInputs(device_inputs.cuda, tables, is_mirrored=device_inputs.is_mirrored)
         for table, spec in zip(tables, inputs, strict=True):
-            table[...] = random_rows(spec, rows, 1, random)
-        self._expected = []
-        for batch in self._batches():
+            table[...] = varied_rows(spec, 1, 1, np.random.default_rng(0))
+        with search_convolution_algorithms():
+            self.run_model()
+        self._distinct = find_distinct_rows(adapter.model, inputs, 1, tolerance, batch_size)
+        self._expected: list[list[Array]] = []
+        for batch in (batch for batches in self._fill_rounds() for batch in batches):
             self.adapter.compute(batch)
-            self._expected.append([table[batch] for table in self._outputs])
+            self._expected.append([table[batch].copy() for table in self._outputs])
+        self.scales = [max(map(max_magnitude, each)) for each in zip(*self._expected, strict=True)]
 
-    def verify(self, executor: BatchExecutor, tolerance: float) -> str | None:
+    def compile(self, *factories: CompilerFactory) -> BatchExecutor:
+        """Return a stream executor for all batch sizes; see `create_stream_executor`."""
+        return create_stream_executor(self.adapter, self._device_inputs, padded_sizes(self.batch_size), *factories)
+
+    def verify(self, executor: BatchExecutor, tolerance: float | None = None) -> str | None:
         """Return how the executor's outputs differ from the model's, or None if they match."""
-        executor = executor.rebind(self.adapter, self._device_inputs)
-        for batch, expected in zip(self._batches(), self._expected, strict=True):
-            executor.begin(batch, self._next_requests(batch))()()
-            for reference, table in zip(expected, self._outputs, strict=True):
-                if not _is_close(table[batch], reference, tolerance):
-                    return f"outputs differ from the reference by more than {tolerance:g}"
-        return None
+        tolerance = tolerance or self._tolerance
+        bound, expected = executor.rebind(self.adapter, self._device_inputs), iter(self._expected)
+        for turn, batches in enumerate(self._fill_rounds()):
+            if turn == 1:  # an uncaptured run must not disturb the graphs
+                self.run_model()
+            for table in self._outputs:  # whatever the executor does not write must differ
+                table[...] = np.nan if table.dtype.kind == "f" else np.zeros((), table.dtype)
+            launches = [bound.begin(batch, self._next_requests(batch)) for batch in batches]
+            for finish in [launch() for launch in launches]:
+                finish()
+            for batch in batches:
+                for reference, table, scale in zip(next(expected), self._outputs, self.scales, strict=True):
+                    if not is_close(reference, table[batch], tolerance, scale):
+                        size = len(reference)
+                        return f"outputs differ from the reference by more than {tolerance:g} at batch size {size}"
+        return None if self._expected else UNVERIFIED
 
     def time(self, executor: BatchExecutor) -> float:
         """Return the executor's median seconds per full batch, with the maximum number of batches in flight."""
@@ -149,16 +205,25 @@ class SyntheticWorkload:
         with suppress(CudaError):  # the next computation reports the error
             self._device_inputs.stream.synchronize()
 
-    def _batches(self) -> Iterator[Rows]:
-        """Yield adjacent and scattered batches of several sizes. There are enough to reuse every batch buffer."""
-        random = np.random.default_rng(0)
-        for turn in range(2 * IN_FLIGHT):
-            for table in self.adapter.inputs:  # changes every row; generating new ones would take seconds
-                table[...] = np.roll(table, turn - self._rotation, axis=0)
-            self._rotation = turn
-            count = self.batch_size if turn % 2 else 1 + self.batch_size // 2
-            scattered = random.permutation(IN_FLIGHT * self.batch_size)[:count]
-            yield slice(turn % 2, turn % 2 + count) if turn % 3 else scattered
+    def _fill_rounds(self) -> Iterator[list[Rows]]:
+        """Fill the input tables for each round, and yield the round's batches, which are in flight together.
+
+        Each padded size gets a round of full, adjacent batches, and one of scattered batches with the most padding.
+        Neighbors in a batch differ, and so do the rows at one position of successive batches.
+        """
+        if self._distinct is None:
+            return
+        random, sizes, first = np.random.default_rng(0), padded_sizes(self.batch_size), 0
+        for size, smaller in reversed(list(zip(sizes, [0, *sizes], strict=False))):
+            adjacent: list[Rows] = [slice(i * size, (i + 1) * size) for i in range(IN_FLIGHT)]
+            places = random.permutation(IN_FLIGHT * self.batch_size)[: IN_FLIGHT * (smaller + 1)]
+            scattered: list[Rows] = list(places.reshape(IN_FLIGHT, -1))
+            for batches, count in ((adjacent, size), (scattered, smaller + 1)):
+                for batch in batches:
+                    first += 1
+                    for table, rows in zip(self.adapter.inputs, self._distinct, strict=True):
+                        table[batch] = rows[(first + np.arange(count)) % len(rows)]
+                yield batches
 
     def _next_requests(self, rows: Rows) -> RequestIds:
         self._last_request += 1
@@ -168,23 +233,16 @@ class SyntheticWorkload:
 class _StreamBenchmark(Benchmark[BatchExecutor]):
     """Times the reference in advance, because building a stream engine may replace the model's session."""
 
-    def __init__(self, workload: SyntheticWorkload, tolerance: float) -> None:
+    def __init__(self, workload: SyntheticWorkload) -> None:
         self.sizes = (workload.batch_size,)
-        self._workload, self._tolerance = workload, tolerance
+        self._workload = workload
         self._reference_seconds = workload.time(SyncExecutor(workload.adapter))
 
     def verify(self, result: BatchExecutor, tolerance: float | None) -> str | None:
-        return self._workload.verify(result, self._tolerance if tolerance is None else tolerance)
+        return self._workload.verify(result, tolerance)
 
     def time(self, best: BatchExecutor, challenger: BatchExecutor, size: int) -> Sequence[float]:
         return self._reference_seconds, self._workload.time(challenger)
 
     def reset(self) -> None:
         self._workload.drain()
-
-
-def _is_close(actual: Array, expected: Array, tolerance: float) -> bool:
-    if expected.dtype.kind != "f":
-        return bool((actual == expected).mean() >= 1 - tolerance)
-    scale = float(np.abs(expected).max(initial=0))
-    return bool(np.allclose(actual, expected, rtol=0, atol=tolerance * scale, equal_nan=True))

@@ -1,7 +1,7 @@
 """Runs batches on CUDA streams, so that the upload, computation and download of different batches overlap.
 
-A batch is padded to one of a few precompiled sizes. The padding is zeros at first and rows of earlier batches later,
-all of which are valid inputs.
+A batch is padded to one of a few precompiled sizes with copies of its own rows, so no other request can affect it. A
+preprocessing graph runs on the same stream as its model, and postprocessing runs on the host after the download.
 """
 
 from __future__ import annotations
@@ -13,15 +13,16 @@ from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.backends.base import Array, Rows
-from ensemble_runtime.config import IN_FLIGHT
+from ensemble_runtime.backends.base import Array, Model, Rows
+from ensemble_runtime.backends.wrappers import postprocessing_steps, strip_postprocessing
+from ensemble_runtime.config import IN_FLIGHT, TensorSpec
 from ensemble_runtime.devices.cuda import CudaContext, Event, MemoryCopy, Stream
-from ensemble_runtime.engines.batch_adapter import BatchAdapter
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, allocate_shared_table
 from ensemble_runtime.engines.cuda.executor import FinishBatch, LaunchBatch
 from ensemble_runtime.engines.cuda.memory import DeviceInputs, DeviceRows, PinnedRows, RequestIds, contiguous_ranges
 
@@ -40,6 +41,52 @@ class StreamProgram:
     runs: Sequence[Callable[[], None]]
     """For each size, a function that enqueues a batch of that size on the stream."""
 
+    def enqueue(self, count: int) -> None:
+        """Pad the first `count` rows of the inputs to a compiled size, and enqueue their computation."""
+        index = bisect_left(self.sizes, count)
+        for first in range(count, self.sizes[index], count):
+            for rows in self.inputs:
+                size = min(count, self.sizes[index] - first) * rows.row_bytes
+                self.stream.copy_on_device(rows.at(first), rows.at(0), size)
+        self.runs[index]()
+
+
+class StreamCompiler(Protocol):
+    """Compiles a model to run on a stream, between fixed device buffers."""
+
+    def compile(
+        self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], sizes: Sequence[int]
+    ) -> list[Callable[[], None]]:
+        """Return a function for each size that enqueues a batch. The buffers for sums follow the model's outputs.
+
+        Raises:
+            Exception: Any error that the library raises on a model that cannot run this way.
+        """
+
+
+CompilerFactory = Callable[..., StreamCompiler]
+"""The result of a stream engine. It takes a `Stream`, and as `terms` the weighted sums to add as outputs."""
+
+
+@runtime_checkable
+class Preprocessed(Protocol):
+    """A model with a preprocessing step; see `members.preprocess.PreprocessedModel`."""
+
+    step: Model
+    model: Model
+    given: tuple[TensorSpec, ...]
+    taken: Sequence[int]
+    passed: Sequence[int]
+
+
+def allocate_rows(cuda: CudaContext, stream: Stream, tables: Sequence[Array], count: int) -> list[DeviceRows]:
+    """Return zeroed device buffers of `count` rows, with the dtypes and row shapes of the tables."""
+    buffers = [DeviceRows(cuda, table, count) for table in tables]
+    for rows in buffers:
+        stream.clear(rows.at(0), count * rows.row_bytes)
+    stream.synchronize()
+    return buffers
+
 
 def padded_sizes(max_batch_size: int) -> list[int]:
     """Return the sizes that batches are padded to: the powers of two, and the maximum."""
@@ -49,11 +96,12 @@ def padded_sizes(max_batch_size: int) -> list[int]:
 class _BatchBuffers:
     """The buffers and events of one batch in flight."""
 
-    def __init__(
-        self, cuda: CudaContext, inputs: Sequence[Array], outputs: Sequence[Array], max_batch_size: int
-    ) -> None:
+    def __init__(self, device_inputs: DeviceInputs, program: StreamProgram) -> None:
+        cuda, inputs = device_inputs.cuda, device_inputs.tables
+        max_batch_size, outputs = program.sizes[-1], [np.empty((1, *x.shape[1:]), x.dtype) for x in program.outputs]
         gathered = max_batch_size if sum(x.nbytes // len(x) for x in inputs) < _MIN_COPY_BYTES else 0
         self.gathered = [PinnedRows(cuda, x, gathered) for x in inputs]
+        self.inputs = [DeviceRows(cuda, x, max_batch_size) for x in inputs if not device_inputs.is_mirrored]
         self.outputs = [DeviceRows(cuda, x, max_batch_size) for x in outputs]
         self.host_outputs = [PinnedRows(cuda, x, max_batch_size) for x in outputs]
         self.uploaded, self.computed, self.downloaded = Event(cuda), Event(cuda), Event(cuda, blocking=True)
@@ -85,34 +133,38 @@ class StreamExecutor:
             OutOfMemoryError: The device has too little free memory.
         """
         self._device_inputs, self._program, self._adapter = device_inputs, program, adapter
+        self.scales: Sequence[float] = ()
         self._download_stream = Stream(device_inputs.cuda)
         self._free: SimpleQueue[_BatchBuffers] = SimpleQueue()
         for _ in range(IN_FLIGHT):
-            self._free.put(_BatchBuffers(device_inputs.cuda, adapter.inputs, adapter.written, program.sizes[-1]))
-        self._output_count = len(adapter.outputs)
+            self._free.put(_BatchBuffers(device_inputs, program))
+        self._postprocessing = postprocessing_steps(adapter.model)
+        self._output_count = len(program.outputs if self._postprocessing else adapter.outputs)
         """The number of model outputs. The sums follow them."""
         self._row_bytes = sum(x.row_bytes for x in program.inputs)
+        device_inputs.allocate()
 
     def rebind(self, adapter: BatchAdapter, device_inputs: DeviceInputs) -> StreamExecutor:
         """See `BatchExecutor.rebind`."""
         executor = copy(self)
+        device_inputs.allocate()
         executor._adapter, executor._device_inputs = adapter, device_inputs
         return executor
 
     def begin(self, rows: Rows, requests: RequestIds, *, individually: bool = True) -> LaunchBatch:
         """See `BatchExecutor.begin`."""
         buffers, count, ranges = self._free.get(), len(requests), contiguous_ranges(rows)
-        needs_all = individually or self._adapter.sums is None
+        needs_all = individually or self._adapter.sums is None or self._postprocessing
         batch = _Batch(buffers, rows, count, slice(None if needs_all else self._output_count, None))
         if self._should_gather(ranges, count):
             return partial(self._launch, batch, partial(self._gather, buffers, rows, count))
         try:
-            self._device_inputs.upload_missing(rows, requests)
+            self._upload(buffers, rows, ranges, requests)
             buffers.uploaded.record(self._device_inputs.stream)  # also covers rows that other members uploaded
         except BaseException:
             self._free.put(buffers)
             raise
-        return partial(self._launch, batch, partial(self._copy_from_mirror, buffers, ranges))
+        return partial(self._launch, batch, partial(self._copy_uploaded, buffers, ranges))
 
     def copy_functions(self, rows: Rows) -> tuple[Callable[[], None], Callable[[], None]]:
         """Return two functions for profiling, which upload a batch and download its outputs, and wait for the copy."""
@@ -123,7 +175,7 @@ class StreamExecutor:
 
         def upload() -> None:
             if not self._should_gather(ranges, count):  # gathered rows are uploaded on the compute stream
-                self._device_inputs.upload_missing(rows, np.full(count, next(requests)))
+                self._upload(buffers, rows, ranges, np.full(count, next(requests)))
                 self._device_inputs.stream.synchronize()
 
         def download() -> None:
@@ -131,6 +183,14 @@ class StreamExecutor:
             self._download_stream.synchronize()
 
         return upload, download
+
+    def _upload(
+        self, buffers: _BatchBuffers, rows: Rows, ranges: Sequence[tuple[int, int]], requests: RequestIds
+    ) -> None:
+        if buffers.inputs:
+            self._device_inputs.upload_ranges(ranges, buffers.inputs)
+        else:
+            self._device_inputs.upload_missing(rows, requests)
 
     def _should_gather(self, ranges: Sequence[tuple[int, int]], count: int) -> bool:
         return count * self._row_bytes < _MIN_COPY_BYTES * len(ranges)
@@ -140,7 +200,7 @@ class StreamExecutor:
         try:
             self._device_inputs.cuda.make_current()
             read()
-            program.runs[bisect_left(program.sizes, batch.count)]()
+            program.enqueue(batch.count)
             for buffer, source in zip(buffers.outputs, program.outputs, strict=True):
                 stream.copy_on_device(buffer.at(0), source.at(0), batch.count * source.row_bytes)
             buffers.computed.record(stream)
@@ -164,6 +224,10 @@ class StreamExecutor:
             self._device_inputs.cuda.make_current()
             buffers.downloaded.wait()
             host_outputs = [host_outputs.rows[: batch.count] for host_outputs in buffers.host_outputs]
+            if self._postprocessing:
+                for step in self._postprocessing:
+                    host_outputs = step.postprocess(host_outputs)
+                return adapter.put(batch.rows, host_outputs, batch.count)
             if adapter.sums is not None:
                 is_finite, only_sums = (
                     adapter.sums.put(batch.rows, host_outputs[self._output_count :]),
@@ -179,10 +243,12 @@ class StreamExecutor:
         finally:
             self._free.put(buffers)
 
-    def _copy_from_mirror(self, buffers: _BatchBuffers, ranges: Sequence[tuple[int, int]]) -> None:
-        """Enqueue copies from the device mirror to the program's inputs, after the pending uploads."""
+    def _copy_uploaded(self, buffers: _BatchBuffers, ranges: Sequence[tuple[int, int]]) -> None:
+        """Enqueue copies of the uploaded rows to the program's inputs, after the pending uploads."""
         self._program.stream.wait_event(buffers.uploaded)
-        for source, buffer in zip(self._device_inputs.mirrors, self._program.inputs, strict=True):
+        if buffers.inputs:
+            ranges = [(0, sum(count for _, count in ranges))]
+        for source, buffer in zip(buffers.inputs or self._device_inputs.mirrors, self._program.inputs, strict=True):
             filled = 0
             for first, count in ranges:
                 self._program.stream.copy_on_device(buffer.at(filled), source.at(first), count * buffer.row_bytes)
@@ -197,44 +263,41 @@ class StreamExecutor:
             self._program.stream.upload(MemoryCopy(buffer.at(0), gathered.rows.ctypes.data, count * buffer.row_bytes))
 
 
-class StreamCompiler(Protocol):
-    """Compiles a model to run on a stream, between fixed device buffers."""
+def create_stream_executor(
+    adapter: BatchAdapter,
+    device_inputs: DeviceInputs,
+    sizes: Sequence[int],
+    create_compiler: CompilerFactory,
+    create_step_compiler: CompilerFactory | None = None,
+) -> StreamExecutor:
+    """Compile the adapter's model on a new stream.
 
-    def compile(
-        self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], sizes: Sequence[int]
-    ) -> list[Callable[[], None]]:
-        """Return a function for each size that enqueues a batch. The buffers for sums follow the model's outputs.
+    Args:
+        adapter: The model and its tables. The first input row must be valid.
+        device_inputs: The mirror of the adapter's inputs.
+        sizes: The ascending sizes that batches are padded to.
+        create_compiler: Compiles the model without its pre- and postprocessing.
+        create_step_compiler: Compiles the preprocessing step, if there is one.
+    """
+    cuda, model = device_inputs.cuda, strip_postprocessing(adapter.model)
+    is_bare = model is adapter.model
+    tables = adapter.written if is_bare else model.predict([table[:1] for table in adapter.inputs])
+    stream = Stream(cuda)
+    inputs, outputs = (allocate_rows(cuda, stream, each, sizes[-1]) for each in (adapter.inputs, tables))
+    stages, model_inputs = [], inputs
+    if create_step_compiler is not None:
+        assert isinstance(model, Preprocessed)
+        specs = model.given[: len(model.given) - len(model.passed)]
+        prepared = allocate_rows(cuda, stream, [allocate_shared_table(spec, 1) for spec in specs], sizes[-1])
+        stages.append(create_step_compiler(stream).compile([inputs[i] for i in model.taken], prepared, sizes))
+        model_inputs = [*prepared, *(inputs[i] for i in model.passed)]
+    terms = adapter.sums.terms if adapter.sums and is_bare else ()
+    stages.append(create_compiler(stream, terms=terms).compile(model_inputs, outputs, sizes))
+    runs = [partial(_run_stages, each, model_inputs) for each in zip(*stages, strict=True)]
+    return StreamExecutor(device_inputs, StreamProgram(stream, inputs, outputs, sizes, runs), adapter)
 
-        Raises:
-            Exception: Any error that the library raises on a model that cannot run this way.
-        """
 
-
-@dataclass(frozen=True, slots=True)
-class StreamTarget:
-    """The target of stream engines: a warmed-up model with its tables, and the mirror of its inputs."""
-
-    adapter: BatchAdapter
-    device_inputs: DeviceInputs
-
-
-class StreamModel:
-    """A model on its own CUDA stream. This is the result of stream engines."""
-
-    def __init__(self, target: StreamTarget, create_compiler: Callable[..., StreamCompiler]) -> None:
-        """Create the stream, and call `create_compiler(stream, terms=...)` with the terms of the adapter's sums."""
-        self._adapter, self._device_inputs = target.adapter, target.device_inputs
-        self._stream, sums = Stream(target.device_inputs.cuda), target.adapter.sums
-        self._compiler = create_compiler(self._stream, terms=sums.terms if sums else ())
-
-    def create_executor(self, sizes: Sequence[int]) -> StreamExecutor:
-        """Return an executor that pads each batch to one of these ascending sizes."""
-        inputs, outputs = (
-            [DeviceRows(self._device_inputs.cuda, table, sizes[-1]) for table in tables]
-            for tables in (self._adapter.inputs, self._adapter.written)
-        )
-        for rows in (*inputs, *outputs):
-            self._stream.clear(rows.at(0), sizes[-1] * rows.row_bytes)
-        self._stream.synchronize()
-        program = StreamProgram(self._stream, inputs, outputs, sizes, self._compiler.compile(inputs, outputs, sizes))
-        return StreamExecutor(self._device_inputs, program, self._adapter)
+def _run_stages(stages: Sequence[Callable[[], None]], _: Sequence[DeviceRows]) -> None:
+    """Enqueue the stages of one batch. The second argument keeps the buffers between them alive."""
+    for stage in stages:
+        stage()

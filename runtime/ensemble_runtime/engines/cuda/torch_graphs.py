@@ -10,39 +10,39 @@ These constraints follow from https://docs.pytorch.org/docs/stable/notes/cuda.ht
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import torch
 
-from ensemble_runtime.backends.base import SumTerms
+from ensemble_runtime.backends.base import Model, SumTerms
 from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.backends.torch.model import TorchModel
 from ensemble_runtime.devices.cuda import Stream
 from ensemble_runtime.engines.base import Engine
+from ensemble_runtime.engines.cuda.executor import search_convolution_algorithms
 from ensemble_runtime.engines.cuda.memory import DeviceRows
-from ensemble_runtime.engines.cuda.streams import StreamModel, StreamTarget
+from ensemble_runtime.engines.cuda.streams import CompilerFactory
 
 Run = Callable[[], None]
 
 _WARM_UP_RUNS = 3
 
 
-class TorchStreamEngine(Engine[StreamTarget, StreamModel]):
+class TorchStreamEngine(Engine[Model, CompilerFactory]):
     """Launches the model's operators one by one on a stream."""
 
     priority = 20
     _graphs = False
 
-    def applies(self, target: StreamTarget) -> bool:
+    def applies(self, target: Model) -> bool:
         """See `Engine.applies`."""
-        return isinstance(target.adapter.model, TorchModel)
+        return isinstance(target, TorchModel)
 
-    def build(self, target: StreamTarget) -> StreamModel:
+    def build(self, target: Model) -> CompilerFactory:
         """See `Engine.build`."""
-        assert isinstance(target.adapter.model, TorchModel)
-        return StreamModel(target, partial(TorchCompiler, target.adapter.model, graphs=self._graphs))
+        assert isinstance(target, TorchModel)
+        return partial(TorchCompiler, target, graphs=self._graphs)
 
 
 class TorchGraphEngine(TorchStreamEngine):
@@ -106,7 +106,7 @@ class TorchCompiler:
         """See `StreamCompiler.compile`."""
         input_tensors, output_tensors = map(self._torch.tensor, inputs), map(self._torch.tensor, outputs)
         compute = partial(self._compute, list(input_tensors), list(output_tensors))
-        with _cudnn_benchmark():
+        with search_convolution_algorithms():
             largest = self._build_run(partial(compute, sizes[-1]))  # first, so that smaller sizes reuse its memory
         return [*(self._build_run(partial(compute, size)) for size in sizes[:-1]), largest]
 
@@ -122,19 +122,6 @@ class TorchCompiler:
                 torch.mul(buffers[first], weight, out=total)
                 for other, other_weight in others:
                     total.add_(buffers[other], alpha=other_weight)
-
-
-@contextmanager
-def _cudnn_benchmark() -> Iterator[None]:
-    """Enable cuDNN's algorithm search for convolutions.
-
-    The search repeats for each thread and batch size and delays readiness, so it pays off only for full batches.
-    """
-    before, torch.backends.cudnn.benchmark = torch.backends.cudnn.benchmark, True
-    try:
-        yield
-    finally:
-        torch.backends.cudnn.benchmark = before
 
 
 def _check_no_sync(run: Run) -> None:

@@ -159,6 +159,14 @@ class EnsembleCollector(Collector):
         yield counter("ensemble_cell_busy_seconds", "Seconds spent computing.", {c: c.busy_seconds for c in cells})
         yield counter("ensemble_cell_errors", "Batches that failed.", {c: c.errors for c in cells})
         yield counter("ensemble_cell_restarts", "Restarts of the cell's process.", {c: c.restarts for c in cells})
+        for name, text, engines in (
+            ("ensemble_cell_engine", "1 for each engine in use.", {c: c.engines for c in cells}),
+            ("ensemble_cell_engine_demoted", "1 for each demoted engine.", {c: c.demoted_engines for c in cells}),
+        ):
+            family = GaugeMetricFamily(name, text, labels=[*labels, "engine"])
+            for cell, engine in ((cell, engine) for cell, names in engines.items() for engine in names):
+                family.add_metric([cell.member, cell.device, engine], 1)
+            yield family
         ready = GaugeMetricFamily("ensemble_cell_ready", "Whether the cell is ready.", labels=labels)
         size = GaugeMetricFamily("ensemble_cell_batch_size", "Maximum batch size.", labels=labels)
         for cell in cells:

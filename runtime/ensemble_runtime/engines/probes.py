@@ -1,0 +1,88 @@
+"""Synthetic rows on which a model's outputs differ, so that a verification notices swapped or stale rows."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from ensemble_runtime.backends.base import Array, Model
+from ensemble_runtime.backends.checks import find_non_finite_rows, is_out_of_memory, max_magnitude, random_rows
+from ensemble_runtime.config import TensorSpec
+
+UNVERIFIED = "nothing was verified, because the outputs are the same for all synthetic inputs"
+
+_SCALES = (1, 10, 1000)
+"""Ranges of synthetic floats. Larger ones round worse, so they are tried only if the smaller ones do not suffice."""
+_ROWS, _ENOUGH_ROWS = 4, 3
+_MARGIN = 2
+"""Rows count as distinct if their outputs differ by this multiple of the tolerance."""
+
+
+def find_distinct_rows(
+    model: Model, inputs: Sequence[TensorSpec], length: int, tolerance: float, max_batch_size: int
+) -> list[Array] | None:
+    """Return two or more rows whose outputs all differ by more than the tolerance, or None if none are found.
+
+    Args:
+        model: The reference model.
+        inputs: Its inputs.
+        length: The length of variable dimensions.
+        tolerance: The allowed error, relative to the largest output value.
+        max_batch_size: The largest batch that the model may be given.
+
+    Raises:
+        Exception: The model fails on ordinary synthetic rows.
+    """
+    random = np.random.default_rng(0)
+    best: list[Array] | None = None
+    for attempt, scale in enumerate(_SCALES):
+        count = _ROWS << attempt
+        rows = [varied_rows(spec, count, length, random, scale) for spec in inputs]
+        try:
+            parts = [
+                [output.copy() for output in model.predict([x[start : start + max_batch_size] for x in rows])]
+                for start in range(0, count, max_batch_size)
+            ]
+        except Exception as error:  # the model may reject large values
+            if not attempt or is_out_of_memory(error):
+                raise
+            break
+        kept = _select_distinct([np.concatenate(outputs) for outputs in zip(*parts, strict=True)], tolerance)
+        if len(kept) > (1 if best is None else len(best[0])):
+            best = [x[kept] for x in rows]
+        if len(kept) >= _ENOUGH_ROWS:
+            break
+    return best
+
+
+def varied_rows(spec: TensorSpec, count: int, length: int, random: np.random.Generator, scale: float = 1) -> Array:
+    """Return synthetic rows that differ as a whole, since pooling layers average the noise within a row away."""
+    rows = random_rows(spec, count, length, random)
+    levels = random.uniform(-1, 1, (count, *(1,) * (rows.ndim - 1)))
+    if rows.dtype.kind == "f":
+        is_flat = rows.ndim <= 2
+        return (scale * (rows if is_flat else (rows + levels) / 2)).astype(rows.dtype)
+    if rows.dtype == np.uint8 and rows.ndim > 2:  # an image; other integers may be indices
+        noise = random.integers(0, 128, rows.shape, np.uint8)
+        pixels: Array = noise + (64 * (levels + 1)).astype(np.uint8)
+        return pixels
+    return rows
+
+
+def _select_distinct(outputs: Sequence[Array], tolerance: float) -> list[int]:
+    """Return rows of which every pair differs in some output."""
+    invalid = find_non_finite_rows(outputs)
+    margins = [_MARGIN * tolerance * max_magnitude(output) for output in outputs]
+
+    def differ(a: int, b: int) -> bool:
+        return any(
+            bool((np.abs(x[a] - x[b]) > margin).any()) if x.dtype.kind == "f" else np.mean(x[a] != x[b]) > tolerance
+            for x, margin in zip(outputs, margins, strict=True)
+        )
+
+    kept: list[int] = []
+    for row in range(len(outputs[0])):
+        if (invalid is None or not invalid[row]) and all(differ(row, other) for other in kept):
+            kept.append(row)
+    return kept

@@ -1,0 +1,80 @@
+"""The engine decisions of one cell, in a store that outlives its process and that other processes can read."""
+
+from __future__ import annotations
+
+import json
+from typing import Protocol
+
+REFERENCE = "reference"
+"""The engine name of the unoptimized model."""
+CACHE_BYTES = 2048
+"""The size of a store that holds all decisions of a cell."""
+
+_DEMOTED, _ON_TRIAL = "demoted", "on trial"
+
+
+class TextStore(Protocol):
+    """A string that outlives the process, such as a field in shared memory."""
+
+    def get(self) -> str:
+        """Return the stored string."""
+
+    def set(self, message: str) -> None:
+        """Replace the stored string."""
+
+
+class TuningCache:
+    """Decisions made while loading a model, so that a restarted worker repeats neither measurements nor crashes."""
+
+    def __init__(self, store: TextStore | None = None) -> None:
+        """Read from and write to `store`. Without a store, nothing is cached."""
+        self._store = store
+        self.is_serving = False
+        """Whether this process has finished loading, so that its batches hold real requests."""
+
+    def __getitem__(self, key: str) -> str | int | None:
+        """Return the cached value, or None."""
+        return self._read().get(key)
+
+    def __setitem__(self, key: str, value: str | int) -> None:
+        if self._store is not None:
+            self._store.set(json.dumps({**self._read(), key: value}))
+
+    def list_demoted(self) -> list[str]:
+        """Return the engines that have crashed, failed or returned wrong results."""
+        return self._list(_DEMOTED)
+
+    def list_active(self) -> list[str]:
+        """Return the engines that compute the cell's batches, or only `REFERENCE`."""
+        fusion = [name for name in self._list("fusion") if name != REFERENCE]
+        selected = [*(fusion or self._list("engine")), *self._list("stream")]
+        return [name for name in dict.fromkeys(selected) if name not in (REFERENCE, *self.list_demoted())] or [
+            REFERENCE
+        ]
+
+    def demote(self, *engines: str) -> None:
+        """Keep engines from being selected again."""
+        self[_DEMOTED] = ",".join(dict.fromkeys([*self.list_demoted(), *engines]))
+
+    def set_on_trial(self, engine: str = "") -> None:
+        """Name the engine that is to blame if the process dies from here on; by default none."""
+        self[_ON_TRIAL] = engine
+
+    def demote_on_trial(self) -> str | None:
+        """Demote and return the engine that was on trial when its process died, if there is one."""
+        engine = str(self[_ON_TRIAL] or "")
+        self.set_on_trial()
+        if not engine or engine in self.list_demoted():
+            return None
+        self.demote(engine)
+        return engine
+
+    def _list(self, key: str) -> list[str]:
+        return [name for name in str(self[key] or "").split(",") if name]
+
+    def _read(self) -> dict[str, str | int]:
+        try:
+            values: dict[str, str | int] = json.loads((self._store and self._store.get()) or "{}")
+        except ValueError:  # the writer is in the middle of a write, or died there
+            return {}
+        return values
