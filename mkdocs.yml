@@ -50,6 +50,7 @@ nav:
       - how-to/cascades.md
       - how-to/shadow.md
       - how-to/tune-performance.md
+      - how-to/engines.md
       - how-to/operations.md
       - how-to/secure-the-gateway.md
       - how-to/monitor.md
