@@ -316,6 +316,30 @@ spec:
                     dropout:
                       description: Keep a torch model's dropout on (MC dropout). By default it is switched off.
                       type: boolean
+                    engines:
+                      description: Pins or disables engines, in serving and in profiling.
+                      type: object
+                      properties:
+                        pin:
+                          description: Engines to use without timing them, such as torch.cpu.onnxruntime. Other engines of
+                            the same kind are not tried. A pinned engine is still verified, and demoted if it fails.
+                          maxItems: 8
+                          minItems: 1
+                          type: array
+                          items:
+                            maxLength: 128
+                            pattern: ^[A-Za-z0-9_.*-]+$
+                            type: string
+                        disable:
+                          description: 'Engines that are never used. `*` matches any text: `*.cuda-graph` disables CUDA graphs,
+                            and `*` all engines.'
+                          maxItems: 32
+                          minItems: 1
+                          type: array
+                          items:
+                            maxLength: 128
+                            pattern: ^[A-Za-z0-9_.*-]+$
+                            type: string
                     prepare:
                       description: 'A preprocessing step that runs before the model on the same device: an ONNX graph (e.g.
                         to resize and normalize images) or a tokenizer. Both files must be pinned by `sha256`.'
@@ -1024,8 +1048,8 @@ spec:
                 properties:
                   goal:
                     default: Throughput
-                    description: 'Throughput: maximise rows per second. Latency: minimise p99 latency at `rate`. Goodput:
-                      maximise rows per second with a p99 within `p99Ms`. FewestDevices: use the fewest devices that sustain
+                    description: 'Throughput: maximize rows per second. Latency: minimize p99 latency at `rate`. Goodput:
+                      maximize rows per second with a p99 within `p99Ms`. FewestDevices: use the fewest devices that sustain
                       `rate` within `p99Ms`. LowestCost: use the cheapest such devices, by the node pool prices in the inventory.'
                     enum:
                     - Throughput
@@ -1336,7 +1360,8 @@ spec:
                 type: boolean
               priority:
                 default: 0
-                description: When devices are scarce, ensembles with higher priority get them first, then older ones.
+                description: 'Rank among the ensembles of this namespace: when devices are scarce, higher priorities get them
+                  first, then older ensembles. Across namespaces, `placement.priorityClassName` decides.'
                 maximum: 1000000000
                 minimum: -1000000000
                 type: integer
@@ -1588,6 +1613,7 @@ spec:
                 type: integer
               conditions:
                 default: []
+                description: The ensemble's conditions.
                 maxItems: 32
                 type: array
                 x-kubernetes-list-map-keys:
@@ -1598,21 +1624,26 @@ spec:
                   type: object
                   properties:
                     type:
+                      description: The aspect, e.g. Ready or UpToDate.
                       maxLength: 316
                       type: string
                     status:
+                      description: Whether the condition holds.
                       enum:
                       - 'True'
                       - 'False'
                       - Unknown
                       type: string
                     reason:
+                      description: Machine-readable cause, in CamelCase.
                       maxLength: 1024
                       type: string
                     message:
+                      description: Details, and a remedy if there is one.
                       maxLength: 32768
                       type: string
                     lastTransitionTime:
+                      description: When `status` last changed.
                       format: date-time
                       type: string
                     observedGeneration:
@@ -1679,12 +1710,15 @@ spec:
                   type: object
                   properties:
                     node:
+                      description: Name of the node.
                       maxLength: 1024
                       type: string
                     device:
+                      description: Name of the device on its node.
                       maxLength: 1024
                       type: string
                     type:
+                      description: Device type, by which profiles are keyed.
                       maxLength: 1024
                       type: string
                     uuid:
@@ -1697,6 +1731,7 @@ spec:
                       type: string
                     cells:
                       default: []
+                      description: The members on this device.
                       maxItems: 256
                       type: array
                       items:
@@ -1704,10 +1739,12 @@ spec:
                         type: object
                         properties:
                           member:
+                            description: Name of the member.
                             maxLength: 63
                             pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                             type: string
                           batchSize:
+                            description: Its maximum batch size on this device.
                             minimum: 1
                             type: integer
                         required:
@@ -1731,14 +1768,18 @@ spec:
                 type: object
                 properties:
                   pod:
+                    description: Name of the pod.
                     maxLength: 1024
                     type: string
                   container:
+                    description: Name of the container.
                     maxLength: 1024
                     type: string
                   exitCode:
+                    description: The container's exit code.
                     type: integer
                   message:
+                    description: The container's termination message.
                     maxLength: 32768
                     type: string
                 required:
