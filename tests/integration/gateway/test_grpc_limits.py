@@ -270,7 +270,7 @@ def test_stream_completes_with_the_default_flow_control_window(start: Start) -> 
     ("tls", "compression"),
     [
         (False, None),
-        (True, grpc.Compression.NoCompression),
+        pytest.param(True, grpc.Compression.NoCompression, marks=pytest.mark.extended),
         pytest.param(True, grpc.Compression.Deflate, marks=pytest.mark.slow),
     ],
 )
