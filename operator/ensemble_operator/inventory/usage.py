@@ -59,11 +59,13 @@ def parse_pod_usage(pod: Mapping[str, Any]) -> PodUsage | None:
     if (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed"):
         return None
     node, status = spec.get("nodeName") or "", pod.get("status") or {}
-    holds = _parse_held_devices(metadata, node)
-    if holds is None and not node:
+    devices = _parse_device_annotation(metadata)
+    if devices is None and not node:
         return None
     requests = _compute_pod_requests(spec)
-    devices = json.loads(metadata["annotations"][DEVICES]) if holds is not None else []
+    # Devices of a planned node move to the node that the pod is bound to.
+    slots = ((node if node and d.get("awaits") else d["node"], d["name"]) for d in devices or ())
+    holds = None if devices is None else tuple(slots)
     return PodUsage(
         namespace=metadata.get("namespace") or "",
         name=metadata["name"],
@@ -71,11 +73,11 @@ def parse_pod_usage(pod: Mapping[str, Any]) -> PodUsage | None:
         requests=requests,
         holds=holds,
         broken=_find_unhealthy_slots(holds or (), status),
-        beyond=_compute_excess_requests(devices, requests) if holds is not None else {},
+        beyond=_compute_excess_requests(devices, requests) if devices is not None else {},
         daemon=any(owner.get("kind") == "DaemonSet" for owner in metadata.get("ownerReferences") or ()),
         priority=int(spec.get("priority") or 0),
         nominated=not node and bool(status.get("nominatedNodeName")),
-        consistent=_is_consistent(devices, spec, requests),
+        consistent=_is_consistent(devices or (), spec, requests),
     )
 
 
@@ -107,15 +109,23 @@ def collect_broken_devices(pods: Iterable[PodUsage]) -> dict[str, frozenset[str]
     return _group_by_node(slot for pod in pods for slot in pod.broken)
 
 
-def _parse_held_devices(metadata: Mapping[str, Any], node: str) -> tuple[tuple[str, str], ...] | None:
-    """Return the devices that our pod holds. Devices of a planned node move to the node that the pod is bound to."""
+def _parse_device_annotation(metadata: Mapping[str, Any]) -> list[Mapping[str, Any]] | None:
+    """Return the devices in our pod's annotation, with `cores` as a count, or None if it is not ours or malformed."""
     if (metadata.get("labels") or {}).get(MANAGED_BY) != MANAGER:
         return None
     try:
-        devices = json.loads((metadata.get("annotations") or {})[DEVICES])
-        return tuple((node if node and d.get("awaits") else d["node"], d["name"]) for d in devices)
-    except (KeyError, TypeError, ValueError, AttributeError):
-        return None  # we did not write this annotation, so only the pod's requests count
+        return [
+            {
+                **d,
+                "node": str(d["node"]),
+                "name": str(d["name"]),
+                "memoryBytes": int(d.get("memoryBytes", 0)),
+                "cores": core_count(d.get("type", "cpu-1")) if d.get("kind") == "CPU" else 0,
+            }
+            for d in json.loads((metadata.get("annotations") or {})[DEVICES])
+        ]
+    except (KeyError, TypeError, ValueError, AttributeError, OverflowError):
+        return None  # only the pod's requests count
 
 
 def _get_runtime_requests(spec: Mapping[str, Any]) -> Counter[str]:
@@ -126,9 +136,9 @@ def _get_runtime_requests(spec: Mapping[str, Any]) -> Counter[str]:
 
 def _compute_excess_requests(devices: list[Mapping[str, Any]], requests: Mapping[str, int]) -> dict[str, int]:
     """Return the resources that a pod requests beyond the amounts planned for its devices and overhead."""
-    cores = sum(core_count(d.get("type", "cpu-1")) for d in devices if d.get("kind") == "CPU")
+    cores = sum(d["cores"] for d in devices)
     millis = compute_pod_millis(cores, sum(d.get("kind") == "GPU" for d in devices))
-    planned = _POD_OVERHEAD_BYTES + sum(d.get("memoryBytes", 0) for d in devices if d.get("kind") == "CPU")
+    planned = _POD_OVERHEAD_BYTES + sum(d["memoryBytes"] for d in devices if d.get("kind") == "CPU")
     more = {"cpu": requests.get("cpu", 0) - millis, "memory": requests.get("memory", 0) - planned}
     for resource, count in select_gpu_requests(requests).items():
         more[resource] = count - sum(not d.get("driver") and is_slot(d["name"], resource) for d in devices)

@@ -251,6 +251,8 @@ class _Allocator:
                     self._take(request, held.devices)
                 if state.nomination is None:
                     self._reserve(request, lower_ranks)
+                else:  # keep the free part of the nominated devices
+                    self._free.claim(d for d in state.nomination.plan.devices if d.kind is DeviceKind.GPU)
                 continue
             state.placed[index] = placed
             if kept is None:
@@ -445,7 +447,6 @@ class _Allocator:
                 other.preempted.add(number)
         if not pods:
             return placed
-        self._free.claim(device for device in placed.devices if device.kind is DeviceKind.GPU)
         self._unsettled.add(request.namespace)
         state.nomination = Nomination(index, placed.plan, tuple(pods))
         raise _PreemptionPendingError(f"waiting for {len(pods)} preempted pod(s) to terminate")

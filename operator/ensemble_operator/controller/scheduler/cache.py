@@ -10,7 +10,7 @@ from collections.abc import Collection, Container, Hashable, Iterable, Mapping, 
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from ensemble_operator.api.ensemble import API_VERSION, EnsembleMetadata, EnsembleSpec, InferenceEnsemble
+from ensemble_operator.api.ensemble import EnsembleMetadata, EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.controller.decision import ClusterIndex, EnsembleParser
@@ -274,7 +274,7 @@ class SchedulerCache:
         if key not in known:
             metadata = EnsembleMetadata.model_construct(name=record.name, namespace=record.namespace)
             ensemble = InferenceEnsemble.model_construct(
-                api_version=API_VERSION, kind="InferenceEnsemble", metadata=metadata, spec=demand.spec
+                api_version="ensembles.dev/v1alpha1", kind="InferenceEnsemble", metadata=metadata, spec=demand.spec
             )
             try:
                 known[key] = compute_gpu_pod_memory(ensemble, placed.plan, demand.digests)

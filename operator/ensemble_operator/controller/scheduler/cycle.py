@@ -154,6 +154,8 @@ class _SchedulingCycle:
         for key, (demand, request) in requests.items():
             grant = allocated.allocation.grants.get(request.key)
             self._finalize(demand, request, grant, frozen=key in allocated.frozen)
+            if (nomination := allocated.frozen.get(key)) is not None:
+                self._decisions[key] = replace(self._decisions[key], nomination=nomination)
         self._assign_profiling_devices(allocated.allocation.left)
         return Decisions(self._decisions, self._build_overview())
 

@@ -10,7 +10,7 @@ from itertools import count, islice
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.placement import DevicePinning
 from ensemble_operator.api.rollout import Mode, Preemption, Replan, Strategy
-from ensemble_operator.controller.decision import ObjectKey
+from ensemble_operator.controller.decision import Nomination, ObjectKey
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, is_gated
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant, allocate
@@ -361,8 +361,8 @@ class RollingAllocation:
     """An allocation that takes rollouts into account."""
 
     allocation: Allocation
-    frozen: frozenset[ObjectKey]
-    """Ensembles whose new revision fits nowhere. They keep their current devices."""
+    frozen: Mapping[ObjectKey, Nomination | None]
+    """Ensembles whose new revision fits nowhere, with the preemption that would help. They keep their devices."""
 
 
 def allocate_rolling(
@@ -387,7 +387,7 @@ def allocate_rolling(
         for key, (demand, _) in requests.items()
         if 0 < len(demand.outdated) <= demand.max_surge and demand.spec.rollout.strategy is not Strategy.RECREATE
     }
-    frozen: set[ObjectKey] = set()
+    frozen: dict[ObjectKey, Nomination | None] = {}
     for _ in range(_MAX_ATTEMPTS):
         attempt = [
             _surge_request(demand, request) if key in surge else request
@@ -404,8 +404,8 @@ def allocate_rolling(
         if not unplaced & surge and not blocked:
             break
         surge -= unplaced
-        frozen |= blocked
-    return RollingAllocation(allocation, frozenset(frozen))
+        frozen |= {key: allocation.grants[requests[key][1].key].nomination for key in blocked}
+    return RollingAllocation(allocation, frozen)
 
 
 def _busy_devices(attempt: Iterable[DeviceRequest], managed: Mapping[ObjectKey, Device]) -> tuple[Device, ...]:

@@ -170,10 +170,10 @@ def fit_host_memory(
                 placed, request = plan_on_devices(reduced, devices, {}, solve), reduced
                 break
         else:
-            needed, free = (f"{size // 2**20:,} MiB" for size in shortfall)
+            needed, free = (size // 2**20 for size in shortfall)
             raise HostMemoryError(
-                f"its pod needs {needed} of host memory, and the best node has {free} free; allow smaller batch "
-                "sizes, use larger nodes, or set the memory in spec.placement.resources"
+                f"its pod needs {needed:,} MiB of host memory, and the best node has {free:,} MiB free; allow smaller "
+                "batch sizes, use larger nodes, or set the memory in spec.placement.resources"
             )
     return placed
 

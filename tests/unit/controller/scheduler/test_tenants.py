@@ -116,6 +116,18 @@ def test_who_may_preempt_and_how(namespace, spec, evict):
     assert decisions["victim"].plans and not decisions["urgent"].plans
 
 
+def test_new_revision_that_needs_more_gpus_nominates_a_victim():
+    cluster = Cluster(with_memory(node("x", gpus=2), 128), memory_mib=30_000)
+    cluster.add("victim")
+    cluster.add("urgent", "m", **HIGH)
+    cluster.run()
+    cluster.remove("urgent")
+    cluster.add("urgent", "m", "ab", **HIGH, devices={"kinds": ["GPU"]})
+    (victim,) = cluster.decide()["urgent"].nomination.victims
+    del cluster.pods[victim.pod]
+    assert cluster.run() == {"victim": [], "urgent": ["x", "x"]}
+
+
 def test_denied_eviction_selects_another_victim_and_rejected_pod_none():
     cluster = Cluster(node("x", gpus=2))
     cluster.add("older")
@@ -144,6 +156,40 @@ def test_namespace_never_exceeds_its_gpu_quota(hard, ensembles):
         assert min(hard, sum(replicas for replicas, _ in ensembles)) <= used <= hard
 
 
+TENANTS = st.fixed_dictionaries(
+    {
+        "namespace": st.sampled_from("nm"),
+        "members": st.sampled_from(["a", "ab"]),
+        "replicas": st.integers(1, 2),
+        "priority": st.integers(0, 1),
+        "preemption": st.sampled_from(["LowerPriority", "Never"]),
+        "placement": st.sampled_from([{}, HIGH["placement"]]),
+    }
+)
+
+
+@pytest.mark.extended
+@settings(max_examples=15, deadline=None, derandomize=True)
+@given(st.lists(st.integers(1, 2), min_size=1, max_size=3), st.lists(TENANTS, min_size=2, max_size=5))
+def test_pod_of_another_ensemble_is_lost_only_after_its_nomination(gpus, tenants):
+    cluster = Cluster(*(node(f"x{i}", gpus=count) for i, count in enumerate(gpus)), memory_mib=25_000)
+    for i, spec in enumerate(tenants):
+        cluster.add(f"e{i}", devices={"kinds": ["GPU"]}, rollout={"replan": "Never"}, **spec)
+        for _ in range(12):
+            before = set(cluster.pods)
+            cluster.run()
+            assert before <= cluster.pods.keys()
+            victims = [v for found in cluster.decide().values() if found.nomination for v in found.nomination.victims]
+            for victim in victims:
+                cluster.pods.pop(victim.pod, None)
+            if not victims and before == cluster.pods.keys():
+                break
+        else:
+            pytest.fail("preemption does not settle")
+        held = [d for pod in cluster.pods.values() for d in labels.parse_devices(pod["metadata"]["annotations"])]
+        assert len(held) == len(set(held))
+
+
 @pytest.mark.parametrize("forgery", ["no owner", "other namespace", "no request", "other node"])
 def test_device_annotation_of_a_foreign_pod_is_ignored(forgery):
     cluster = Cluster(node("x"), node("y", gpus=0))
@@ -162,6 +208,16 @@ def test_device_annotation_of_a_foreign_pod_is_ignored(forgery):
     cluster.bodies[-1]["spec"]["suspend"] = True
     cluster.add("next", "m")
     assert cluster.decide()["next"].plans
+
+
+@pytest.mark.parametrize("device", ['"kind": "CPU", "type": "many"', '"memoryBytes": "much"', '"memoryBytes": 1e999'])
+def test_malformed_device_annotation_does_not_hide_a_pods_gpu(device):
+    pod = gpu_pod("odd", "x", 0)
+    pod["metadata"]["labels"] = labels.build_common_labels("odd")
+    pod["metadata"]["annotations"] = {labels.DEVICES: f'[{{"node": "x", "name": "cpu0", {device}}}]'}
+    cluster = Cluster(node("x"), pod)
+    cluster.add("e")
+    assert cluster.run() == {"e": []}
 
 
 def test_claim_with_our_label_but_without_our_pod_holds_its_gpu():
