@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import zip_longest
 
 import numpy as np
 
@@ -80,7 +81,7 @@ def add_postprocessing(
     needs_samples = is_checked or any(spec.kind is OutputKind.BINARY for spec in read)
     samples = _probe(model, inputs) if needs_samples else None
     steps: list[list[_Step]] = []
-    for spec, sample in zip(read, samples or [None] * len(read), strict=True):
+    for spec, sample in zip_longest(read, samples or ()):
         declared = member.predictions or spec.predictions or predictions
         if spec.kind is not None:
             if spec.has_probabilities and sample is not None and is_checked:

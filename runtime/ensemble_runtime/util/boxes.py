@@ -21,7 +21,8 @@ def sort_boxes(boxes: Array) -> Array:
     """Return the boxes that have a score and an area, by descending score."""
     x1, y1, x2, y2, scores, _ = boxes.T
     valid = ((scores > _MIN_SCORE) & (x2 > x1) & (y2 > y1)).nonzero()[0]
-    return boxes.take(valid[np.argsort(-scores[valid], kind="stable")], axis=0)
+    ordered: Array = boxes.take(valid[np.argsort(-scores[valid], kind="stable")], axis=0)
+    return ordered
 
 
 def suppress_overlaps(boxes: Array, threshold: float) -> Array:

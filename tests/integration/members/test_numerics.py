@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from ensemble_runtime.backends.registry import get_backend
+from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.config import Datatype, ModelFormat, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
 from support.detections import assert_same_boxes
@@ -88,6 +89,19 @@ def test_dropout_stays_on_and_batch_norm_stays_off(loaded, spec, tmp_path, model
         served = loaded(path, [spec("x", 64)], [spec("y", 64)], model_format, says={"dropout": True})
         masks.append(served.predict([ONES])[0].copy())
     assert set(masks[0].ravel()) == {0, 2} and (masks[0] != masks[1]).any()
+
+
+def test_onnx_dropout_has_its_own_seed_and_is_batched(loaded, spec, tmp_path):
+    import onnxruntime
+
+    path, masks = tmp_path / "model.onnx", []
+    options = {"input_names": ["x"], "dynamic_axes": {"x": {0: "rows"}}, "training": torch.onnx.TrainingMode.TRAINING}
+    torch.onnx.export(torch.nn.Dropout(0.5), torch.ones(2, 64), path, **options, dynamo=False)
+    for _ in range(2):
+        onnxruntime.set_seed(0)
+        served = loaded(path, [spec("x", 64)], [spec("y", 64)], ModelFormat.ONNX, says={"dropout": True})
+        masks.append(served.predict([ONES])[0].copy())
+    assert (masks[0] != masks[1]).any() and not isinstance(served, FixedBatchModel)
 
 
 def test_dropout_of_training_mode_is_switched_off_and_logged(loaded, spec, tmp_path, caplog):
