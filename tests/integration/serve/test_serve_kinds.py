@@ -135,6 +135,7 @@ def test_each_head_is_combined_by_its_kind(serve, heads, folds) -> None:
     assert found["name"].tolist() == found["name@m0"].tolist() == [b""] and (found["flags"] == -1).all()
 
 
+@pytest.mark.extended
 def test_quorum_combines_the_members_that_arrived(serve, heads) -> None:
     members, own = heads
     outputs = [output for output in HEAD_OUTPUTS if output["name"] != "joined"]
@@ -159,6 +160,7 @@ def test_members_on_a_shard_are_combined_by_kind(serve, heads, tmp_path: Path) -
     check_heads(infer(serve(head), {"x": ROWS.numpy()}), own, SHARES)
 
 
+@pytest.mark.extended
 def test_cascade_uses_the_logits_that_the_output_declares(serve, heads) -> None:
     members, own = heads
     combination = {"rule": "WeightedMean", "cascade": {"sameAnswer": "Always", "stages": [["m2"]]}}
@@ -222,6 +224,7 @@ def test_mixed_binary_members_on_different_columns_equal_soft_voting(serve, tabl
     assert (found["voted"] != found["label"]).any()
 
 
+@pytest.mark.extended
 def test_binary_stacking_equals_scikit_learn(serve, table, tmp_path: Path) -> None:
     from sklearn.ensemble import StackingClassifier
     from sklearn.linear_model import LogisticRegression
@@ -293,6 +296,7 @@ def test_segmentation_of_any_size_equals_monai(serve, tmp_path: Path) -> None:
         np.testing.assert_allclose(found["split"][row], votes.entropy(), atol=1e-5)
 
 
+@pytest.mark.extended
 def test_vote_along_the_wrong_axis_is_rejected(serve, tmp_path: Path) -> None:
     path = export(torch.nn.Softmax(1), torch.zeros(2, 3, 4, 4), tmp_path / "fold.onnx", ["p"])
     config = make_config(
