@@ -103,7 +103,7 @@ def test_table_shows_gantt_chart_and_baselines(ensemblectl: Run, model: Path) ->
         (
             (*SIMULATED, "--shape", "x=16,1,8", "--objective", "memory", "--latency-ms", "0.001"),
             70,
-            "quickest schedule takes",
+            "fastest schedule takes",
         ),
     ],
 )

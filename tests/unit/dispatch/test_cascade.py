@@ -309,7 +309,7 @@ def test_drift_widens_thresholds_until_target_is_met(
         return (after.agreeing - before.agreeing) / (after.audited - before.audited)
 
     assert agreement() < 0.9 and status(cascade).widened > 0
-    assert "fewer answers than asked for" in caplog.text
+    assert "thresholds were widened" in caplog.text
     for _ in range(5):
         last = agreement()
     assert last >= 0.9 and status(cascade).widened <= 1

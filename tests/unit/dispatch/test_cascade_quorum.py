@@ -179,7 +179,7 @@ def test_fallback_without_capacity_reports_reason() -> None:
     pipeline.full = True
     outcome, _ = ask(CascadePipeline(pipeline, pipeline), np.zeros((2, COLUMNS), np.float32))
     assert not outcome.answered
-    assert outcome.missing["b"] == FAILED and "no room" in outcome.missing["c"]
+    assert outcome.missing["b"] == FAILED and "queue was full" in outcome.missing["c"]
 
 
 @pytest.mark.parametrize("away", [FAILED, LATE])

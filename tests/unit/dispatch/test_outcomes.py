@@ -22,4 +22,4 @@ def test_members_are_not_blamed_while_no_combiner_runs() -> None:
         assert late == Outcome(Verdict.TIMED_OUT, {"b": "did not answer in time"}) and outcome_error(late).status == 504
         arena.service_pids[SERVICES.index("combiner")] = 0
         refusal = outcome_error(OutcomeReader(arena).of(lease, TIMED_OUT))
-        assert (refusal.status, refusal.retry_after) == (503, 1.0) and "combination process" in refusal.message
+        assert (refusal.status, refusal.retry_after) == (503, 1.0) and "combiner" in refusal.message
