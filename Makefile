@@ -109,8 +109,8 @@ lock: $(DEV_READY) ## Pin what images, tests and demo install, with hashes (requ
 	$(LOCK) requirements/build.in -o requirements/build.lock
 	$(LOCK) pyproject.toml --extra operator -o requirements/operator.lock
 	$(LOCK) pyproject.toml --extra runtime --extra s3 --extra grpc --extra otel --extra tokenizers -o requirements/runtime-onnx.lock
-	$(LOCK) pyproject.toml requirements/full.in --extra runtime --extra s3 --extra grpc --extra otel --extra tokenizers --extra torch \
-		--override requirements/full.override -o requirements/runtime-full.lock
+	$(LOCK) pyproject.toml --extra gpu --extra s3 --extra grpc --extra otel --extra tokenizers --extra torch -o requirements/runtime-full.lock
+	$(LOCK) pyproject.toml --extra gpu-cuda12 --extra s3 --extra grpc --extra otel --extra tokenizers -o requirements/runtime-cuda12.lock
 	$(LOCK_HERE) --extra dev -o requirements/dev.lock
 	$(LOCK_HERE) --extra demo --constraint requirements/dev.lock -o requirements/demo.lock
 	$(COMPILE) --universal requirements/bench-gpu.in --constraint requirements/dev.lock -o requirements/bench-gpu.lock
@@ -180,9 +180,10 @@ bench-partition: $(DEV_READY) ## Recurrent models on two cores against one, and 
 bench-partition-gpu: $(GPU_READY) ## Recurrent models on a GPU and a core (needs a GPU; changes .venv as test-gpu does)
 	$(BIN)/python benchmarks/partition_gpu.py
 
-bench-gpu: ## Ensembles on a GPU beside its ceiling and other servers, in ten minutes (ARGS=--small: a trial)
+bench-gpu: ## Compare ensembles on a GPU with its ceiling and other servers, then the image and text workflows (ARGS=--small)
 	@$(TORCH_PYTHON) -c 'import importlib.util as u, sys; sys.exit(None if u.find_spec("torch") else "torch is missing: run make venv first")'
 	$(TORCH_PYTHON) benchmarks/gpu.py $(ARGS)
+	$(TORCH_PYTHON) benchmarks/gpu_workflows.py $(ARGS)
 
 bench-planner: $(DEV_READY) ## Gain of the planner over its baseline, over many random problems
 	$(BIN)/python benchmarks/planner_sweep.py
@@ -206,8 +207,8 @@ $(DEV_READY): pyproject.toml requirements/dev.lock | $(BIN)/python
 	@touch $@ $(DEMO_READY)
 
 # Both distributions of ONNX Runtime write into the same folder.
-$(GPU_READY): requirements/full.in $(DEV_READY)
+$(GPU_READY): $(DEV_READY)
 	@$(BIN)/python -c 'import sys; from ensemble_runtime.devices.nvidia import gpus; sys.exit(None if gpus() else "There is no NVIDIA GPU here")'
 	$(BIN)/python -m pip uninstall --yes onnxruntime onnxruntime-gpu
-	$(INSTALL) --requirement requirements/full.in
+	$(INSTALL) --no-build-isolation --editable '.[gpu]'
 	@touch $@

@@ -55,6 +55,7 @@ nav:
       - how-to/secure-the-gateway.md
       - how-to/monitor.md
       - how-to/install.md
+      - how-to/gpus.md
       - how-to/upgrade.md
       - how-to/expose.md
       - how-to/rollouts.md

@@ -1,6 +1,7 @@
 # The runtime, without kopf. Build from the root of the repository:
 #   docker build -f runtime/Dockerfile -t ensemble-runtime:onnx .                        ONNX members on CPUs
 #   docker build -f runtime/Dockerfile -t ensemble-runtime:full --build-arg VARIANT=full .   all formats, CPUs and GPUs
+#   ... --build-arg VARIANT=cuda12   the same with CUDA 12, for older drivers and GPUs
 #   ... --build-arg VARIANT=full --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cpu   all formats, CPUs alone
 ARG BASE=debian:bookworm-slim
 
@@ -8,7 +9,7 @@ FROM ${BASE} AS build
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ca-certificates python3 python3-venv
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
-# A mirror of PyPI, for whoever has no way to the Internet.
+# A mirror of PyPI, for builds without Internet access.
 ARG PIP_INDEX_URL
 WORKDIR /src
 COPY requirements requirements
@@ -40,9 +41,10 @@ RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ca-certificates python3 \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/log/*
 COPY --from=build /opt/ensembles /opt/ensembles
-# The NVIDIA container toolkit mounts the driver's libraries into the container, nothing of CUDA beyond them.
+# The NVIDIA container toolkit mounts the driver's libraries and registers them with the loader. GKE's device plugin
+# only mounts them at /usr/local/nvidia.
 ENV PATH=/opt/ensembles/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 \
-    NVIDIA_DRIVER_CAPABILITIES=compute,utility
+    NVIDIA_DRIVER_CAPABILITIES=compute,utility LD_LIBRARY_PATH=/usr/local/nvidia/lib64:/usr/local/nvidia/lib
 # A number, so that Kubernetes can see that it is not root.
 USER 65532:65532
 EXPOSE 8000

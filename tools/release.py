@@ -14,7 +14,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 NAMESPACE = "ensembles"
-IMAGES = ("operator", "runtime-onnx", "runtime-full")
+IMAGES = ("operator", "runtime-onnx", "runtime-full", "runtime-cuda12")
 """The images, by the names of their lock files."""
 PACKAGE_SOURCES = ("pyproject.toml", "README.md", "LICENSE", "operator", "runtime")
 

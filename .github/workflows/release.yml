@@ -55,6 +55,7 @@ jobs:
           - {image: ensemble-operator, suffix: "", options: --file operator/Dockerfile}
           - {image: ensemble-runtime, suffix: -onnx, options: --file runtime/Dockerfile}
           - {image: ensemble-runtime, suffix: -full, options: --file runtime/Dockerfile --build-arg VARIANT=full}
+          - {image: ensemble-runtime, suffix: -cuda12, options: --file runtime/Dockerfile --build-arg VARIANT=cuda12}
     steps:
       - uses: actions/checkout@v5
         with:

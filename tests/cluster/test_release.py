@@ -20,6 +20,7 @@ from support.testbed.binaries import CONTROL_PLANE, missing, provide
 from support.testbed.controlplane import ControlPlane
 from support.testbed.helm import Helm
 
+IMAGES = ("operator", "runtime-onnx", "runtime-full", "runtime-cuda12")
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 REGISTRY = "registry.example.com/ml"
 
@@ -52,7 +53,7 @@ def test_checksums_cover_every_artifact(dist: Path) -> None:
             f"ensemblectl-{VERSION}.tar.gz",
             f"ensembles-{VERSION}.tgz",
             "install.yaml",
-            *(f"ensemble-{image}-{VERSION}.cdx.json" for image in ("operator", "runtime-onnx", "runtime-full")),
+            *(f"ensemble-{image}-{VERSION}.cdx.json" for image in IMAGES),
         )
     }
 
@@ -91,7 +92,7 @@ def test_install_yaml_installs_into_an_empty_cluster(dist: Path, tmp_path: Path)
         assert not plane.kubectl("get", "pods", "-o", "name", "--field-selector=spec.restartPolicy=Never", "-A")
 
 
-@pytest.mark.parametrize("image", ["operator", "runtime-onnx", "runtime-full"])
+@pytest.mark.parametrize("image", IMAGES)
 def test_sbom_lists_the_locked_packages(dist: Path, image: str) -> None:
     sbom = json.loads((dist / f"ensemble-{image}-{VERSION}.cdx.json").read_text())
     locked = re.findall(r"^([\w.-]+)==(\S+)", (ROOT / "requirements" / f"{image}.lock").read_text(), re.MULTILINE)

@@ -31,26 +31,34 @@ def pins(name: str) -> dict[str, str]:
 
 
 @pytest.mark.parametrize(
-    ("lock", "extras", "replaced"),
+    ("lock", "extras"),
     [
-        ("operator", ["operator"], set()),
-        ("runtime-onnx", ["runtime", "s3", "grpc", "otel"], set()),
-        ("runtime-full", ["runtime", "s3", "grpc", "otel", "torch"], {"onnxruntime"}),  # see full.override
-        ("demo", ["demo"], set()),
-        ("dev", ["dev"], set()),
+        ("operator", ["operator"]),
+        ("runtime-onnx", ["runtime", "s3", "grpc", "otel"]),
+        ("runtime-full", ["gpu", "s3", "grpc", "otel", "torch"]),
+        ("runtime-cuda12", ["gpu-cuda12", "s3", "grpc", "otel", "torch"]),
+        ("demo", ["demo"]),
+        ("dev", ["dev"]),
     ],
 )
-def test_lock_file_satisfies_requirements(lock: str, extras: list[str], replaced: set[str]) -> None:
+def test_lock_file_satisfies_requirements(lock: str, extras: list[str]) -> None:
     found = pins(lock)
     for requirement in required(extras):
         name = canonicalize_name(requirement.name)
-        if name not in replaced:
-            assert name in found, f"{name} is not in {lock}.lock: run `make lock`"
-            assert requirement.specifier.contains(found[name]), f"{lock}.lock: run `make lock`"
+        assert name in found, f"{name} is not in {lock}.lock: run `make lock`"
+        assert requirement.specifier.contains(found[name]), f"{lock}.lock: run `make lock`"
 
 
 @pytest.mark.parametrize(
-    ("lock", "absent"), [("operator", "torch"), ("runtime-onnx", "torch"), ("runtime-full", "kopf")]
+    ("lock", "absent"),
+    [
+        ("operator", "torch"),
+        ("runtime-onnx", "torch"),
+        ("runtime-full", "kopf"),
+        ("runtime-full", "onnxruntime"),
+        ("runtime-cuda12", "onnxruntime"),
+        ("runtime-cuda12", "nvidia-cudnn-cu13"),
+    ],
 )
 def test_lock_files_exclude_unneeded_packages(lock: str, absent: str) -> None:
     assert absent not in pins(lock)

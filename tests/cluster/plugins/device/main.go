@@ -1,4 +1,5 @@
 // A device plugin that offers GPUs as nvidia.com/gpu and mounts a stub of NVML that sees only those a container got.
+// Like GKE's plugin, it sets no LD_LIBRARY_PATH, so the image must.
 //
 // A GPU whose UUID stands in the file of -unhealthy (one a line) is reported as unhealthy until it stands there no more.
 package main
@@ -121,7 +122,6 @@ func (p *plugin) Allocate(_ context.Context, request *api.AllocateRequest) (*api
 			Envs: map[string]string{
 				"NVIDIA_VISIBLE_DEVICES": strings.Join(uuids, ","),
 				"STUB_NVML_UUIDS":        strings.Join(uuids, ","),
-				"LD_LIBRARY_PATH":        library,
 			},
 			Mounts: []*api.Mount{{ContainerPath: library, HostPath: p.stub, ReadOnly: true}},
 		})

@@ -124,7 +124,7 @@ func (p *plugin) prepare(claim *resourceapi.ResourceClaim) kubeletplugin.Prepare
 	}
 	visible := strings.Join(uuids, ",")
 	edits := map[string]any{
-		"env":    []string{"NVIDIA_VISIBLE_DEVICES=" + visible, "STUB_NVML_UUIDS=" + visible, "LD_LIBRARY_PATH=" + library},
+		"env":    []string{"NVIDIA_VISIBLE_DEVICES=" + visible, "STUB_NVML_UUIDS=" + visible},
 		"mounts": []any{map[string]any{"hostPath": p.stub, "containerPath": library, "options": []string{"ro", "bind"}}},
 	}
 	specification, err := json.Marshal(map[string]any{
