@@ -9,6 +9,7 @@ import resource
 import sys
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import asdict
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, TypeVar
@@ -17,6 +18,7 @@ from pydantic import ValidationError
 
 from ensemble_runtime.config import Member, RuntimeConfig, Schema
 from ensemble_runtime.config.base import format_path
+from ensemble_runtime.config.gpu_support import FRAMEWORKS
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelEvictedError, ModelNotCachedError
 from ensemble_runtime.util import termination_message as report
 from ensemble_runtime.util.logs import log_to_stderr
@@ -103,7 +105,20 @@ def _build_parser() -> argparse.ArgumentParser:
     evaluate.add_argument("document", metavar="REQUEST.json", type=Path)
     evaluate.set_defaults(command=_evaluate)
 
-    for command in (serve, fetch, describe, profile, check, lengths, interference, partition):
+    doctor = commands.add_parser("doctor", help="check this machine; prints one JSON record per check")
+    doctor.add_argument("--shared-bytes", type=int, default=0, metavar="N", help="the shared memory that is needed")
+    doctor.set_defaults(command=_doctor)
+
+    probe = commands.add_parser("probe", help="check that a framework can compute on a GPU; prints one JSON record")
+    probe.add_argument("framework", choices=FRAMEWORKS)
+    probe.add_argument("uuid", metavar="UUID")
+    probe.set_defaults(command=_probe)
+
+    engines = commands.add_parser("engines", help="compare each engine with the reference model; prints JSON records")
+    engines.add_argument("document", metavar="REQUEST.json", type=Path)
+    engines.set_defaults(command=_engines)
+
+    for command in (serve, fetch, describe, profile, check, engines, lengths, interference, partition):
         command.add_argument("--cache", type=Path, default=default_cache(), help="folder for fetched models")
     for command in (fetch, profile, partition):
         command.add_argument(
@@ -302,6 +317,30 @@ def _evaluate(options: argparse.Namespace) -> int:
     from ensemble_runtime.evaluation.evaluator import EvaluationRequest, evaluate
 
     _emit(evaluate(_read_document(options.document, EvaluationRequest)))
+    return 0
+
+
+def _doctor(options: argparse.Namespace) -> int:
+    from ensemble_runtime.tools.doctor import check_machine
+
+    for finding in check_machine(options.shared_bytes):
+        _emit(asdict(finding))
+    return 0
+
+
+def _probe(options: argparse.Namespace) -> int:
+    from ensemble_runtime.tools.doctor import probe_gpu
+
+    _emit(asdict(probe_gpu(options.framework, options.uuid)))
+    return 0
+
+
+def _engines(options: argparse.Namespace) -> int:
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
+    from ensemble_runtime.profiling.engine_check import EngineCheckRequest, check_engines
+
+    for record in check_engines(_read_document(options.document, EngineCheckRequest), options.cache):
+        _emit(record)
     return 0
 
 

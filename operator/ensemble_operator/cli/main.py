@@ -51,6 +51,7 @@ app = typer.Typer(
         "Serve an ensemble of models from one manifest.\n\n"
         "`ensemblectl init FILES...` generates the manifest, `ensemblectl plan FILE` shows the placement of members, "
         "and `ensemblectl up FILE` serves it. `predict` and `bench` send requests, and `evaluate` scores the members. "
+        "`doctor` checks this machine. "
         "`status`, `inventory`, `explain` and `restart` work on a Kubernetes cluster. Results go to stdout, and "
         "messages to stderr.\n\n"
         "Exit codes: 0 success, 2 usage error, 65 invalid manifest or data, 66 model unavailable, 67 digest mismatch, "
@@ -339,6 +340,28 @@ def profile(
     from ensemble_operator.cli.commands.profile import show_profiles
 
     show_profiles(file, profiles or [], refresh=refresh, pairs=pairs, output=output)
+
+
+@app.command()
+def doctor(
+    file: Annotated[
+        Path | None, typer.Argument(metavar="[MANIFEST]", help="Also compare its engines with the reference models.")
+    ] = None,
+    output: OutputOption = OutputFormat.TABLE,
+) -> None:
+    """Check this machine's platform, GPU driver, libraries and shared memory.
+
+    Prints a remedy for each problem, and exits with 1 if it found an error. Attach the output to a bug report.
+
+    [bold]Examples[/]
+
+        ensemblectl doctor
+
+        ensemblectl doctor ensemble.yaml
+    """
+    from ensemble_operator.cli.commands.doctor import run_doctor
+
+    raise typer.Exit(run_doctor(file, output))
 
 
 @app.command()

@@ -19,6 +19,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from ensemble_runtime.config import Device, DeviceKind, RuntimeConfig, core_count
+from ensemble_runtime.config.gpu_support import explain_unsupported_system
 from ensemble_runtime.devices import resources
 from ensemble_runtime.errors import DeviceUnavailableError
 
@@ -51,13 +52,14 @@ def discover(
             rest.
 
     Raises:
-        DeviceUnavailableError: The NVIDIA driver is installed but not working.
+        DeviceUnavailableError: The NVIDIA driver is installed but not working, or the system is not Linux.
     """
+    _require_linux()
     if cores_per_device is not None and cores_per_device < 1:
         raise DeviceUnavailableError(f"cores per device: {cores_per_device}, expected at least 1")
     available = resources.available_memory()
     main = available - min(cpu_reserve_bytes, available // 4)
-    found = _discover_gpus()
+    found = _available_gpus()
     integrated = sum(gpu.integrated for gpu in found)
     integrated_share = main // 2 // max(1, integrated)
     memory = [integrated_share if gpu.integrated else gpu.free_bytes - gpu_reserve_bytes for gpu in found]
@@ -73,12 +75,9 @@ def discover(
     return (*gpus, *_cpu_devices(cores_per_device, main - integrated * integrated_share))
 
 
-def _discover_gpus() -> tuple[Gpu, ...]:
-    try:
-        from ensemble_runtime.devices import nvidia  # NVML bindings are optional
-    except ImportError:
-        return ()
-    return nvidia.available_gpus()
+def _require_linux() -> None:
+    if unsupported := explain_unsupported_system():
+        raise DeviceUnavailableError(unsupported)
 
 
 def _cpu_devices(size: int | None, memory: int) -> list[Device]:
@@ -117,6 +116,7 @@ def resolve_slots(devices: Sequence[Device], needs: Mapping[str, int] = MappingP
     Raises:
         DeviceUnavailableError: There are too few devices, they have too little memory, or a planned GPU is not visible.
     """
+    _require_linux()
     filled = {d.name: d for d in (*_assign_gpus(devices, needs), *_assign_cores(devices))}
     return tuple(filled.get(device.name, device) for device in devices)
 

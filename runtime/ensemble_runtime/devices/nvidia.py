@@ -6,14 +6,15 @@ import logging
 import os
 import re
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import pynvml
 
 from ensemble_runtime.config.base import device_type
+from ensemble_runtime.config.gpu_support import GpuPlatform
 from ensemble_runtime.devices import resources
 from ensemble_runtime.errors import DeviceUnavailableError
 
@@ -88,6 +89,15 @@ class Gpu:
     """Whether the compute mode allows only one process."""
     taken: bool = False
     """Whether the GPU is exclusive and already has a process."""
+    driver: str = ""
+    """The driver's version, e.g. 580.82.07, if NVML reports it."""
+    capability: str = ""
+    """The compute capability, e.g. 8.6, if NVML reports it."""
+
+    @property
+    def platform(self) -> GpuPlatform:
+        """The properties that decide which CUDA build runs on it."""
+        return GpuPlatform.parse(self.driver, self.capability)
 
 
 def gpus() -> tuple[Gpu, ...]:
@@ -141,9 +151,17 @@ def find_gpu(uuid: str) -> Gpu:
 
 
 def format_gpus(found: Sequence[Gpu]) -> str:
-    """Format GPUs for an error message. If there are none, include ``CUDA_VISIBLE_DEVICES`` as a likely cause."""
+    """Format GPUs for an error message. If there are none, include the likely cause."""
     if found:
         return ", ".join(f"{gpu.uuid} ({gpu.product})" for gpu in found)
+    try:
+        pynvml.nvmlInit()
+        pynvml.nvmlShutdown()
+    except pynvml.NVMLError_LibraryNotFound:
+        path = os.environ.get("LD_LIBRARY_PATH", "")
+        return f"no GPU (the NVIDIA driver's libnvidia-ml.so.1 was not found; LD_LIBRARY_PATH is '{path}')"
+    except pynvml.NVMLError as error:
+        return f"no GPU (NVML: {error})"
     wanted = os.environ.get(VISIBLE_DEVICES)
     return "no GPU" if wanted is None else f"no GPU ({VISIBLE_DEVICES} is '{wanted}')"
 
@@ -190,7 +208,8 @@ def _query_gpu(index: int) -> _PhysicalGpu | None:
         parts = [handle] if instances is None else instances
         uuids = [_decode(pynvml.nvmlDeviceGetUUID(part)) for part in (handle, *(instances or ()))]
         exclusive = mode in _EXCLUSIVE_MODES and not _MPS_CONTROL.exists()
-        return _PhysicalGpu(bus, tuple(uuids), tuple(_query_device(part, bus, exclusive=exclusive) for part in parts))
+        devices = (_with_versions(_query_device(part, bus, exclusive=exclusive), handle) for part in parts)
+        return _PhysicalGpu(bus, tuple(uuids), tuple(devices))
     except _DRIVER_ERRORS:
         raise
     except pynvml.NVMLError as error:  # a GPU that fell off the bus must not hide the others
@@ -246,6 +265,13 @@ def _query_device(part: Any, bus: str, *, exclusive: bool) -> Gpu:
         exclusive=exclusive,
         taken=exclusive and bool(pynvml.nvmlDeviceGetComputeRunningProcesses(part)),
     )
+
+
+def _with_versions(gpu: Gpu, handle: Any) -> Gpu:
+    with suppress(pynvml.NVMLError):  # they serve only diagnostics
+        gpu = replace(gpu, driver=_decode(pynvml.nvmlSystemGetDriverVersion()))
+        gpu = replace(gpu, capability="{}.{}".format(*pynvml.nvmlDeviceGetCudaComputeCapability(handle)))
+    return gpu
 
 
 def _free_bytes(part: Any) -> int | None:

@@ -24,6 +24,16 @@ def build_nvml(folder: Path) -> Path:
     return _build(folder / "libnvidia-ml.so.1", str(HERE / "stub_nvml.c"))
 
 
+def build_provider(folder: Path) -> Path:
+    """Build the additional stubs that ONNX Runtime's real CUDA provider needs. It opens cuDNN by name."""
+    return _build(folder / "libcudnn.so.9", str(HERE / "stub_provider.c"))
+
+
+def build_empty(library: Path) -> Path:
+    """Build a library without functions, which only satisfies the loader."""
+    return _build(library, "-x", "c", os.devnull)
+
+
 def environment(folder: Path) -> dict[str, str]:
     """Return the variables that give any program and its children one stub GPU; see `sitecustomize.py`."""
     cuda, _ = build_cuda(folder), build_nvml(folder)

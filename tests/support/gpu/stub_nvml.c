@@ -6,6 +6,8 @@
    STUB_NVML_MIB    total/free: the memory of every GPU
    STUB_NVML_MODE   the compute mode of the first GPU
    STUB_NVML_USED   1: a process computes on the first GPU
+   STUB_NVML_DRIVER the driver's version (default 580.82.07)
+   STUB_NVML_SM     the compute capability of every GPU (default 9.0)
    STUB_NVML_UUIDS  instead of the three: GPUs with these UUIDs, separated by commas, all of the first one's kind and
                     with nothing on them but what a driver keeps for itself; a container of the tests' device plugin
                     sees those that it got
@@ -146,6 +148,16 @@ int nvmlDeviceGetComputeRunningProcesses(struct device *device, unsigned *count,
 }
 int nvmlDeviceGetNvLinkRemoteDeviceType(void) { return NOT_SUPPORTED; }
 int nvmlDeviceGetNvLinkRemotePciInfo_v2(void) { return NOT_SUPPORTED; }
+int nvmlSystemGetDriverVersion(char *text, unsigned size) {
+    const char *stated = getenv("STUB_NVML_DRIVER");
+    snprintf(text, size, "%s", stated ? stated : "580.82.07");
+    return SUCCESS;
+}
+int nvmlDeviceGetCudaComputeCapability(struct device *device, int *major, int *minor) {
+    (void)device;
+    const char *stated = getenv("STUB_NVML_SM");
+    return sscanf(stated ? stated : "9.0", "%d.%d", major, minor) == 2 ? SUCCESS : NOT_SUPPORTED;
+}
 int nvmlSystemGetCudaDriverVersion_v2(int *version) { *version = 13000; return SUCCESS; }
 int nvmlDeviceGetMemoryInfo_v2(struct device *device, struct memory_v2 *memory) {
     MAY_FAIL();

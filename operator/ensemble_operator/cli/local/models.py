@@ -18,15 +18,16 @@ from urllib.parse import unquote
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
 from ensemble_operator.cli.output import format_names, note, progress
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 from ensemble_operator.manifests.replica import STACKING
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
 from ensemble_operator.profiles.store import get_default_root, replace_file
 from ensemble_runtime.config import DeviceKind, Member, Rule, Schema, TensorSpec
 from ensemble_runtime.config.base import format_path
+from ensemble_runtime.config.gpu_support import FRAMEWORKS, list_frameworks
 from ensemble_runtime.config.outputs import find_warnings
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 
 if TYPE_CHECKING:
     from ensemble_operator.planner.plan import Plan
@@ -77,6 +78,49 @@ def warn_about_spec(spec: EnsembleSpec) -> None:
 @cache
 def _warn_once(message: str) -> None:
     note(f"warning: {message}")
+
+
+def restrict_to_working_gpus(spec: EnsembleSpec, devices: Sequence[Device]) -> tuple[EnsembleSpec, tuple[Device, ...]]:
+    """Keep members off the GPUs that the installed libraries cannot use, with a warning.
+
+    Returns:
+        The spec, in which a member that can use no GPU is limited to CPUs, and the remaining devices.
+
+    Raises:
+        DeviceUnavailableError: The manifest requires a GPU for such a member.
+    """
+    kinds = spec.devices.effective_kinds
+    gpus = {device.type: device for device in devices if device.kind is DeviceKind.GPU and device.kind in kinds}
+    probe, members, skipped = cache(_explain_unusable_gpu), list(spec.members), set[str]()
+    moved: dict[str, list[str]] = {}
+    for i, member in enumerate(members):
+        frameworks = sorted(list_frameworks([member])) if DeviceKind.GPU in member.device_kinds else ()
+        causes = {kind: cause for kind, gpu in gpus.items() for name in frameworks if (cause := probe(name, gpu.uuid))}
+        if len(causes) < len(gpus):
+            skipped |= causes.keys()
+            for kind, cause in causes.items():
+                _warn_once(f"skipping the {kind} GPUs: {cause}")
+        elif causes:
+            cause = next(iter(causes.values()))
+            if DeviceKind.CPU not in kinds or DeviceKind.CPU not in member.device_kinds:
+                raise DeviceUnavailableError(f"member '{member.name}' requires a GPU, but {cause}")
+            members[i] = member.model_copy(update={"device_kinds": (DeviceKind.CPU,)})
+            moved.setdefault(cause, []).append(member.name)
+    for cause, names in moved.items():
+        _warn_once(f"running {format_names(names)} on the CPU (set `devices.kinds: [CPU]` to keep it so): {cause}")
+    if not any(DeviceKind.GPU in member.device_kinds for member in members):
+        skipped |= gpus.keys()
+    usable = tuple(device for device in devices if device.type not in skipped)
+    return spec.model_copy(update={"members": tuple(members)}) if moved else spec, usable
+
+
+def _explain_unusable_gpu(framework: str, uuid: str) -> str | None:
+    """Return the cause and the remedy if a framework cannot compute on a GPU."""
+    try:
+        (record,) = run_runtime_command("probe", framework, uuid)
+    except RuntimeCommandError as error:
+        return f"{FRAMEWORKS[framework]} fails on the GPU: {error}; run `ensemblectl doctor`"
+    return None if record["status"] == "ok" else "{check} fails: {detail}; {remedy}".format(**record)
 
 
 def members_to_load(ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan) -> list[Member]:

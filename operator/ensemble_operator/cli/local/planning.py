@@ -20,6 +20,7 @@ from ensemble_operator.cli.local.models import (
     dump_config,
     fetch_digests,
     fetch_missing,
+    restrict_to_working_gpus,
     warn_about_spec,
 )
 from ensemble_operator.cli.manifest_file import read_manifest, read_profiles
@@ -240,8 +241,9 @@ def prepare_planning(
     row_bytes = spec.row_bytes
     documents = (*manifest.profiles, *(p for path in profile_files for p in read_profiles(path)))
     stated = parse_model_profiles(document for document in documents if document.spec.row_bytes in (None, row_bytes))
-    devices = select_usable_devices(spec, _list_devices(manifest))
-    spec, digests = _resolve_digests(spec)
+    spec, devices = restrict_to_working_gpus(spec, _list_devices(manifest))
+    devices = select_usable_devices(spec, devices)
+    spec, digests = resolve_digests(spec)
     physical = [device for device in devices if device.kind in _PHYSICAL_KINDS]
     spec = apply_length_limits(spec, digests, physical)
     store = _profile_store(spec)
@@ -282,7 +284,7 @@ def _list_devices(manifest: Manifest) -> tuple[Device, ...]:
     return (*local, *build_simulated_devices(choice.simulated))
 
 
-def _resolve_digests(spec: EnsembleSpec) -> tuple[EnsembleSpec, dict[str, str]]:
+def resolve_digests(spec: EnsembleSpec) -> tuple[EnsembleSpec, dict[str, str]]:
     """Return the spec and each member's profile digest, fetching unpinned models to hash them.
 
     If the profile digest covers more than the file, the file's own digest is pinned in the spec, because it cannot be

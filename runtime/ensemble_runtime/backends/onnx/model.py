@@ -6,8 +6,10 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import logging
 import secrets
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -43,12 +45,15 @@ from ensemble_runtime.backends.onnx.batch_axis import (
 from ensemble_runtime.backends.onnx.session import create_cpu_session, retry_with_extensions
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
+from ensemble_runtime.config.gpu_support import GpuPlatform, format_install_command
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemble_runtime.storage.external_data import attach_external_data
 
 logger = logging.getLogger(__name__)
 
+_CUDA_LIBRARIES = ("libcuda.so.1", "libcudart.so.{}", "libcublas.so.{}", "libcurand.so.10", "libcudnn.so.9")
+_INSTALL_REMEDY = f"{format_install_command(GpuPlatform(), 'onnx')}, or run `ensemblectl doctor`"
 _MAPS = "seq(map("
 _NUMPY_TYPES = {
     "tensor(bool)": "bool",
@@ -265,9 +270,9 @@ def execution_providers(
     if device.kind is not DeviceKind.GPU:
         return ["CPUExecutionProvider"]
     if "CUDAExecutionProvider" not in onnxruntime.get_available_providers():
-        raise DeviceUnavailableError(f"{device.name}: this ONNX Runtime has no CUDA; install onnxruntime-gpu instead")
-    # CUDA and cuDNN may be installed as Python packages, outside the dynamic loader's search path.
-    onnxruntime.preload_dlls()
+        raise DeviceUnavailableError(f"{device.name}: this ONNX Runtime has no CUDA; {_INSTALL_REMEDY}")
+    if missing := _load_cuda_libraries():
+        raise DeviceUnavailableError(f"{device.name}: ONNX Runtime cannot load {', '.join(missing)}; {_INSTALL_REMEDY}")
     # Suppress a harmless per-session warning that the CUDA plugin is missing.
     onnxruntime.set_default_logger_severity(3)
     cuda = {
@@ -283,6 +288,20 @@ def execution_providers(
     if graphs:
         cuda["enable_cuda_graph"] = 1
     return [("CUDAExecutionProvider", cuda), "CPUExecutionProvider"]
+
+
+def _load_cuda_libraries() -> list[str]:
+    """Load the libraries that the CUDA provider needs, and return the missing ones, which it would only log."""
+    # CUDA and cuDNN may be installed as Python packages, outside the dynamic loader's search path.
+    with contextlib.redirect_stdout(sys.stderr):  # it prints its failures
+        onnxruntime.preload_dlls()
+    major, missing = getattr(onnxruntime, "cuda_version", "").partition(".")[0], []
+    for name in _CUDA_LIBRARIES if major else ():
+        try:
+            ctypes.CDLL(name.format(major))
+        except OSError:
+            missing.append(name.format(major))
+    return missing
 
 
 def create_session(
