@@ -1747,6 +1747,20 @@ spec:
                             description: Its maximum batch size on this device.
                             minimum: 1
                             type: integer
+                          engines:
+                            description: Engines in use, or `reference`, once the pod has reported them.
+                            maxItems: 16
+                            type: array
+                            items:
+                              maxLength: 1024
+                              type: string
+                          demotedEngines:
+                            description: Engines that were disabled because they failed or were wrong.
+                            maxItems: 16
+                            type: array
+                            items:
+                              maxLength: 1024
+                              type: string
                         required:
                         - member
                         - batchSize

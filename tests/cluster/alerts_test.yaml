@@ -76,3 +76,17 @@ tests:
               summary: Ensemble a/half has fewer ready replicas than desired.
               description: Its Degraded and Planned conditions give the reason.
       - {eval_time: 55m, alertname: EnsembleOperatorStuck, exp_alerts: []}
+  # One of two replicas demotes an engine after five minutes.
+  - interval: 1m
+    input_series:
+      - {series: 'ensemble_cell_engine{namespace="a", ensemble="e", pod="x", member="m", engine="onnx.stream.cuda-graph"}', values: "1x10"}
+      - {series: 'ensemble_cell_engine_demoted{namespace="a", ensemble="e", pod="y", member="m", engine="onnx.stream.cuda-graph"}', values: "_x5 1x5"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: EnsembleEngineDemoted, exp_alerts: []}
+      - eval_time: 6m
+        alertname: EnsembleEngineDemoted
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, ensemble: e, member: m, engine: onnx.stream.cuda-graph}
+            exp_annotations:
+              summary: Engine onnx.stream.cuda-graph of member m in a/e was demoted.
+              description: It failed or returned wrong results, so a slower engine or the reference model serves. Check the pod's log.

@@ -61,6 +61,13 @@ groups:
         annotations:
           summary: Member {{ $labels.member }} of {{ $labels.namespace }}/{{ $labels.ensemble }} keeps crashing.
           description: Its workers were restarted {{ $value | humanize }} times in 15 minutes. Check the pod's log.
+      - alert: EnsembleEngineDemoted
+        expr: max by (namespace, ensemble, member, engine) (ensemble_cell_engine_demoted) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Engine {{ $labels.engine }} of member {{ $labels.member }} in {{ $labels.namespace }}/{{ $labels.ensemble }} was demoted.
+          description: It failed or returned wrong results, so a slower engine or the reference model serves. Check the pod's log.
   - name: ensemble-operator
     rules:
       - alert: EnsembleOperatorAbsent

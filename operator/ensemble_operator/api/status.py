@@ -12,6 +12,7 @@ from ensemble_runtime.config import MAX_MEMBERS, Name, Schema
 
 Text = Annotated[str, StringConstraints(max_length=1024)]
 LongText = Annotated[str, StringConstraints(max_length=32768)]
+MAX_ENGINES = 16
 
 
 class ConditionType(StrEnum):
@@ -56,6 +57,12 @@ class PlacedMember(Schema):
 
     member: Name = Field(description="Name of the member.")
     batch_size: int = Field(ge=1, description="Its maximum batch size on this device.")
+    engines: tuple[Text, ...] | None = Field(
+        None, max_length=MAX_ENGINES, description="Engines in use, or `reference`, once the pod has reported them."
+    )
+    demoted_engines: tuple[Text, ...] | None = Field(
+        None, max_length=MAX_ENGINES, description="Engines that were disabled because they failed or were wrong."
+    )
 
 
 class MatrixRow(Schema):

@@ -160,7 +160,21 @@ class ArrayPipeline:
     def health(self) -> Health:
         self.health_calls += 1
         cells = tuple(
-            CellStatus(c.device, c.member, c.batch_size, "Ready", os.getpid(), 0, 5, 7, 0.25, 0, "core 0")
+            CellStatus(
+                c.device,
+                c.member,
+                c.batch_size,
+                "Ready",
+                os.getpid(),
+                0,
+                5,
+                7,
+                0.25,
+                0,
+                "core 0",
+                ("reference",),
+                ("onnx.cpu.x",),
+            )
             for c in self.config.cells
         )
         waiting = {member.name: 0 for member in self.config.members}

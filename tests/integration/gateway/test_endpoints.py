@@ -189,6 +189,7 @@ def test_statistics_count_both_lanes(served: Any) -> None:
         4,
         2,
     )
+    assert (stats["cells"][0]["engines"], stats["cells"][0]["demoted_engines"]) == (["reference"], ["onnx.cpu.x"])
     durations = stats["inference_stats"]
     assert durations["success"]["count"] == durations["compute_infer"]["count"] == 2
     assert durations["fail"]["count"] == 2

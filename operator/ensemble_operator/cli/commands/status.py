@@ -112,4 +112,9 @@ def _matrix_rows(status: Mapping[str, Any]) -> list[list[str]]:
 
 
 def _format_cells(row: Mapping[str, Any]) -> str:
-    return ", ".join(f"{cell['member']} (batch {cell['batchSize']})" for cell in row.get("cells") or ())
+    return ", ".join(f"{cell['member']} ({', '.join(_describe_cell(cell))})" for cell in row.get("cells") or ())
+
+
+def _describe_cell(cell: Mapping[str, Any]) -> list[str]:
+    demoted = [f"demoted {name}" for name in cell.get("demotedEngines") or ()]
+    return [f"batch {cell['batchSize']}", *(cell.get("engines") or ()), *demoted]

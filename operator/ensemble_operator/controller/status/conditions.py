@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.status import ConditionType
@@ -48,6 +48,7 @@ _DRIFT_MESSAGE = (
     "members run; find new thresholds on recent data with `ensemblectl evaluate --write`"
 )
 _DIGITS = 4
+T = TypeVar("T")
 _MAX_MATRIX_ROWS = 4096  # the CRD's limit; exceeding it would invalidate the whole status
 _ROLLBACK_MESSAGE = "the previous revision keeps serving until the spec changes"
 
@@ -142,6 +143,8 @@ class RuntimeStats:
     """The fraction of rows that reaches each cascade stage. Empty until enough rows were counted."""
     drifted: bool = False
     """Whether a cascade's thresholds no longer achieve the required agreement."""
+    engines: Mapping[tuple[str, str], Mapping[str, list[str]]] = field(default_factory=dict)
+    """The engine fields of `PlacedMember`, by pod and ``MEMBER@DEVICE``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -470,6 +473,9 @@ def _cells(pod: ManagedPod) -> tuple[labels.Cell, ...]:
 
 def _matrix(view: StatusInput) -> list[dict[str, Any]]:
     rows: dict[tuple[int, str, str], dict[str, Any]] = {}
+    pods_by_place: dict[tuple[str | None, str], list[str]] = {}
+    for name, pod in view.existing.pods.items():
+        pods_by_place.setdefault((pod.labels.get(labels.COPY), pod.node), []).append(name)
     for replica, plan in sorted(view.decision.plans.items()):
         for device, member, batch in plan.cells:
             fresh = {
@@ -480,15 +486,16 @@ def _matrix(view: StatusInput) -> list[dict[str, Any]]:
                 "cells": [],
             }
             row = rows.setdefault((replica, device.node, device.name), fresh)
-            uuid = device.uuid or _find_uuid(view, replica, device.node, device.name)
+            pods = pods_by_place.get((str(replica), device.node), ())
+            uuid = device.uuid or _find_observed(view.observed.uuids, pods, device.name)
             row |= {"uuid": uuid} if uuid else {}
-            row["cells"].append({"member": member, "batchSize": batch})
+            engines = _find_observed(view.observed.engines, pods, f"{member}@{device.name}")
+            row["cells"].append({"member": member, "batchSize": batch, **(engines or {})})
     return [rows[key] for key in sorted(rows)][:_MAX_MATRIX_ROWS]
 
 
-def _find_uuid(view: StatusInput, replica: int, node: str, device: str) -> str | None:
-    pods = (n for n, p in view.existing.pods.items() if p.labels.get(labels.COPY) == str(replica) and p.node == node)
-    return next((u for pod in pods if (u := view.observed.uuids.get((pod, device)))), None)
+def _find_observed(observed: Mapping[tuple[str, str], T], pods: Iterable[str], name: str) -> T | None:
+    return next((value for pod in pods if (value := observed.get((pod, name)))), None)
 
 
 def _last_failure(pods: Mapping[str, ManagedPod]) -> dict[str, Any] | None:

@@ -1,4 +1,4 @@
-"""Polls serving pods for GPU UUIDs, throughput and cascade statistics.
+"""Polls serving pods for GPU UUIDs, engines, throughput and cascade statistics.
 
 Stage ratios feed into planning, and the rest only into the status. Nothing waits for a poll. Unreachable pods, e.g.
 behind a NetworkPolicy, are polled with exponential backoff.
@@ -11,11 +11,12 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import aiohttp
 
+from ensemble_operator.api.status import MAX_ENGINES
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import StageRatios, have_ratios_drifted
 from ensemble_operator.controller.kube.cache import ObjectCache
@@ -34,6 +35,7 @@ _TIMEOUT_SECONDS = 2.0
 _MAX_CONCURRENT = 8
 _INITIAL_BACKOFF, _MAX_BACKOFF = 60.0, 3600.0
 _RATE_DIGITS = 2
+_MAX_NAME_LENGTH = 128
 logger = logging.getLogger(__name__)
 
 
@@ -97,6 +99,8 @@ class PodSample:
     """Rows per second since the previous sample."""
     drifted: bool = False
     """Whether the pod has widened its cascade's thresholds."""
+    engines: dict[str, dict[str, list[str]]] = field(default_factory=dict)
+    """The engine fields of the status, by ``MEMBER@DEVICE``."""
 
 
 class PodObserver:
@@ -169,7 +173,9 @@ class PodObserver:
                 uuids = before.uuids
             head = pod.labels.get(labels.ROLE) == labels.HEAD
             model = pod.labels.get(labels.ENSEMBLE, "")
-            stats = await _get_json(session, f"{root}/models/{model}/stats") if head else {"model_stats": []}
+            stats = await _get_json(session, f"{root}/models/{model}/stats")
+            engines = {cell["name"]: _read_engines(cell) for x in stats["model_stats"] for cell in x.get("cells", ())}
+            stats = stats if head else {"model_stats": []}  # a shard's rows are also its head's
             rows = float(sum(entry["inference_count"] for entry in stats["model_stats"]))
             stages = [int(one["inference_count"]) for entry in stats["model_stats"] for one in entry.get("stages", ())]
             drifted = any((entry.get("cascade") or {}).get("widened") for entry in stats["model_stats"])
@@ -186,7 +192,7 @@ class PodObserver:
         moment = time.monotonic()
         grown = before is not None and head and moment > before.moment and rows >= before.rows
         rate = (rows - before.rows) / (moment - before.moment) if before is not None and grown else None
-        self._samples[pod.uid] = PodSample(name, uuids, rows, moment, rate, drifted)
+        self._samples[pod.uid] = PodSample(name, uuids, rows, moment, rate, drifted, engines)
 
 
 def aggregate_samples(samples: Iterable[tuple[ManagedPod, PodSample]]) -> RuntimeStats:
@@ -195,7 +201,14 @@ def aggregate_samples(samples: Iterable[tuple[ManagedPod, PodSample]]) -> Runtim
     uuids = {(sample.pod, slot): uuid for _, sample in found for slot, uuid in sample.uuids.items()}
     rates = [sample.rate for _, sample in found if sample.rate is not None]
     rate = float(f"{sum(rates):.{_RATE_DIGITS}g}") if rates else None
-    return RuntimeStats(uuids, rate, drifted=any(sample.drifted for _, sample in found))
+    engines = {(sample.pod, cell): names for _, sample in found for cell, names in sample.engines.items() if names}
+    return RuntimeStats(uuids, rate, drifted=any(sample.drifted for _, sample in found), engines=engines)
+
+
+def _read_engines(cell: dict[str, Any]) -> dict[str, list[str]]:
+    """Return a cell's engines within the limits of the status. Earlier runtimes report none."""
+    fields = {"engines": cell.get("engines"), "demotedEngines": cell.get("demoted_engines")}
+    return {key: [str(name)[:_MAX_NAME_LENGTH] for name in x[:MAX_ENGINES]] for key, x in fields.items() if x}
 
 
 def _is_serving(pod: ManagedPod) -> bool:

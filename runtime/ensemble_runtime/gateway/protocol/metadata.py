@@ -152,6 +152,8 @@ def model_statistics(config: RuntimeConfig, counters: RequestCounters, health: H
                 "execution_count": cell.batches,
                 "errors": cell.errors,
                 "restarts": cell.restarts,
+                "engines": list(cell.engines),
+                "demoted_engines": list(cell.demoted_engines),
                 "compute_infer": _duration(cell.batches, round(cell.busy_seconds * 1e9)),
             }
             for cell in health.cells

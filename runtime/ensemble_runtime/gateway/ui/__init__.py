@@ -80,7 +80,18 @@ def build_status(service: InferenceService, health: Health) -> dict[str, Any]:
         "missing": {member: count for member, count in counters.missing.items() if count},
         "queues": {member: rows for member, rows in health.queue_rows.items() if rows},
         "cells": [
-            [c.device, c.member, c.batch_size, c.state, c.rows, round(c.busy_seconds, 3), c.errors, c.restarts]
+            [
+                c.device,
+                c.member,
+                c.batch_size,
+                c.state,
+                c.rows,
+                round(c.busy_seconds, 3),
+                c.errors,
+                c.restarts,
+                c.engines,
+                c.demoted_engines,
+            ]
             for c in health.cells
         ],
         "troubles": [

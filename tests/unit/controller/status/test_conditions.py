@@ -1,9 +1,12 @@
 import json
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from ensemble_operator.api.status import EnsembleStatus
+from ensemble_operator.cli.commands.status import show_status
+from ensemble_operator.cli.output import OutputFormat
 from ensemble_operator.controller.decision import Decision, DeviceSupply, MissingProfile, Rollback
 from ensemble_operator.controller.kube.records import ContainerExit, EnsembleRecord, ManagedPod
 from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects
@@ -141,6 +144,18 @@ def test_gpu_uuid_and_observed_rate_are_reported():
     written = compute_status(view(observed=RuntimeStats({(name, "gpu0"): "GPU-7"}, 512.0)), {}, NOW)
 
     assert written["matrix"][0]["uuid"] == "GPU-7" and written["observedRate"] == 512.0
+
+
+def test_engines_are_reported_and_shown(capsys):
+    (name,) = pods()
+    engines = {"engines": ["reference"], "demotedEngines": ["onnx.stream.eager"]}
+    written = compute_status(view(observed=RuntimeStats(engines={(name, "a@gpu0"): engines})), {}, NOW)
+
+    assert written["matrix"][0]["cells"] == [{"member": "a", "batchSize": 8, **engines}]
+    EnsembleStatus.model_validate(written)
+    body = {"metadata": {"namespace": "n", "name": "e"}, "spec": {}, "status": written}
+    show_status(SimpleNamespace(ensembles=lambda _: [body]), "e", OutputFormat.TABLE)
+    assert "a (batch 8, reference, demoted onnx.stream.eager)" in capsys.readouterr().out
 
 
 def test_integral_rates_are_written_as_integers():

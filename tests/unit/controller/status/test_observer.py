@@ -88,6 +88,24 @@ def test_gpu_uuids_and_rate_are_published(address):
     assert first.rate is None and 0 < second.rate <= 1000 / 0.05
 
 
+@pytest.mark.parametrize("role", ["head", "remote"])
+def test_engines_are_published(role):
+    published = []
+
+    async def scenario():
+        cache, one = ObjectCache(), pod("one")
+        one["metadata"]["labels"]["ensembles.dev/role"] = role
+        cache.observe(PODS, one)
+        async with Runtime() as runtime:
+            cell = {"name": "a@gpu0", "engines": ["reference"], "demoted_engines": ["onnx.stream.eager"]}
+            runtime.more = {"cells": [cell, {"name": "old@gpu0"}]}
+            observer = PodObserver(cache, lambda _, seen: published.append(seen.engines), runtime.port)
+            await poll(observer, 1, lambda: asyncio.sleep(0))
+
+    asyncio.run(scenario())
+    assert published == [{("one", "a@gpu0"): {"engines": ["reference"], "demotedEngines": ["onnx.stream.eager"]}}]
+
+
 def test_widened_cascade_is_reported_as_drifted():
     published = []
 
