@@ -39,13 +39,13 @@ class Load:
     p99_ms: float
 
 
-def infer(base: str, model: str, rows: NDArray[np.generic], datatype: str = "FP32") -> Target:
-    """Build an inference request with one binary input `x` and a binary response."""
+def infer(base: str, model: str, rows: NDArray[np.generic], datatype: str = "FP32", name: str = "x") -> Target:
+    """Build an inference request with one binary input and a binary response."""
     head = json.dumps(
         {
             "inputs": [
                 {
-                    "name": "x",
+                    "name": name,
                     "shape": rows.shape,
                     "datatype": datatype,
                     "parameters": {"binary_data_size": rows.nbytes},

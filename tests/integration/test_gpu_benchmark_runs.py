@@ -28,3 +28,16 @@ def test_every_available_variant_reports_throughput(tmp_path: Path) -> None:
     assert len(found) == 9
     missing = {side for side, rate in found.items() if rate.startswith("not measured")}
     assert missing <= {"LitServe", "mosec"}, found
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("workflow", ["image", "image-any", "text"])
+def test_documented_workflow_is_measured_with_and_without_engines(tmp_path: Path, workflow: str) -> None:
+    command = [sys.executable, BENCHMARK.with_name("gpu_workflows.py"), "--small", "--seconds", "0.5"]
+    done = subprocess.run(
+        [*command, "--workflows", workflow], env=os.environ | environment(tmp_path), capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stderr[-3000:]
+    (row,) = [line.strip("| ").split(" | ") for line in done.stdout.splitlines() if line.startswith(f"| {workflow} ")]
+    assert len(row) == 5 and float(row[4]) > 0, row
