@@ -45,9 +45,23 @@ runtime:
     tag: ""
     # Digest. It takes precedence over the tag.
     digest: ""
-  # Pull policy of both images.
+  # The image with PyTorch and CUDA 12, for drivers and GPUs that the full image does not support.
+  cuda12:
+    # Use this image. If false, such GPUs are skipped.
+    enabled: true
+    # Registry. Default: global.imageRegistry.
+    registry: ""
+    # Repository.
+    repository: ensemble-runtime
+    # Tag. Default: the chart's appVersion, followed by -cuda12.
+    tag: ""
+    # Digest. It takes precedence over the tag.
+    digest: ""
+  # Choose the image by each GPU's driver and compute capability. If false, every GPU gets the full image.
+  matchGpus: true
+  # Pull policy of these images.
   pullPolicy: IfNotPresent
-  # Platforms of both images, e.g. [linux/amd64, linux/arm64]. Other nodes are not used. Default: the operator's platform.
+  # Platforms of these images, e.g. [linux/amd64, linux/arm64]. Other nodes are not used. Default: the operator's platform.
   platforms: []
 
 # Number of operator pods. One is elected leader, and the others are standbys for high availability.

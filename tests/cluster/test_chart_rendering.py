@@ -85,7 +85,8 @@ def test_environment_matches_operator_settings(helm: Helm, values: dict[str, Any
     if not values:
         defaults = Settings(runtime_image_onnx="x", runtime_image_full="x").model_dump()
         differing = {name for name, value in settings.model_dump().items() if value != defaults[name]}
-        assert differing == {"runtime_image_onnx", "runtime_image_full", "static_namespace", "installation"}
+        images = {"runtime_image_onnx", "runtime_image_full", "runtime_image_cuda12"}
+        assert differing == {*images, "static_namespace", "installation"}
 
 
 def test_parent_chart_may_pass_unrelated_values(helm: Helm, tmp_path: Path) -> None:
@@ -143,6 +144,7 @@ def test_images_by_registry_tag_and_digest(helm: Helm) -> None:
     assert container["image"] == f"registry.example.com/ensemble-operator@sha256:{'0' * 64}"
     assert env["ENSEMBLES_RUNTIME_IMAGE_ONNX"] == f"registry.example.com/ensemble-runtime:{version}-onnx"
     assert env["ENSEMBLES_RUNTIME_IMAGE_FULL"] == f"registry.example.com/ensemble-runtime:{version}-full"
+    assert env["ENSEMBLES_RUNTIME_IMAGE_CUDA12"] == f"registry.example.com/ensemble-runtime:{version}-cuda12"
 
 
 def test_operator_leaves_lost_node_within_30_seconds(helm: Helm) -> None:

@@ -67,6 +67,12 @@ spec:
               value: {{ include "ensembles.image" (dict "root" . "image" .Values.runtime.onnx "suffix" "-onnx") }}
             - name: ENSEMBLES_RUNTIME_IMAGE_FULL
               value: {{ include "ensembles.image" (dict "root" . "image" .Values.runtime.full "suffix" "-full") }}
+            {{- if (.Values.runtime.cuda12).enabled }}
+            - name: ENSEMBLES_RUNTIME_IMAGE_CUDA12
+              value: {{ include "ensembles.image" (dict "root" . "image" .Values.runtime.cuda12 "suffix" "-cuda12") }}
+            {{- end }}
+            - name: ENSEMBLES_MATCH_GPUS
+              value: {{ hasKey .Values.runtime "matchGpus" | ternary .Values.runtime.matchGpus true | quote }}
             - name: ENSEMBLES_IMAGE_PULL_POLICY
               value: {{ .Values.runtime.pullPolicy }}
             - name: ENSEMBLES_RUNTIME_PLATFORMS

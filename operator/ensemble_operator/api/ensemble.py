@@ -27,6 +27,7 @@ from ensemble_runtime.config import (
 )
 from ensemble_runtime.config.combination import check_cascade, check_classes, check_inputs
 from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.gpu_support import list_frameworks
 from ensemble_runtime.config.member import with_short_labels
 from ensemble_runtime.config.outputs import check_declarations
 from ensemble_runtime.config.rules import rule_traits
@@ -235,6 +236,11 @@ class EnsembleSpec(Schema):
             for i, member in enumerate(self.members)
             if not set(kinds) & set(member.device_kinds)
         ]
+
+    @property
+    def gpu_frameworks(self) -> frozenset[str]:
+        """The frameworks of the members that may run on GPUs."""
+        return list_frameworks(member for member in self.members if DeviceKind.GPU in member.device_kinds)
 
     def _partition_faults(self) -> list[tuple[Path, str]]:
         if any(tensor.text for tensor in (*self.inputs, *self.outputs)):

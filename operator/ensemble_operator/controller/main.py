@@ -86,9 +86,8 @@ async def run(settings: Settings) -> None:
     metrics, cache, heartbeat = Metrics(), ObjectCache(), Heartbeat(_LIVENESS_SECONDS)
     reserve, claim = settings.gpu_reserve_mib * _MIB, settings.model_cache_claim
     trust = settings.cross_namespace_preemption == "SpecPriority"
-    worker = PlanningProcess(
-        partial(Scheduler, reserve, settings.dra_drivers, settings.platforms, claim, trust_spec_priority=trust)
-    )
+    scheduler = partial(Scheduler, reserve, settings.dra_drivers, settings.platforms, claim)
+    worker = PlanningProcess(partial(scheduler, trust_spec_priority=trust, gpu_images=tuple(settings.gpu_images)))
     async with (
         connect(partial(_record_request, metrics, heartbeat)) as kube,
         serve_health_and_metrics(

@@ -239,6 +239,8 @@ class Reconciler:
         self._pod_settings = PodSettings(
             image_onnx=settings.runtime_image_onnx,
             image_full=settings.runtime_image_full,
+            gpu_images=settings.gpu_images,
+            find_gpu_platform=cache.find_gpu_platform,
             pull_policy=settings.image_pull_policy,
             model_cache_claim=settings.model_cache_claim or None,
             model_cache_mib=settings.model_cache_mib,

@@ -10,6 +10,7 @@ from typing import Annotated, Literal, Self
 from pydantic import BaseModel, ConfigDict, Field, Json, StringConstraints, ValidationError
 
 from ensemble_operator.inventory.slices import DriverSchema
+from ensemble_runtime.config.gpu_support import BUILDS, CudaBuild
 from ensemble_runtime.errors import EnsembleError
 
 PREFIX = "ENSEMBLES_"
@@ -44,6 +45,16 @@ class Settings(BaseModel):
     )
     runtime_image_onnx: Image = Field(description="Image of the runtime for ensembles whose members are all ONNX.")
     runtime_image_full: Image = Field(description="Image of the runtime with torch, for all other ensembles.")
+    runtime_image_cuda12: str = Field(
+        "", max_length=1024, description="Image of the runtime for GPUs and drivers that need CUDA 12. Optional."
+    )
+    match_gpus: bool = Field(
+        True,
+        description=(
+            "Choose the image by each GPU's driver and compute capability, and skip GPUs that no image supports. If "
+            "false, every GPU gets the full image."
+        ),
+    )
     image_pull_policy: Literal["Always", "IfNotPresent", "Never"] = Field(
         "IfNotPresent", description="Pull policy of the runtime images."
     )
@@ -118,6 +129,12 @@ class Settings(BaseModel):
     def namespaces(self) -> tuple[str, ...]:
         """The managed namespaces, sorted. The result is empty if all are managed."""
         return tuple(sorted({name.strip() for name in (self.namespace or self.watch_namespaces).split(",")} - {""}))
+
+    @property
+    def gpu_images(self) -> dict[CudaBuild, str]:
+        """The images to choose from for a GPU, in order of preference."""
+        images = {"full": self.runtime_image_full, "cuda12": self.runtime_image_cuda12}
+        return {build: images[build.image] for build in BUILDS if self.match_gpus and images[build.image]}
 
     @property
     def platforms(self) -> tuple[str, ...]:

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import is_slot, list_gpu_resources, offer_labelled_gpus, select_gpu_requests
+from ensemble_operator.inventory.gpu_platforms import describe_other_vendors, read_gpu_platform
 from ensemble_operator.inventory.node import (
     UNLIMITED_PODS,
     GpuOffer,
@@ -27,6 +28,7 @@ from ensemble_operator.inventory.slices import (
 )
 from ensemble_operator.inventory.static import StaticInventory, assume_node_record, offer_static_gpus
 from ensemble_operator.inventory.usage import ClaimUsage, PodUsage, collect_foreign_devices
+from ensemble_runtime.config.gpu_support import GpuPlatform
 
 GPU_RESERVE_BYTES = 600 * 2**20
 LINUX = ("linux",)
@@ -89,6 +91,10 @@ def build_inventory(
     known = static.nodes if static else {}
     records = {node.name: node for node in nodes}
     records |= {name: assume_node_record(node) for name, node in known.items() if name not in records}
+    slices_by_node: dict[str, list[ResourceSlice]] = {}
+    for part in sorted(slices, key=lambda part: (-part.generation, part.name)):
+        for name in {device.node for device in part.devices}:
+            slices_by_node.setdefault(name, []).append(part)
     found = []
     for name in sorted(records):
         record, use, ours = records[name], taken.get(name, Counter()), held.get(name, ())
@@ -112,7 +118,10 @@ def build_inventory(
         ignored = (f"driver {driver} is not a known GPU driver" for driver in strangers.get(name, ()))
         excluded = _explain_exclusion(record, platforms)
         occupants = _assign_occupants(lower, offer.devices, ours, bound) if lower else ()
-        found.append(_build_node(record, use, source, offer, (*offer.notes, *sorted(ignored)), excluded, occupants))
+        by_type = {gpu.type: gpu for gpu in offer.devices}
+        gpus = {kind: read_gpu_platform(gpu, record, slices_by_node.get(name, ())) for kind, gpu in by_type.items()}
+        notes = (*offer.notes, *sorted(ignored), *describe_other_vendors(record.allocatable))
+        found.append(_build_node(record, use, source, offer, notes, excluded, occupants, gpus))
     return Inventory(tuple(found))
 
 
@@ -179,6 +188,7 @@ def _build_node(
     notes: tuple[str, ...],
     excluded: str | None,
     occupants: tuple[Occupant, ...],
+    gpu_platforms: Mapping[str, GpuPlatform],
 ) -> Node:
     cpu, memory = record.allocatable.get("cpu", 0), record.allocatable.get("memory", 0)
     return Node(
@@ -199,4 +209,5 @@ def _build_node(
         occupants=occupants,
         foreign_gpus=sum(select_gpu_requests(taken).values()) + len(offer.barred),
         removable=KARPENTER_POOL in record.labels,
+        gpu_platforms=gpu_platforms,
     )

@@ -8,8 +8,10 @@ from typing import Any
 
 from ensemble_operator.api.placement import Spot, Toleration, TolerationOperator
 from ensemble_operator.inventory.gpu_labels import GPU
+from ensemble_operator.inventory.gpu_platforms import explain_unsupported_gpu
 from ensemble_operator.inventory.node import Node, Occupant, Taint
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.config.gpu_support import CudaBuild
 
 Expression = tuple[str, str, tuple[str, ...]]
 """The key, operator and values of a node selector requirement."""
@@ -131,13 +133,26 @@ class NodeConstraints:
     """The namespace's remaining CPU quota in millicores, or None if it is unlimited."""
     priority: int | None = None
     """The GPUs of occupants below this pod priority count as free. With None, no occupant is preempted."""
+    frameworks: frozenset[str] = frozenset()
+    """The frameworks of the members that may run on GPUs."""
+    gpu_images: tuple[CudaBuild, ...] = ()
+    """The available images. GPUs that none of them supports are skipped, unless this is empty."""
 
     @property
     def key(self) -> Hashable:
         """A hashable value that is equal for equal constraints."""
         selector = tuple(sorted(self.node_selector.items()))
         asked = self.kinds, self.cores_per_device, self.tolerations, selector, self.pinned, self.spot
-        return *asked, self.volumes, self.gpus, self.millis, self.priority
+        return *asked, self.volumes, self.gpus, self.millis, self.priority, self.frameworks, self.gpu_images
+
+    def explain_unsupported_gpus(self, node: Node) -> dict[str, str]:
+        """Return the reason for each GPU type of a node on which no image can run the ensemble's members."""
+        return {
+            kind: reason
+            for kind, platform in node.gpu_platforms.items()
+            if DeviceKind.GPU in self.kinds
+            and (reason := explain_unsupported_gpu(kind, platform, self.frameworks, self.gpu_images))
+        }
 
     def can_preempt(self, occupant: Occupant) -> bool:
         """Return whether kube-scheduler would preempt the occupant for the ensemble's pods."""

@@ -12,6 +12,7 @@ from functools import lru_cache
 from typing import Any
 
 from ensemble_operator.inventory.device import Device
+from ensemble_runtime.config.gpu_support import GpuPlatform
 
 _QUANTITY = re.compile(r"([+-]?[0-9.]+)(?:([eE][+-]?[0-9]+)|(n|u|m|k|Ki|Mi|Gi|Ti|Pi|Ei|M|G|T|P|E))?")
 _QUANTITY_SCALES = {
@@ -126,6 +127,8 @@ class Node:
     """The number of GPUs that other workloads use."""
     removable: bool = False
     """Whether an autoscaler is known to manage the node."""
+    gpu_platforms: Mapping[str, GpuPlatform] = field(default_factory=dict)
+    """The driver and the compute capability of its GPUs, by type."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +152,8 @@ class NodeRecord:
     """CPU is in millicores, and other resources are in bytes or devices."""
     type_labels: tuple[tuple[str, str], ...] = ()
     """The labels that identify its GPU type. Unlike `labels`, they never include assumed ones."""
+    driver_version: str = ""
+    """The GPU driver's major version, if GKE has annotated it."""
 
 
 _KARPENTER_TYPE_LABELS = ("karpenter.k8s.aws/instance-gpu-name", "karpenter.azure.com/sku-gpu-name")
@@ -173,6 +178,7 @@ def parse_node(node: Mapping[str, Any]) -> NodeRecord:
         labels=dict(metadata.get("labels") or {}),
         allocatable=parse_resource_list(status.get("allocatable") or {}),
         type_labels=_find_type_labels(metadata.get("labels") or {}),
+        driver_version=(metadata.get("annotations") or {}).get("cloud.google.com/cuda.driver-version.major", ""),
     )
 
 

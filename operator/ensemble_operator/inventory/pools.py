@@ -18,6 +18,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU, get_resource_name, offer_labelled_gpus
+from ensemble_operator.inventory.gpu_platforms import read_gpu_platform
 from ensemble_operator.inventory.node import InventorySource, Node, NodeRecord, Taint, compute_usable_bytes
 from ensemble_operator.inventory.static import StaticGpus, StaticPool, is_spot
 from ensemble_operator.inventory.usage import PodUsage
@@ -159,10 +160,12 @@ def _build_planned_node(pool: StaticPool, number: int, reserve_bytes: int) -> No
         number * SLOTS_PER_NODE,
     )
     cpu, memory = (pool.cores or 0) * 1000, (pool.memory_mib or 0) * _MIB
+    gpus = tuple(_build_planned_gpus(pool, name, awaits, first, reserve_bytes))
     return Node(
         name=name,
         ready=True,
-        devices=tuple(_build_planned_gpus(pool, name, awaits, first, reserve_bytes)),
+        devices=gpus,
+        gpu_platforms={gpu.type: read_gpu_platform(gpu, None) for gpu in gpus[:1]},
         cpu_millis=cpu,
         memory_bytes=memory,
         cpu_free_millis=cpu,

@@ -123,10 +123,11 @@ class _ReplicaBuilder:
         name, config_name = self.pod_name(part), make_config_map_name(self.owner.name, hash_)
         single = [device for device in part.of(DeviceKind.GPU) if device.driver is not None]
         image = self.settings.image(self.ensemble, part.devices)
+        has_torch = image in (self.settings.image_full, *self.settings.gpu_images.values())
         spec = build_pod_spec(
             node=_get_target_node(part),
             devices=part.devices,
-            resources=compute_resources(part, self.plan, config, torch=image == self.settings.image_full),
+            resources=compute_resources(part, self.plan, config, torch=has_torch),
             image=image,
             command=["serve", *_FILE_OPTIONS, *(["--fetched"] if fetches else []), f"{CONFIG_FOLDER}/{CONFIG_FILE}"],
             config_map=config_name,

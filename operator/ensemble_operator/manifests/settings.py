@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
@@ -12,6 +12,7 @@ from ensemble_operator.manifests.model_volumes import CACHE
 from ensemble_operator.manifests.resource_limits import ResourceLimits
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.gpu_support import CudaBuild, GpuPlatform, select_build
 
 USER = 65532
 """The user ID that the images run as."""
@@ -40,6 +41,9 @@ class PodSettings:
     """Container resource rules of the pod's namespace."""
     user: int | None = USER
     """User and group ID of all containers and volumes; None lets the namespace assign them."""
+    gpu_images: Mapping[CudaBuild, str] = field(default_factory=dict)
+    """The images to choose from for GPUs, in order of preference. Without a match, they get `image_full`."""
+    find_gpu_platform: Callable[[Device], GpuPlatform] = field(default=lambda _: GpuPlatform(), compare=False)
 
     @property
     def cache_options(self) -> list[str]:
@@ -52,5 +56,7 @@ class PodSettings:
         stacking = ensemble.spec.combination.model
         formats = {model.format for model in (*models, *([stacking] if stacking else []))}
         needs_full = any(format_info(name).image == "full" for name in formats)
-        needs_cuda = any(device.kind is DeviceKind.GPU for device in devices)
-        return self.image_full if needs_full or needs_cuda else self.image_onnx
+        platforms = {self.find_gpu_platform(device) for device in devices if device.kind is DeviceKind.GPU}
+        if platforms and (build := select_build(platforms, ensemble.spec.gpu_frameworks, self.gpu_images)):
+            return self.gpu_images[build]
+        return self.image_full if needs_full or platforms else self.image_onnx

@@ -10,6 +10,7 @@ from ensemble_operator.cli.cluster.client import Cluster, KubeObject
 from ensemble_operator.cli.output import OutputFormat, emit, titled_table
 from ensemble_operator.inventory.builder import build_inventory
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.gpu_platforms import explain_unsupported_gpu
 from ensemble_operator.inventory.node import Inventory, Node, parse_node
 from ensemble_operator.inventory.slices import parse_slice
 from ensemble_operator.inventory.usage import (
@@ -20,6 +21,7 @@ from ensemble_operator.inventory.usage import (
 )
 from ensemble_operator.manifests.labels import ENSEMBLE, parse_devices
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.config.gpu_support import BUILDS, FRAMEWORKS
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -85,8 +87,19 @@ def _node_document(node: Node, holders: Holders) -> dict[str, Any]:
         "memoryFreeMib": node.memory_free_bytes // _MIB,
         "devices": [_device_document(device, holders) for device in node.devices],
         "cpuDevicesHeldBy": dict(sorted(_count_cpu_devices(node, holders).items())),
-        "notes": list(node.notes),
+        "notes": _list_notes(node),
     }
+
+
+def _list_notes(node: Node) -> list[str]:
+    """Return a node's notes, and the limits of its GPUs under the released images."""
+    notes = list(node.notes)
+    for kind, platform in node.gpu_platforms.items():
+        if unsupported := explain_unsupported_gpu(kind, platform, FRAMEWORKS, BUILDS):
+            notes.append(unsupported)
+        elif mismatch := BUILDS[0].explain_mismatch(platform, FRAMEWORKS):
+            notes.append(f"its {kind} needs the cuda12 image, because the full image {mismatch}")
+    return notes
 
 
 def _device_document(device: Device, holders: Holders) -> dict[str, Any]:
@@ -110,7 +123,7 @@ def _render(snapshot: Inventory, holders: Holders) -> RenderableType:
 
     columns = ["node", "state", "from", "type", "held by", "devices", "free", "MiB each", "cores", "MiB"]
     rows = [row for node in snapshot.nodes for row in _node_rows(node, holders)]
-    notes = [f"{node.name}: {note}" for node in snapshot.nodes for note in node.notes]
+    notes = [f"{node.name}: {note}" for node in snapshot.nodes for note in _list_notes(node)]
     total = sum(len(node.devices) for node in snapshot.nodes)
     held = sum((d.node, d.name) in holders for node in snapshot.nodes for d in node.devices)
     title = f"{len(snapshot.nodes)} nodes, {total} GPUs, {total - held} of them free for ensembles"

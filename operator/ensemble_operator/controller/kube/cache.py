@@ -8,9 +8,13 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from ensemble_operator.controller.kube.records import find_orphaned_from, parse_record
-from ensemble_operator.controller.kube.resources import ADOPTABLE, LIMIT_RANGES, QUOTAS, Resource
+from ensemble_operator.controller.kube.resources import ADOPTABLE, LIMIT_RANGES, NODES, QUOTAS, SLICES, Resource
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.gpu_platforms import read_gpu_platform
+from ensemble_operator.inventory.node import NodeRecord
 from ensemble_operator.manifests.resource_limits import merge_limits
 from ensemble_operator.manifests.settings import PodSettings
+from ensemble_runtime.config.gpu_support import GpuPlatform
 
 _MAX_DELETED_UIDS = 50_000
 
@@ -104,6 +108,13 @@ class ObjectCache:
     def get(self, resource: Resource, namespace: str, name: str) -> CachedObject | None:
         """Return one cached object, or None."""
         return self._objects.get(resource, {}).get((namespace, name))
+
+    def find_gpu_platform(self, gpu: Device) -> GpuPlatform:
+        """Return a GPU's current driver and compute capability. A cached plan may be older than the driver."""
+        node = self.get(NODES, "", gpu.node)
+        slices = sorted(self.all(SLICES).values(), key=lambda part: -part.generation) if gpu.driver else ()
+        record = node.record if node else None
+        return read_gpu_platform(gpu, record if isinstance(record, NodeRecord) else None, slices)
 
 
 def namespace_pod_settings(namespace: str, settings: PodSettings, cache: ObjectCache) -> PodSettings:

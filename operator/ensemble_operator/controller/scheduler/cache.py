@@ -50,6 +50,7 @@ from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.planner.staging import with_loads
 from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.config.gpu_support import CudaBuild
 from ensemble_runtime.errors import EnsembleError
 
 _MAX_CACHED_PLANS = 20_000
@@ -205,9 +206,10 @@ class SchedulerCache:
         dra_drivers: Mapping[str, DriverSchema],
         platforms: Collection[str] = LINUX,
         cache_claim: str = "",
+        gpu_images: tuple[CudaBuild, ...] = (),
     ) -> None:
         """Create an empty cache. See `Scheduler` for the arguments."""
-        self._platforms, self.cache_claim = platforms, cache_claim
+        self._platforms, self.cache_claim, self.gpu_images = platforms, cache_claim, gpu_images
         self._reserve = gpu_reserve_bytes
         self._drivers = {**DRIVERS, **dra_drivers}
         self._solver = CachingSolver()

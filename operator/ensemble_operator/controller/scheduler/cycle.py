@@ -73,6 +73,7 @@ from ensemble_operator.manifests.revision import hash_pod_revision, hash_spec_re
 from ensemble_operator.planner.problem import Problem
 from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.config.gpu_support import FRAMEWORKS, CudaBuild
 from ensemble_runtime.errors import EnsembleError
 
 logger = logging.getLogger(__name__)
@@ -514,6 +515,7 @@ class _SchedulingCycle:
         if ready_nodes := sorted({d.node for pod in ready for d in pod.devices if d.kind is not DeviceKind.SIMULATED}):
             reaches += [restrict_to_nodes(volume.name, ready_nodes) for volume in found if volume.one_node]
         constraints, priority_class = build_constraints(spec, tuple(reaches)), self._get_priority_class(spec)
+        constraints = replace(constraints, gpu_images=self._cache.gpu_images)
         preempts = priority_class.preempts and priority_class.value > self._lowest_occupant
         if preempts and DeviceKind.GPU in constraints.kinds:
             return replace(constraints, priority=priority_class.value)
@@ -527,7 +529,13 @@ class _SchedulingCycle:
             for d in n.devices
             if n.pool is None and ((d.node, d.name) in used or not n.occupants or not self._capacity.get_occupant(d))
         )
-        notes = [f"{node.name}: {note}" for node in self._inventory.nodes for note in node.notes]
+        any_ensemble = NodeConstraints(frameworks=frozenset(FRAMEWORKS), gpu_images=self._cache.gpu_images)
+        notes = [
+            f"{node.name}: {note}"
+            for node in self._inventory.nodes
+            if node.pool is None
+            for note in (*node.notes, *any_ensemble.explain_unsupported_gpus(node).values())
+        ]
         return ClusterOverview(
             dict(tally),
             (*([self._cluster.static_error] if self._cluster.static_error else []), *notes),
@@ -589,6 +597,7 @@ class Scheduler:
         cache_claim: str = "",
         *,
         trust_spec_priority: bool = False,
+        gpu_images: tuple[CudaBuild, ...] = (),
     ) -> None:
         """Create a scheduler with an empty cache.
 
@@ -598,9 +607,10 @@ class Scheduler:
             platforms: Platforms of the runtime images.
             cache_claim: The model cache's PersistentVolumeClaim, which every pod mounts, or an empty string.
             trust_spec_priority: Whether `spec.priority` counts across namespaces, instead of PriorityClasses.
+            gpu_images: See `NodeConstraints.gpu_images`.
         """
         self._trust_spec_priority = trust_spec_priority
-        self._cache = SchedulerCache(gpu_reserve_bytes, dra_drivers, platforms, cache_claim)
+        self._cache = SchedulerCache(gpu_reserve_bytes, dra_drivers, platforms, cache_claim, gpu_images)
 
     def __call__(self, state: ClusterState, deadline: float) -> Decisions:
         """Run one cycle. Planning stops at `deadline`, on the monotonic clock."""

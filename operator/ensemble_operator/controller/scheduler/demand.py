@@ -155,6 +155,7 @@ def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()
         spot=spec.placement.spot,
         pinned=spec.placement.device_pinning is DevicePinning.STRICT,
         volumes=volumes,
+        frameworks=spec.gpu_frameworks,
     )
 
 

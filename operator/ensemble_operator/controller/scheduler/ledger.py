@@ -370,9 +370,10 @@ class Ledger:
             if occupants := self.nodes[node].occupants:
                 blocked = {name for one in occupants if not constraints.can_preempt(one) for name in one.devices}
                 kinds = _count_by_class(device for name, device in gpus.items() if name not in blocked)
+            unsupported = constraints.explain_unsupported_gpus(self.nodes[node])
             for kind, count in kinds.items():
                 count = min([count, *limits])
-                if count > 0 and (kind.pinnable or not constraints.pinned):
+                if count > 0 and (kind.pinnable or not constraints.pinned) and kind.type not in unsupported:
                     found[kind] = count
         memory = (
             compute_memory_per_core(self.nodes[node]) * constraints.cores_per_device

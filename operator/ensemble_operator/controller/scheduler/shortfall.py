@@ -70,6 +70,8 @@ def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: i
     pools: dict[str, str] = {}
     for name, node in capacity.nodes.items():
         reason = explain_unschedulable(node, constraints)
+        if reason is None and node.pool is not None and (gpus := constraints.explain_unsupported_gpus(node)):
+            reason = f"UnsupportedGpu: {min(gpus.values())}"
         word, _, detail = (reason or "").partition(": ")
         if node.pool is not None:
             pools[node.pool] = _format_rejection(word or "NoRoom", 0, {detail} - {""})
@@ -79,7 +81,7 @@ def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: i
         elif not capacity.has_capacity(name, millis, size):
             excluded["NoRoom"] += 1
         else:
-            notes += [f"{name}: {note}" for note in node.notes]
+            notes += [f"{name}: {note}" for note in (*constraints.explain_unsupported_gpus(node).values(), *node.notes)]
     parts = ["no node has a device that it may use"]
     if excluded:
         parts.append(
