@@ -65,6 +65,8 @@ def test_python_script_exists(command: Command) -> None:
         if not words or words[0] in ("-c", "-m") or "/" not in words[0]:
             return  # not a script of this repository
         source = (ROOT / words[0]).read_text()
+        if "from common import" in source:  # the benchmarks' shared options
+            source += (ROOT / "benchmarks" / "common.py").read_text()
         assert all(word in source for word in words if word.startswith("--"))
         return
     if words:

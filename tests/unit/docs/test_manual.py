@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import json
 import re
 import runpy
@@ -90,11 +91,22 @@ def test_quoted_messages_occur_in_the_source() -> None:
     """Code spans in the guide's third-level headings are quotations, in which `...` stands for variable text."""
     headings = re.findall(r"^### (.+)$", (DOCS / "how-to" / "troubleshooting.md").read_text(), re.M)
     quotes = [quote for heading in headings for quote in re.findall(r"`([^`]+)`", heading)]
-    nodes = [node for file in SOURCES for node in ast.walk(ast.parse(file.read_text()))]
-    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-    literals = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
+    sources = [file.read_text() for file in SOURCES]
+
+    def is_in_source(part: str) -> bool:
+        candidates = (source for source in sources if all(word in source for word in part.split()))
+        return any(part in string_literals(source) for source in candidates)
+
     assert len(quotes) > 20
-    assert not [part for quote in quotes for part in quote.split("...") if part.strip() not in literals]
+    assert not [part for quote in quotes for part in quote.split("...") if not is_in_source(part.strip())]
+
+
+@functools.cache
+def string_literals(source: str) -> str:
+    """Return a module's string literals, without its docstrings."""
+    nodes = list(ast.walk(ast.parse(source)))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    return "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
 
 
 def test_performance_page_quotes_recorded_figures() -> None:
