@@ -20,6 +20,7 @@ MODULES = {
     "nvidia-ml-py": "pynvml",
     "opentelemetry-exporter-otlp-proto-http": "opentelemetry",
     "opentelemetry-sdk": "opentelemetry",
+    "pillow": "PIL",
     "prometheus-client": "prometheus_client",
     "protobuf": "google",
     "pyyaml": "yaml",

@@ -9,11 +9,12 @@ from collections.abc import Callable
 from importlib import import_module
 
 EXTRAS = {
-    "cli": ("kubernetes", "rich", "ruamel", "scipy", "typer", "yaml"),
+    "cli": ("kubernetes", "matplotlib", "rich", "ruamel", "scipy", "typer", "yaml"),
     "operator": ("kopf",),
     "grpc": ("google", "grpc", "grpc_reflection"),
     "otel": ("opentelemetry",),
     "runtime": (
+        "PIL",
         "aiohttp",
         "fsspec",
         "httptools",
