@@ -128,9 +128,9 @@ def test_burst_of_responses_does_not_inflate_throughput(modules: dict[str, Modul
 def test_offline_wheels_cover_the_runtime_dependencies() -> None:
     """Without the NVML bindings, the benchmark would not find the GPU."""
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    needed = {re.match(r"[\w-]+", name)[0] for name in extras["runtime"]}
-    # fsspec comes with torch, and onnx is only for non-torch members
-    there = {"aiohttp", "fsspec", "onnx", "onnxruntime"}
+    needed = {re.match(r"[\w-]+", name)[0] for name in extras["server"]}
+    # fsspec comes with torch, Pillow with torchvision, and onnx is only for non-torch members
+    there = {"aiohttp", "fsspec", "onnx", "pillow"}
     taken = {line.partition("==")[0] for line in (ROOT / "requirements" / "bench-gpu.lock").read_text().splitlines()}
     assert needed - there <= taken
 

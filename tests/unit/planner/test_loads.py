@@ -156,5 +156,5 @@ def test_rarely_reached_member_may_exceed_p99_limit() -> None:
 
 @pytest.mark.parametrize("load", [0.0, -0.5, 1.5, float("nan")])
 def test_load_outside_unit_interval_is_rejected(draw: Draw, load: float) -> None:
-    with pytest.raises(ManifestError, match="expected a share"):
+    with pytest.raises(ManifestError, match="expected a fraction"):
         with_loads(draw(1, max_members=1), [load])
