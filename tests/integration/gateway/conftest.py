@@ -295,7 +295,8 @@ class Served:
 @contextmanager
 def running(config: RuntimeConfig) -> Iterator[Served]:
     """Run a gateway on its own event loop in a thread."""
-    sock = socket.create_server(("127.0.0.1", 0))
+    while (sock := socket.create_server(("127.0.0.1", 0))).getsockname()[1] in config.serving.ports.values():
+        sock.close()  # the kernel can reuse a port that `free_ports` has just released
     address = sock.getsockname()
     pipeline = ArrayPipeline(config)
     failures: list[dict[str, Any]] = []

@@ -54,18 +54,15 @@ class Gateway:
         api_keys = {"file": str(keys), **serving.pop("apiKeys", {})}
         self.served = start(serving={**enabled, "apiKeys": api_keys, "maxBodyMib": 1, **serving})
         self.port = self.ports.get("grpcPort" if entry in GRPC else entry, self.served.address[1])
-        wait_until(lambda: self._is_listening(self.ports["pagePort"]))  # the last of the extra ports to start
+        with socket.create_connection(self.served.address, TIMEOUT) as probe:  # the main port starts last
+            probe.sendall(b"GET /v2/health/live HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n")
+            read_to_end(probe)
         self.http = stack.enter_context(closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT)))
         if entry in GRPC:
             options = [("grpc.use_local_subchannel_pool", 1)]
             channel = stack.enter_context(grpc.insecure_channel(f"127.0.0.1:{self.port}", options))
             self._stub = service_pb2_grpc.GRPCInferenceServiceStub(channel)
         self._stream: Any = None
-
-    @staticmethod
-    def _is_listening(port: int) -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
 
     def request(self, key: str | None = KEY, size: int = 16) -> int:
         """Send a request on the persistent connection or stream, and return its HTTP status."""
