@@ -129,7 +129,8 @@ bench-before: $(DEV_READY) ## Throughput and latency compared with another commi
 bench-waits: $(DEV_READY) ## How long small requests wait beside large ones
 	$(BIN)/python benchmarks/waits.py
 
-bench-grpc: $(DEV_READY) ## gRPC beside Triton's, with the same members (needs h2load; fetches nvidia-pytriton)
+bench-grpc: $(DEV_READY) ## gRPC against HTTP, and against Triton with the same members (needs wrk and h2load; fetches nvidia-pytriton)
+	$(BIN)/python benchmarks/grpc_beside_http.py
 	$(BIN)/python benchmarks/grpc_beside_triton.py
 
 soak: $(DEV_READY) ## Ten minutes of mixed load with kills, slow and broken clients: no wrong answer, no leak (ARGS="--seconds 60")

@@ -73,3 +73,9 @@ def test_batch_contexts_are_limited() -> None:
 def test_member_span_ids_are_distinct() -> None:
     spans = {member_span_id(request, member) for request in (SPAN, SPAN[::-1]) for member in ("a", "b", "ab")}
     assert len(spans) == 6 and all(parse_trace_context(f"00-{TRACE}-{span}-01") for span in spans)
+
+
+def test_long_tracestate_loses_whole_entries() -> None:
+    entries = [f"v{i}={'x' * 97}" for i in range(9)]
+    context = parse_trace_context(f"00-{'1' * 32}-{'1' * 16}-01", ",".join(entries))
+    assert context is not None and context.state == ",".join(entries[:5])

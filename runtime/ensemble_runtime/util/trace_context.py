@@ -13,7 +13,7 @@ BATCH_TRACES_HEADER = "ensemble-traces"
 """Sent from a head to a shard: the comma-separated `traceparent` values of a batch's sampled requests."""
 TRACE_HEADERS = (TRACEPARENT_HEADER, TRACESTATE_HEADER, BATCH_TRACES_HEADER)
 MAX_TRACESTATE_BYTES = 512
-"""A longer `tracestate` need not be propagated (W3C Trace Context, 3.3.1.5)."""
+"""A longer `tracestate` loses whole entries from its end (W3C Trace Context, 3.3.1.5)."""
 MAX_TRACES_PER_BATCH = 64
 """The number of requests per batch whose traces continue in a shard."""
 
@@ -44,7 +44,9 @@ def parse_trace_context(parent: str, state: str = "") -> TraceContext | None:
     if found is None or (found[1] == "00" and found[5]):
         return None
     state = state.strip()
-    known = state if len(state) <= MAX_TRACESTATE_BYTES and _TRACESTATE_PATTERN.fullmatch(state) else ""
+    if len(state) > MAX_TRACESTATE_BYTES:
+        state = state[: MAX_TRACESTATE_BYTES + 1].rpartition(",")[0]
+    known = state if _TRACESTATE_PATTERN.fullmatch(state) else ""
     return TraceContext(found[2], found[3], bool(int(found[4], 16) & _SAMPLED_FLAG), known)
 
 
