@@ -249,7 +249,7 @@ def test_failing_peer_is_ignored(request_for, onnx_mlp, core):
     request = request_for((1,), m=onnx_mlp()) | {"peers": [absent.model_dump(mode="json", by_alias=True)]}
     finished = run("profile", "/dev/stdin", document=request)
     assert any("digest" in record for record in lines(finished))
-    assert "measured without a load on cpu1" in finished.stderr
+    assert "without background load on cpu1" in finished.stderr
 
 
 def test_batch_size_that_kills_process_is_skipped(profiling):
@@ -297,7 +297,7 @@ def test_profile_rejects_simulated_device(request_for):
     device = Device(name="s0", kind="Simulated", type="sim", memory_bytes=1)
     finished = run("profile", "/dev/stdin", document=request_for(device=device))
     assert finished.returncode == 65
-    assert "a simulated device states its seconds" in finished.stderr
+    assert "cannot profile a simulated device" in finished.stderr
 
 
 @pytest.mark.parametrize(("text", "message"), [("{", "Invalid JSON"), ("{}", "members: Field required")])
@@ -337,7 +337,7 @@ def test_interference_rejects_simulated_device(request_for, onnx_mlp):
     finished = run(
         "interference", "/dev/stdin", document=pairs_request(request_for, device, a=onnx_mlp(), b=onnx_mlp())
     )
-    assert finished.returncode == 65 and "nothing to measure" in finished.stderr
+    assert finished.returncode == 65 and "simulated device" in finished.stderr
 
 
 def test_interference_rejects_unloadable_member(request_for, core, onnx_mlp, tmp_path):
