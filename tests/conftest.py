@@ -49,6 +49,13 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_heap() -> None:
+    """Keep the modules that earlier tests imported out of the collections that the code under test triggers."""
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_unconfigure() -> None:
     """Let extension modules be finalized, which otherwise report leaks after the summary."""
     gc.unfreeze()

@@ -60,6 +60,8 @@ def kept(objects: list[Object]) -> list[Object]:
 
 @pytest.mark.parametrize("values", VALUES)
 def test_api_server_accepts_every_object(kwok: Kwok, helm: Helm, namespace: str, values: dict[str, Any]) -> None:
+    if "watchNamespaces" in values:  # the chart's Roles need namespaces that exist
+        values = values | {"watchNamespaces": [namespace]}
     objects = [o for o in helm.template(values, namespace=namespace) if o["kind"] not in NOT_TRIED]
     command = ("apply", "--server-side", "--force-conflicts", "--dry-run=server", "--validate=strict", "-f", "-")
     said = kwok.plane.kubectl(*command, manifests=objects, namespace=namespace)

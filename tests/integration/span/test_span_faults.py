@@ -212,7 +212,7 @@ def test_wrong_token_is_rejected_and_never_logged(start: Any, configs: Any, shar
     config = configs.head(shard.port)
     config["remotes"][0]["tokenFile"] = str(other)
     head = start(config)
-    head.until(lambda: "the token is wrong" in head.get("/v2/health/ready")[1])
+    head.until(lambda: "invalid token" in head.get("/v2/health/ready")[1])
     assert head.get("/v2/health/ready")[0] == 503
     assert "battery-staple" not in head.log
 

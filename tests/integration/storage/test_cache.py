@@ -257,7 +257,7 @@ def test_silent_server_times_out(url, cache, monkeypatch):
 
 def test_slow_download_times_out(url, cache, monkeypatch):
     monkeypatch.setattr(storage, "FETCH_SECONDS", -1.0)
-    with pytest.raises(ModelUnavailableError, match="given up"):
+    with pytest.raises(ModelUnavailableError, match="timed out"):
         fetch(source(url("/slowly")), cache)
     assert files_in(cache) == []
 

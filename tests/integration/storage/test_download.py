@@ -115,7 +115,7 @@ def test_download_fails_after_last_retry_or_long_retry_after(
     server: ScriptedServer, get: Callable[[str], bytes]
 ) -> None:
     server.script = [(503, {})] * 9
-    with pytest.raises(ModelUnavailableError, match="answers 503"):
+    with pytest.raises(ModelUnavailableError, match="returned 503"):
         get(server.url)
     assert len(server.requests) == 4
     server.script = [(503, {"Retry-After": "86400"})]
@@ -230,7 +230,7 @@ def test_retries_and_redirects_do_not_log_secrets(
     caplog.set_level("DEBUG")
     server.script = [-1, (503, {}), (302, {"Location": "/there?token=hidden"}), 1000]
     assert get(server.url.replace("http://", "http://me:hidden@") + "?token=hidden") == CONTENT
-    assert "trying again" in caplog.text and "hidden" not in caplog.text
+    assert "retrying" in caplog.text and "hidden" not in caplog.text
 
 
 def test_proxy_from_environment_is_used(

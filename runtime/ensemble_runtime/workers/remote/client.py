@@ -337,4 +337,4 @@ def _format_error(reply: HttpResponse) -> str:
         message = str(orjson.loads(reply.json)["error"])
     except (orjson.JSONDecodeError, KeyError, TypeError):
         message = "no reason given"
-    return f"answered {reply.status} ({message[:300]})"
+    return f"returned {reply.status} ({message[:300]})"
