@@ -56,7 +56,7 @@ def test_status_shows_what_serves(space: Space, look: Run) -> None:
         "status": space.status("digits"),
     }
     page = look("status", "digits").stdout
-    for word in ("Ready", "look-a", "gpu0", "a x8", f"http://digits.{space.namespace}.svc:8000", "rows/s predicted"):
+    for word in ("Ready", "look-a", "gpu0", "a (batch 8)", f"http://digits.{space.namespace}.svc:8000", "rows/s predicted"):
         assert word in page
     (row,) = [line for line in look("status").stdout.splitlines() if line.strip().startswith("digits")]
     assert "True" in row and "2/2" in row and "1/1" in row
@@ -120,8 +120,8 @@ def test_explain_gives_reason_for_waiting(space: Space, look: Run) -> None:
     wait_for(lambda: space.condition("giant", "Planned")[0] == "False", "it is known not to fit")
     shown = document(look("explain", "giant", "-o", "json"))
     reasons = " ".join(shown["reasons"])
-    assert any(remedy.startswith("free devices or add nodes") for remedy in shown["toDo"])
-    assert "free devices or add nodes" in look("explain", "giant").stdout.rpartition("What to do")[2]
+    assert any(remedy.startswith("free devices, add nodes") for remedy in shown["toDo"])
+    assert "free devices, add nodes" in look("explain", "giant").stdout.rpartition("What to do")[2]
     assert "Planned is False" in reasons
     assert "needs 1 device of 58.6 GiB, the best node has" in reasons
     assert "needs 1 device of 58.6 GiB" in look("status", "giant").stdout

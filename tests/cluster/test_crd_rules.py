@@ -110,7 +110,7 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
     ({"objective": {"goal": "Goodput"}}, "spec.objective.p99Ms", "goal Goodput needs it"),
     ({"objective": {"rate": 5}}, "spec.objective.rate", "does not use it"),
     ({"objective": {"goal": "Latency", "rate": 5, "p99Ms": 5}}, "spec.objective.p99Ms", "does not use it"),
-    ({"outputs": [{"name": "y", "datatype": "FP32", "shape": [0]}]}, "spec.outputs[0].shape", "holds nothing"),
+    ({"outputs": [{"name": "y", "datatype": "FP32", "shape": [0]}]}, "spec.outputs[0].shape", "a dimension is 0"),
     ({"members": members(partition={"objective": "Memory"})}, "spec.members[0].partition.latencyMs", "Memory needs it"),
     (
         {
@@ -118,7 +118,7 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
             "inputs": [{"name": "x", "datatype": "FP32", "shape": [-1]}],
         },
         "spec.members",
-        "whose inputs have variable dimensions",
+        "with variable input dimensions",
     ),
     (
         {"members": [{**m, "partition": {"objective": "Latency"}} for m in model(format="TorchExport")]},
