@@ -11,6 +11,7 @@ GPU_READY := $(VENV)/.gpu-installed
 COMPILE := $(BIN)/uv pip compile --quiet --python-version 3.11 --generate-hashes --no-annotate --custom-compile-command 'make lock'
 LOCK := $(COMPILE) --python-platform linux
 LOCK_HERE := $(COMPILE) --universal pyproject.toml requirements/build.in
+IMAGE_EXTRAS := $(addprefix --extra ,azure grpc openvino otel s3 tokenizers trees)
 INSTALL := $(BIN)/python -m pip install --disable-pip-version-check
 # Builds Kubernetes and the images where they are missing, then runs a command where real nodes may start.
 ENCLOSED = $(BIN)/python tests/support/testbed/enclosure.py
@@ -108,9 +109,9 @@ release: $(DEV_READY) ## Build the wheel, sdist, chart, install.yaml and SBOMs i
 lock: $(DEV_READY) ## Pin what images, tests and demo install, with hashes (requirements/)
 	$(LOCK) requirements/build.in -o requirements/build.lock
 	$(LOCK) pyproject.toml --extra operator -o requirements/operator.lock
-	$(LOCK) pyproject.toml --extra runtime --extra s3 --extra grpc --extra otel --extra tokenizers -o requirements/runtime-onnx.lock
-	$(LOCK) pyproject.toml --extra gpu --extra s3 --extra grpc --extra otel --extra tokenizers --extra torch -o requirements/runtime-full.lock
-	$(LOCK) pyproject.toml --extra gpu-cuda12 --extra s3 --extra grpc --extra otel --extra tokenizers -o requirements/runtime-cuda12.lock
+	$(LOCK) pyproject.toml --extra runtime $(IMAGE_EXTRAS) -o requirements/runtime-onnx.lock
+	$(LOCK) pyproject.toml --extra gpu $(IMAGE_EXTRAS) --extra torch -o requirements/runtime-full.lock
+	$(LOCK) pyproject.toml --extra gpu-cuda12 $(IMAGE_EXTRAS) -o requirements/runtime-cuda12.lock
 	$(LOCK_HERE) --extra dev -o requirements/dev.lock
 	$(LOCK_HERE) --extra demo --constraint requirements/dev.lock -o requirements/demo.lock
 	$(COMPILE) --universal requirements/bench-gpu.in --constraint requirements/dev.lock -o requirements/bench-gpu.lock
