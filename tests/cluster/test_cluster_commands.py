@@ -56,7 +56,8 @@ def test_status_shows_what_serves(space: Space, look: Run) -> None:
         "status": space.status("digits"),
     }
     page = look("status", "digits").stdout
-    for word in ("Ready", "look-a", "gpu0", "a (batch 8)", f"http://digits.{space.namespace}.svc:8000", "rows/s predicted"):
+    address = f"http://digits.{space.namespace}.svc:8000"
+    for word in ("Ready", "look-a", "gpu0", "a (batch 8)", address, "rows/s predicted"):
         assert word in page
     (row,) = [line for line in look("status").stdout.splitlines() if line.strip().startswith("digits")]
     assert "True" in row and "2/2" in row and "1/1" in row
