@@ -38,7 +38,7 @@ RUN /opt/builder/bin/pip wheel --no-build-isolation --no-deps --wheel-dir /wheel
 
 FROM ${BASE}
 RUN apt-get update \
- && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ca-certificates python3 \
+ && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ca-certificates libgomp1 python3 \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/log/*
 COPY --from=build /opt/ensembles /opt/ensembles
 # The NVIDIA container toolkit mounts the driver's libraries and registers them with the loader. GKE's device plugin
