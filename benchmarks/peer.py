@@ -22,6 +22,16 @@ LOCK = Path(__file__).parents[1] / "requirements" / "bench-gpu.lock"
 
 
 @contextlib.contextmanager
+def install_mosec() -> Iterator[dict[str, str]]:
+    """Install the pinned mosec in a temporary folder, and yield the environment variables that find it."""
+    with tempfile.TemporaryDirectory() as folder:
+        pinned = re.findall(r"^(?:defspec|mosec|msgspec|offapi)==[\w.]+", LOCK.read_text(), re.MULTILINE)
+        install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--disable-pip-version-check"]
+        subprocess.run([*install, "--target", folder, *pinned], check=True)
+        yield {"PYTHONPATH": folder, "PYTHONUSERBASE": folder}  # mosec searches for its executable in the latter
+
+
+@contextlib.contextmanager
 def peer(paths: Sequence[Path], rows: NDArray[np.float32], batch: int) -> Iterator[Target]:
     """Serve TorchScript members with one process per core, each with all members; yield the request for the rows.
 
@@ -32,14 +42,10 @@ def peer(paths: Sequence[Path], rows: NDArray[np.float32], batch: int) -> Iterat
         rows: The request's rows.
         batch: Maximum requests per batch.
     """
-    with tempfile.TemporaryDirectory() as folder:
-        pinned = re.findall(r"^(?:defspec|mosec|msgspec|offapi)==[\w.]+", LOCK.read_text(), re.MULTILINE)
-        install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--disable-pip-version-check"]
-        subprocess.run([*install, "--target", folder, *pinned], check=True)
+    with install_mosec() as installation:
         port = free_port()
         environment = {
-            # mosec searches for its executable in the user's package directory.
-            "PYTHONPATH": folder, "PYTHONUSERBASE": folder, "OMP_NUM_THREADS": "1",
+            **installation, "OMP_NUM_THREADS": "1",
             "MODELS": os.pathsep.join(map(str, paths)), "BATCH": str(batch), "PROCESSES": str(len(cores())),
         }  # fmt: skip
         options = ["--address", "127.0.0.1", "--port", str(port), "--log-level", "error", "--max-body-size", str(2**27)]
