@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
 
 from ensemble_runtime.config import Device, DeviceKind
+from ensemble_runtime.config.batch_sizes import find_largest_useful_size
 from ensemble_runtime.errors import OutOfMemoryError
 from ensemble_runtime.profiling import profiler as module
-from ensemble_runtime.profiling.processes import BackgroundLoad, ProfilingProcess
+from ensemble_runtime.profiling.processes import BackgroundLoad, ProfiledMember, ProfilingProcess
 from ensemble_runtime.profiling.profiler import EXTRA_SAMPLES, SAMPLES, _disjoint_peers, _resample, _take_first_samples
 
 
@@ -38,8 +40,39 @@ def test_sizes_after_a_long_batch_are_skipped() -> None:
         def loaded(self) -> int:
             return 1
 
-    first = list(_take_first_samples(Loaded(0.3, 0.4, 0.7), BackgroundLoad(None, ()), (1, 2, 4, 8, 16)))
+    first = list(_take_first_samples(Loaded(0.3, 0.4, 0.7), BackgroundLoad(None, ()), (1, 2, 4, 8, 16), {}))
     assert [record["batchSize"] for record in first] == [1, 2, 4]
+
+
+@pytest.mark.parametrize(
+    ("first_sample", "later_samples", "is_quick", "expected"),
+    [
+        pytest.param(0.04, 0.04, False, [1, 2, 4], id="flat"),
+        pytest.param(0.04, 0.03, False, [1, 2, 4, 8, 16, 32], id="flat only in the first samples"),
+        pytest.param(0.04, 0.04, True, [1, 2, 4], id="quick"),
+    ],
+)
+def test_profile_ends_when_the_cost_per_row_is_flat(
+    monkeypatch: pytest.MonkeyPatch, first_sample: float, later_samples: float, is_quick: bool, expected: list[int]
+) -> None:
+    """Rows take 10 ms, except in batches of 4. The operator must find the result complete."""
+    sampled: list[int] = []
+
+    class Linear(ScriptedProcess):
+        def loaded(self) -> int:
+            return 1
+
+        def sample(self, size: int) -> dict[str, Any]:
+            four = later_samples if size in sampled else first_sample
+            sampled.append(size)
+            return {"seconds": four if size == 4 else 0.01 * size, "memoryBytes": 1}
+
+    monkeypatch.setattr(module, "profiling_processes", lambda *_: nullcontext((Linear(), BackgroundLoad(None, ()))))
+    subject, sizes = ProfiledMember(None, None, (), (), 128, is_quick), (1, 2, 4, 8, 16, 32, 64, 128)
+    seconds = {x["batchSize"]: x["seconds"] for x in module._measure_sizes(subject, cores(0), (), sizes, {})}
+    assert list(seconds) == expected
+    assert find_largest_useful_size(seconds) == expected[-1]
+    assert (sampled == expected) is is_quick
 
 
 def test_one_outlier_is_ignored() -> None:

@@ -100,6 +100,9 @@ class ModelProfileSpec(Schema):
     architecture: Annotated[str, StringConstraints(pattern=r"^[0-9a-f]{16}$")] | None = Field(
         None, description="Hash shared by models that differ only in their weights, and can be fused."
     )
+    engine: Annotated[str, StringConstraints(max_length=256)] | None = Field(
+        None, description="Engines that computed the batches, separated by commas. For information only."
+    )
     points: Annotated[tuple[ProfilePoint, ...], distinct("batch_size")] = Field(
         min_length=1,
         max_length=MAX_BATCH_SIZES,

@@ -243,13 +243,19 @@ def up(
         str, typer.Option(help="Address to listen on; 0.0.0.0 for all IPv4 addresses, :: for IPv4 and IPv6.")
     ] = "127.0.0.1",
     profiles: ProfilesOption = None,
+    wait_for_profiles: Annotated[
+        bool, typer.Option("--wait-for-profiles", help="Measure full profiles first, instead of a provisional plan.")
+    ] = False,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Show the runtime's log on stderr.")] = False,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Serve an ensemble on this machine until Ctrl-C.
 
-    Validates the manifest, fetches the models, measures missing profiles, plans, and starts the runtime. Prints example
-    requests once the server is ready. Uses the plan that `plan --measure` cached, if there is one.
+    Validates the manifest, fetches the models, plans, and starts the runtime. Prints example requests once the server
+    is ready. Uses the plan that `plan --measure` cached, if there is one.
+
+    Members without a cached profile are measured briefly, which gives a provisional plan. Full profiles for the next
+    start are measured while a server on CPUs is idle, or by `ensemblectl profile`.
 
     [bold]Examples[/]
 
@@ -259,7 +265,9 @@ def up(
     """
     from ensemble_operator.cli.commands.up import serve
 
-    sys.exit(serve(file, host, port, profiles or [], verbose=verbose, output=output))
+    sys.exit(
+        serve(file, host, port, profiles or [], verbose=verbose, wait_for_profiles=wait_for_profiles, output=output)
+    )
 
 
 @app.command()

@@ -302,6 +302,7 @@ def build_model_profile(namespace: str, profile: Profile, row_bytes: int | None,
         "spec": {
             "model": {"sha256": profile.digest},
             **({"architecture": profile.architecture} if profile.architecture else {}),
+            **({"engine": profile.engine} if profile.engine else {}),
             "deviceType": profile.device_type,
             "precision": profile.precision,
             **({"rowBytes": row_bytes} if row_bytes else {}),

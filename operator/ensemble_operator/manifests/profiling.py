@@ -198,6 +198,7 @@ def parse_profiles(message: str) -> tuple[Profile, ...]:
     """
     points: dict[tuple[str, str, str], dict[int, Point]] = {}
     architectures: dict[str, str] = {}
+    engines: dict[tuple[str, str, str], str] = {}
     try:
         for record in unpack(message):
             key = (str(record["digest"]), str(record["deviceType"]), str(record["precision"]))
@@ -205,10 +206,12 @@ def parse_profiles(message: str) -> tuple[Profile, ...]:
             points.setdefault(key, {})[point.batch_size] = point
             if "architecture" in record:
                 architectures[key[0]] = str(record["architecture"])
+            if "engine" in record:
+                engines[key] = str(record["engine"])[:256]
     except (KeyError, TypeError) as error:
         raise ValueError(f"no profile: {error!r}") from error
     return tuple(
-        Profile(*key, tuple(found[size] for size in sorted(found)), architecture=architectures.get(key[0]))
+        Profile(*key, tuple(found[size] for size in sorted(found)), None, architectures.get(key[0]), engines.get(key))
         for key, found in points.items()
     )
 

@@ -55,6 +55,8 @@ class Profile:
     """The partition objective on a device pair. A user-written pair profile without one applies to any objective."""
     architecture: str | None = None
     """A hash that is equal for models that can be fused, or None if unknown."""
+    engine: str | None = None
+    """The engines that computed the batches, separated by commas, or None if unknown."""
 
     @property
     def middle(self) -> Point:

@@ -81,6 +81,7 @@ class _StoredProfile(_Stored):
     host: str | None
     partition: Partition | None = None
     architecture: str | None = None
+    engine: str | None = None
     points: tuple[_StoredPoint, ...]
     interference: dict[Sha256, float] = Field({})
 
@@ -102,7 +103,7 @@ class ProfileStore:
 
     def load(self, keys: Iterable[ProfileKey]) -> ProfileTable:
         """Load the stored profiles for these keys."""
-        found = [stored for key in keys if (stored := self._read(*key))]
+        found = [stored for key in keys if (stored := self._read(*key)) and stored.points]
         factors = {(s.device_type, s.digest, other): factor for s in found for other, factor in s.interference.items()}
         return ProfileTable(build_table(map(_to_profile, found)).profiles, factors)
 
@@ -125,6 +126,11 @@ class ProfileStore:
             factors = {**(before.interference if before else {}), **(interference or {})}
             replace_file(path, self._stored(whole, factors, before).model_dump_json(by_alias=True))
 
+    def discard(self, key: ProfileKey) -> None:
+        """Remove a profile's points, so that those of a new measurement are not mixed with them."""
+        if (before := self._read(*key)) is not None:
+            replace_file(self._path(*key), before.model_copy(update={"points": ()}).model_dump_json(by_alias=True))
+
     def _stored(self, profile: Profile, factors: dict[str, float], before: _StoredProfile | None) -> _StoredProfile:
         unknown = (before.model_extra or {}) if before else {}
         kept = {_to_point(stored): stored for stored in before.points} if before else {}
@@ -135,6 +141,7 @@ class ProfileStore:
             precision=profile.precision,
             partition=profile.partition,
             architecture=profile.architecture,
+            engine=profile.engine,
             host=self._get_host(profile.device_type),
             points=tuple(kept.get(point) or _to_stored_point(point) for point in profile.points),
             **unknown,
@@ -181,7 +188,15 @@ class ProfileStore:
 
 def _to_profile(stored: _StoredProfile) -> Profile:
     points = tuple(sorted(map(_to_point, stored.points)))
-    return Profile(stored.digest, stored.device_type, stored.precision, points, stored.partition, stored.architecture)
+    return Profile(
+        stored.digest,
+        stored.device_type,
+        stored.precision,
+        points,
+        stored.partition,
+        stored.architecture,
+        stored.engine,
+    )
 
 
 def _to_point(stored: _StoredPoint) -> Point:

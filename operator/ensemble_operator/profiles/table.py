@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_runtime.config import LONG_BATCH_SECONDS, Partition
+from ensemble_runtime.config import Partition
 from ensemble_runtime.config.base import legacy_device_types
+from ensemble_runtime.config.batch_sizes import find_largest_useful_size
 
 MIB = 2**20
 
@@ -64,14 +64,14 @@ class ProfileTable:
     def missing(self, wants: Iterable[ProfileRequest]) -> tuple[ProfileRequest, ...]:
         """Return the requested points that are absent, in order and once per key.
 
-        Batch sizes above one that is already slow are skipped, except for the smallest size that a member allows.
+        Batch sizes above the largest useful one are skipped, except for the smallest size that a member allows.
         """
         missing: dict[ProfileKey, set[int]] = {}
         for want in wants:
             profile = self.get(*want.key)
             points = profile.points if profile else ()
             there = {point.batch_size for point in points}
-            most = min((p.batch_size for p in points if p.seconds >= LONG_BATCH_SECONDS), default=math.inf)
+            most = find_largest_useful_size({point.batch_size: point.seconds for point in points})
             if lacking := {size for size in want.batch_sizes if size < most or size == min(want.batch_sizes)} - there:
                 missing.setdefault(want.key, set()).update(lacking)
         return tuple(ProfileRequest(*key[:3], tuple(sorted(sizes)), key[3]) for key, sizes in missing.items())
@@ -94,7 +94,9 @@ def merge_profiles(old: Profile, new: Profile) -> Profile:
     """Merge two profiles with the same key. Points of `new` take precedence."""
     points = {point.batch_size: point for point in (*old.points, *new.points)}
     architecture = new.architecture or old.architecture
-    return replace(old, points=tuple(sorted(points.values())), architecture=architecture)
+    return replace(
+        old, points=tuple(sorted(points.values())), architecture=architecture, engine=new.engine or old.engine
+    )
 
 
 def parse_point(record: Mapping[str, Any]) -> Point:
@@ -162,7 +164,9 @@ def parse_model_profiles(documents: Iterable[ModelProfile]) -> ProfileTable:
             )
             for p in spec.points
         )
-        profile = Profile(digest, device_type, precision, tuple(sorted(points)), spec.partition, spec.architecture)
+        profile = Profile(
+            digest, device_type, precision, tuple(sorted(points)), spec.partition, spec.architecture, spec.engine
+        )
         factors = {(device_type, digest, other.sha256): other.factor for other in spec.interference}
         result = result.merge(ProfileTable({get_key(profile): profile}, factors))
     return result

@@ -50,7 +50,7 @@ def warm_up(
         OutOfMemoryError: The model runs out of memory.
     """
     length = find_working_length(model, inputs, _WARM_UP_LENGTH)
-    for rows in (1, batch_size):
+    for rows in sorted({1, batch_size}):
         for value in (0, 1):
             batch = [_constant_rows(spec, _batch_shape(spec, rows, length), value) for spec in inputs]
             try:

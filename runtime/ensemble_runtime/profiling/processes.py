@@ -14,6 +14,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Protocol, Self
@@ -37,8 +38,10 @@ logger = logging.getLogger(__name__)
 
 MIN_RUNS, MIN_SECONDS = 4, 0.1
 """One sample runs a batch at least this many times and for at least this long."""
-MAX_RUNS, MAX_SECONDS = 4_000, 1.5
+MAX_RUNS, MAX_SECONDS = 4_000, 0.5
 """One sample stops at either of these limits, but runs at least once."""
+QUICK_SECONDS = 0.02
+"""The time limit of a sample in a quick profile."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +53,8 @@ class ProfiledMember:
     inputs: tuple[TensorSpec, ...]
     outputs: tuple[TensorSpec, ...]
     largest: int
+    is_quick: bool = False
+    """Whether samples are short."""
 
 
 class ProfilingProcess:
@@ -247,8 +252,8 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
         while True:
             size, measure = pipe.recv()
             if measure:
-                seconds = costs(size)
-                pipe.send({**seconds, "memoryBytes": meter.peak_bytes() + fused_copy, **meter.extra_fields()})
+                found = {**costs(size), "engine": ",".join(cache.list_active())}
+                pipe.send({**found, "memoryBytes": meter.peak_bytes() + fused_copy, **meter.extra_fields()})
                 continue
             compute = rows.batch(size)
             pipe.send(size)
@@ -292,21 +297,22 @@ def _batch_timer(
     subject: ProfiledMember, device: Device, rows: SyntheticBatches, cache: TuningCache
 ) -> Callable[[int], dict[str, float]]:
     """Return a function that times a batch size."""
+    mean = partial(_mean_seconds, max_seconds=QUICK_SECONDS if subject.is_quick else MAX_SECONDS)
     if device.kind is DeviceKind.GPU:
         from ensemble_runtime.profiling.gpu import GpuProfiler  # lazy: needs the CUDA driver
 
         profiler = GpuProfiler(subject.member, rows.adapter.model, subject.inputs, subject.outputs, cache)
-        return lambda size: profiler.seconds(size, _mean_seconds)
-    return lambda size: {"seconds": _mean_seconds(rows.batch(size))}
+        return lambda size: profiler.seconds(size, mean)
+    return lambda size: {"seconds": mean(rows.batch(size))}
 
 
-def _mean_seconds(compute: Callable[[], object]) -> float:
+def _mean_seconds(compute: Callable[[], object], max_seconds: float) -> float:
     """Return the mean seconds per batch. Throughput depends on all batches, including the slow ones."""
     start, runs = time.perf_counter(), 0
     while True:
         compute()
         runs, spent = runs + 1, time.perf_counter() - start
-        if (runs >= MIN_RUNS and spent >= MIN_SECONDS) or runs >= MAX_RUNS or spent >= MAX_SECONDS:
+        if (runs >= MIN_RUNS and spent >= MIN_SECONDS) or runs >= MAX_RUNS or spent >= max_seconds:
             return spent / runs
 
 

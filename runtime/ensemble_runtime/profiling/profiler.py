@@ -6,7 +6,8 @@ rows, and validating and writing outputs. The other CPU sets run the same member
 describes a loaded machine and not an idle one.
 
 Other programs can disturb a machine for a while. Sizes are therefore sampled in several rounds, so that a disturbance
-affects one sample of a size, and the median is reported. Sizes whose samples vary are sampled more often.
+affects one sample of a size, and the median is reported. Sizes whose samples vary are sampled more often. A quick
+profile, for a provisional plan, takes one short sample of each size instead.
 
 Memory is what a cell adds to a process that has imported its libraries: weights and working memory, or the peak during
 loading if that is higher. On CPU it is the anonymous memory above the baseline that cells are forked from. On a GPU it
@@ -17,6 +18,8 @@ nothing else uses the device meanwhile.
 from __future__ import annotations
 
 import logging
+import math
+import os
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -26,11 +29,13 @@ from pydantic import ConfigDict, Field, model_validator
 from pydantic.alias_generators import to_camel
 
 from ensemble_runtime.backends.registry import ARCHITECTURE_DIGITS, architecture_hash
-from ensemble_runtime.config import LONG_BATCH_SECONDS, BatchSize, Device, DeviceKind, Member, Schema, TensorSpec
+from ensemble_runtime.config import BatchSize, Device, DeviceKind, Member, Schema, TensorSpec
+from ensemble_runtime.config.batch_sizes import find_largest_useful_size
 from ensemble_runtime.config.fusion import can_gain_from_fusion
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError
 from ensemble_runtime.profiling.processes import BackgroundLoad, ProfiledMember, ProfilingProcess, profiling_processes
 from ensemble_runtime.storage.cache import fetch_member, is_available_locally, verified_path
+from ensemble_runtime.util.process import die_with_parent
 
 logger = logging.getLogger(__name__)
 
@@ -39,6 +44,8 @@ SAMPLES, EXTRA_SAMPLES = 3, 2
 """The number of samples of each batch size, and the number of extra samples if they vary."""
 MAX_SAMPLE_SPREAD = 1.1
 """Samples vary if the slowest takes more than this multiple of the fastest."""
+QUICK_BATCH_SECONDS = 0.05
+"""A quick profile ends with a batch that takes this long."""
 TIMING_KEYS = ("seconds", "uploadSeconds", "downloadSeconds")
 
 
@@ -105,6 +112,8 @@ class ProfileRequest(Schema):
     devices: tuple[Device, ...] = Field(min_length=1, description="One device of each type.")
     batch_sizes: tuple[BatchSize, ...] = Field(min_length=1)
     folds: bool = Field(False, description="Whether to profile the members as fused groups too.")
+    quick: bool = Field(False, description="Whether to take one short sample of each size, and only of fast sizes.")
+    background: bool = Field(False, description="Whether to run at the lowest priority.")
     known: tuple[KnownSize, ...] = Field(
         (), description="Existing points of one member and device, for which only fusion is profiled."
     )
@@ -123,17 +132,17 @@ class ProfileRequest(Schema):
 def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
     """Profile the members of a request.
 
-    Measurement stops after a long batch, and, with a warning, at the first size that does not fit in memory.
+    Measurement stops at the largest useful batch size, and, with a warning, at the first that does not fit in memory.
 
     Yields:
         Progress records, ``{"member", "deviceType", "batchSize", "done", "total"}``, where batchSize is the next size
         to measure, or 0 when a member is complete.
 
         Result records, ``{"digest", "deviceType", "precision", "batchSize", "seconds", "memoryBytes",
-        "baselineBytes"}``, where memoryBytes excludes the baseline. A size yields one after its first sample, and a
-        final one that replaces it, unless memory runs out. GPU records add ``"contextBytes"``, the part of memoryBytes
-        that the cells of a process share. If copies overlap other batches, they also add ``"uploadSeconds"`` and
-        ``"downloadSeconds"``, which seconds excludes.
+        "baselineBytes", "engine"}``, where memoryBytes excludes the baseline. A size yields one after its first sample,
+        and a final one that replaces it, unless memory runs out. GPU records add ``"contextBytes"``, the part of
+        memoryBytes that the cells of a process share. If copies overlap other batches, they also add
+        ``"uploadSeconds"`` and ``"downloadSeconds"``, which seconds excludes.
 
         If the request enables fusion, small members yield their results again, including the known sizes, with
         ``"architecture"`` and ``"furtherSeconds"``, the time per batch of each additional fused member.
@@ -146,6 +155,10 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
             raise ManifestError(
                 f"devices[{device.name}]: cannot profile a simulated device, whose latency is configured"
             )
+    if request.background:
+        os.nice(19)
+    if request.background or request.quick:  # the caller's thread may exit without ending this process
+        die_with_parent(os.getppid())
     known = {point.batch_size: point.model_dump(by_alias=True) for point in request.known}
     sizes = tuple(sorted(set(request.batch_sizes) - known.keys()))
     total = len(request.members) * len(request.devices) * len(sizes)
@@ -154,7 +167,7 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
         model = fetch_member(member, cache)
         # A spawned process receives a pickled copy, so this process keeps the lease.
         largest = max(*sizes, *known, 1)
-        subject = ProfiledMember(member, model.without_lease(), request.inputs, request.outputs, largest)
+        subject = ProfiledMember(member, model.without_lease(), request.inputs, request.outputs, largest, request.quick)
         for device in request.devices:
             labels = {"member": member.name, "deviceType": device.type}
             key = {
@@ -167,7 +180,7 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
             if sizes:
                 yield {**labels, "batchSize": sizes[0], "done": done, "total": total}
             for record in (
-                _measure_sizes(subject, device, _disjoint_peers(device, request.peers), sizes) if sizes else ()
+                _measure_sizes(subject, device, _disjoint_peers(device, request.peers), sizes, known) if sizes else ()
             ):
                 found[record["batchSize"]] = record
                 yield {**key, **record}
@@ -195,46 +208,56 @@ def _disjoint_peers(device: Device, peers: tuple[Device, ...]) -> tuple[Device, 
 
 
 def _measure_sizes(
-    subject: ProfiledMember, device: Device, peer_devices: Sequence[Device], sizes: tuple[int, ...]
+    subject: ProfiledMember,
+    device: Device,
+    peer_devices: Sequence[Device],
+    sizes: tuple[int, ...],
+    known: Mapping[int, dict[str, Any]],
 ) -> Iterator[dict[str, Any]]:
-    """Yield two records for each size that fits: its first sample, and its final result."""
-    found: list[dict[str, Any]] = []
-    with profiling_processes(subject, device, peer_devices) as (process, peers):
-        for record in _take_first_samples(process, peers, sizes):
-            found.append(record)
-            yield record
-        if len(found) == len(sizes) or _is_long_batch(found[-1]):
+    """Yield two records for each useful size that fits: its first sample, and its final result."""
+    seconds = {size: record["seconds"] for size, record in known.items()}
+    limit = QUICK_BATCH_SECONDS if subject.is_quick else math.inf
+    while sizes:
+        found: list[dict[str, Any]] = []
+        with profiling_processes(subject, device, peer_devices) as (process, peers):
+            try:
+                for record in _take_first_samples(process, peers, sizes, seconds, limit):
+                    found.append(record)
+                    yield record
+            except OutOfMemoryError as error:
+                if not found and len(seconds) == len(known):
+                    raise
+                logger.warning("%s; larger batches are not measured", error)
+                break
+            if subject.is_quick:
+                return
+            final = _resample(process, peers, found)
+        yield from final
+        # The medians may show that the first samples stopped too early.
+        seconds |= {record["batchSize"]: record["seconds"] for record in final}
+        sizes = tuple(size for size in sizes[len(found) :] if final and size < find_largest_useful_size(seconds))
+    if sizes and found and not subject.is_quick:  # the size that was too large may have killed the process
+        with profiling_processes(subject, device, peer_devices) as (process, peers):
+            process.loaded()
             yield from _resample(process, peers, found)
-            return
-    # The size that was too large killed the process.
-    with profiling_processes(subject, device, peer_devices) as (process, peers):
-        process.loaded()
-        yield from _resample(process, peers, found)
 
 
 def _take_first_samples(
-    process: ProfilingProcess, peers: BackgroundLoad, sizes: tuple[int, ...]
+    process: ProfilingProcess,
+    peers: BackgroundLoad,
+    sizes: tuple[int, ...],
+    known_seconds: Mapping[int, float],
+    max_seconds: float = math.inf,
 ) -> Iterator[dict[str, Any]]:
-    """Yield one sample of each size, up to a long batch or the first size that does not fit."""
-    memory_bytes, any_fits = process.loaded(), False
+    """Yield one sample of each size, up to the largest useful one or to a batch that takes `max_seconds`."""
+    memory_bytes, seconds = process.loaded(), dict(known_seconds)
     for size in sizes:
         peers.run(size, memory_bytes)
-        try:
-            record = {"batchSize": size, **process.sample(size)}
-        except OutOfMemoryError as error:
-            if not any_fits:
-                raise
-            logger.warning("%s; larger batches are not measured", error)
-            return
-        memory_bytes, any_fits = record["memoryBytes"], True
+        record: dict[str, Any] = {"batchSize": size, **process.sample(size)}
+        memory_bytes, seconds[size] = record["memoryBytes"], record["seconds"]
         yield record
-        if _is_long_batch(record):
+        if seconds[size] >= max_seconds or size >= find_largest_useful_size(seconds):
             return
-
-
-def _is_long_batch(record: dict[str, Any]) -> bool:
-    seconds: float = record["seconds"]
-    return seconds >= LONG_BATCH_SECONDS
 
 
 def _resample(process: ProfilingProcess, peers: BackgroundLoad, found: list[dict[str, Any]]) -> list[dict[str, Any]]:

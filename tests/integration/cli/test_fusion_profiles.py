@@ -83,10 +83,8 @@ def test_only_missing_fusion_costs_are_measured_once(manifest: Path, monkeypatch
 
     check_reports_show_fusion(manifest, first)
 
-    calls: list[object] = []
-    monkeypatch.setattr(planning, "measure_profiles", lambda *a: calls.append(a[3]) or planning.ProfileTable())
+    monkeypatch.setattr(planning.Profiler, "measure", lambda *_, **__: pytest.fail("profiled again"))
     assert points(prepare_planning(manifest, [])) == points(first)
-    assert calls == [()]
     check_measured_plan_is_kept(first)
 
 
@@ -141,7 +139,7 @@ def test_only_changed_or_added_members_are_profiled(manifest: Path, capsys: pyte
     net(manifest.parent / "1.onnx", 4)
     capsys.readouterr()
     after = prepare_planning(manifest, [])
-    assert capsys.readouterr().err == "profiling 1, 3\n"
+    assert [line.split()[1] for line in capsys.readouterr().err.splitlines() if "profiled" in line] == ["1", "3"]
     assert make_plan(after.problem).problem.folded == (("0", "1", "2", "3"),)
 
 

@@ -29,6 +29,7 @@ import pytest
 import yaml
 from onnx import TensorProto, helper
 
+from ensemble_operator.cli.local import refinement
 from ensemble_operator.cli.local import serving as local_serving
 from ensemble_operator.cli.local.planning import prepare_planning
 from ensemble_operator.planner.given import given_plan
@@ -398,6 +399,47 @@ def test_real_model_is_profiled_once_and_served(ensemblectl: Run, up: Up, tmp_pa
     with up(manifest) as served:
         response = ensemblectl("predict", served.url, "--data", tmp_path / "x.json", "-o", "json")
         assert json.loads(response.stdout)["outputs"]["y"] == [[2, 4, 6, 8]]
+
+
+def write_real_manifest(folder: Path) -> Path:
+    write_model(folder / "double.onnx")
+    model = {"uri": "file://./double.onnx", "format": "ONNX"}
+    members: list[dict[str, object]] = [{"name": "double", "model": model, "batchSizes": [1]}]
+    return write_manifest(folder / "real.yaml", simulated=False, members=members)
+
+
+@pytest.mark.extended
+def test_plan_is_provisional_until_full_profiles_exist(up: Up, tmp_path: Path) -> None:
+    manifest, found = write_real_manifest(tmp_path), []
+    request = json.dumps({"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 4], "data": [1, 2, 3, 4]}]})
+    for options in ((), (), ("--wait-for-profiles",), ()):
+        with up(manifest, "-o", "json", *options) as served:
+            response = json.loads(fetch_url(f"{served.url}/v2/models/demo/infer", request.encode()))
+            assert response["outputs"][0]["data"] == [2, 4, 6, 8]
+            served.process.terminate()
+            found.append((json.loads(served.process.communicate()[0])["provisional"], "profiled" in served.stderr))
+    assert found == [(True, True), (True, False), (False, True), (False, False)]
+
+
+@pytest.mark.extended
+def test_full_profile_is_stored_only_while_the_server_is_idle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(refinement, "IDLE_SECONDS", 0.1)
+    manifest = write_real_manifest(tmp_path)
+    prepared = prepare_planning(manifest, [], quick=True)
+    (want,) = prepared.provisional
+    server = subprocess.Popen([sys.executable, "-c", "while True: pass"], process_group=0)
+    try:
+        activity = refinement._Activity(server.pid)
+        assert not refinement._profile_undisturbed(prepared, want, activity, threading.Event())
+        assert not prepared.profiler.store.load([want.key]).profiles
+        server.send_signal(signal.SIGSTOP)
+        with refinement.refine_when_idle(prepared, server.pid) as thread:
+            thread.join(100)
+    finally:
+        server.kill()
+        server.wait()
+    assert not prepare_planning(manifest, [], quick=True).provisional
 
 
 class Store(SimpleHTTPRequestHandler):

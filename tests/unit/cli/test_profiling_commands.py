@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -7,7 +8,7 @@ from typing import Any
 import pytest
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.local import planning
+from ensemble_operator.cli.local import planning, profiling
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError
 from ensemble_operator.manifests.planning_problem import build_problem
@@ -39,13 +40,13 @@ def test_cpu_profiling_passes_peers_and_keeps_last_sample(
         yield {"member": "big", "deviceType": "cpu-1", "batchSize": 1, "done": 0, "total": 2}
         yield from (result(1, 0.4), result(2, 0.5), result(1, 0.1), result(2, 0.2))
 
-    monkeypatch.setattr(planning, "run_runtime_command", records)
+    monkeypatch.setattr(profiling, "run_runtime_command", records)
     spec = load_manifest(manifest.read_text(), folder="/").ensemble.spec
     gpu = Device("gpu0", "local", DeviceKind.GPU, "A100", 2**30, uuid="GPU-1")
     store = ProfileStore(tmp_path, "here")
     want = ProfileRequest(DIGEST, "cpu-1", "FP32", (1, 2))
     digests = {"big": DIGEST, "small": "b" * 64}
-    found = planning.measure_profiles(spec, digests, [gpu, core_set(0), core_set(1)], [want], store)
+    found = profiling.Profiler(spec, digests, [gpu, core_set(0), core_set(1)], store).measure_all([want])
     assert [[device["name"] for device in document["peers"]] for document in requests] == [["cpu0", "cpu1"]]
     for known in (found, store.load([want.key])):
         profile = known.get(DIGEST, "cpu-1", "FP32")
@@ -61,14 +62,16 @@ def test_partition_profile_uses_the_partitioned_member_of_a_shared_file(
         requests.append(document)
         yield result(1, 0.4) | {"secondBytes": 2}
 
-    monkeypatch.setattr(planning, "run_runtime_command", records)
+    monkeypatch.setattr(profiling, "run_runtime_command", records)
     spec = load_manifest(manifest.read_text(), folder="/").ensemble.spec
     split = Partition(objective=PartitionObjective.MEMORY, latency_ms=50)
     big, small = spec.members
     spec = spec.model_copy(update={"members": (big, small.model_copy(update={"partition": split}))})
     want = ProfileRequest(DIGEST, "cpu-1:cpu-1", "FP32", (1,), split)
     digests = {"big": DIGEST, "small": DIGEST}
-    found = planning.measure_profiles(spec, digests, [core_set(0), core_set(1)], [want], ProfileStore(tmp_path, "here"))
+    found = profiling.Profiler(spec, digests, [core_set(0), core_set(1)], ProfileStore(tmp_path, "here")).measure_all(
+        [want]
+    )
     (document,) = requests
     assert document["member"]["partition"] == {"objective": "Memory", "latencyMs": 50}
     assert found.get(*want.key) and not found.get(*want.key[:3])
@@ -81,7 +84,7 @@ def test_partition_failure_is_tolerated_but_invalid_model_raises(
         yield from ()
         raise RuntimeCommandError(f"{command}: cannot be partitioned", ModelInvalidError.exit_code)
 
-    monkeypatch.setattr(planning, "run_runtime_command", records)
+    monkeypatch.setattr(profiling, "run_runtime_command", records)
     spec = load_manifest(manifest.read_text(), folder="/").ensemble.spec
     split = Partition(objective=PartitionObjective.LATENCY)
     members = tuple(member.model_copy(update={"partition": split}) for member in spec.members)
@@ -89,10 +92,10 @@ def test_partition_failure_is_tolerated_but_invalid_model_raises(
     digests = {"big": DIGEST, "small": "b" * 64}
     cores, store = [core_set(0), core_set(1)], ProfileStore(tmp_path, "here")
     pair = ProfileRequest(DIGEST, "cpu-1:cpu-1", "FP32", (1,), split)
-    assert not planning.measure_profiles(spec, digests, cores, [pair], store).profiles
+    assert not profiling.Profiler(spec, digests, cores, store).measure_all([pair]).profiles
     assert "cannot be partitioned" in capsys.readouterr().err
     with pytest.raises(RuntimeCommandError):
-        planning.measure_profiles(spec, digests, cores, [ProfileRequest(DIGEST, "cpu-1", "FP32", (1,))], store)
+        profiling.Profiler(spec, digests, cores, store).measure_all([ProfileRequest(DIGEST, "cpu-1", "FP32", (1,))])
 
 
 def test_interference_is_measured_at_median_batch_sizes(
@@ -114,3 +117,32 @@ def test_interference_is_measured_at_median_batch_sizes(
     found = planning.measure_interference(spec, digests, profiles, plan, ProfileStore(tmp_path, "here"))
     assert [document["batchSizes"] for document in requests] == [{"big": 8, "small": 8}]
     assert found.interference == {("cpu-1", DIGEST, "b" * 64): 0.9}
+
+
+def test_refresh_drops_the_batch_sizes_of_the_earlier_profile(
+    manifest: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(profiling, "run_runtime_command", lambda *_, **__: [result(1, 0.6) | {"engine": "fast"}])
+    spec, store = load_manifest(manifest.read_text(), folder="/").ensemble.spec, ProfileStore(tmp_path, "here")
+    store.save(Profile(DIGEST, "cpu-1", "FP32", (Point(1, 0.1, 1), Point(2, 0.1, 1))))
+    want = ProfileRequest(DIGEST, "cpu-1", "FP32", (1, 2))
+    profiling.Profiler(spec, {"big": DIGEST}, [core_set(0)], store).measure_all([want], discard=True)
+    assert store.load([want.key]).get(*want.key) == Profile(DIGEST, "cpu-1", "FP32", (Point(1, 0.6, 1),), engine="fast")
+
+
+def test_quick_profiles_use_all_cpu_devices_at_once(
+    manifest: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    both, used = threading.Barrier(2, timeout=30), []
+
+    def records(command: str, *, document: dict[str, Any]) -> Iterator[dict[str, Any]]:
+        both.wait()
+        used.append((document["devices"][0]["name"], document["quick"], document["peers"]))
+        yield result(1, 0.1)
+
+    monkeypatch.setattr(profiling, "run_runtime_command", records)
+    spec, digests = load_manifest(manifest.read_text(), folder="/").ensemble.spec, {"big": DIGEST, "small": "b" * 64}
+    profiler = profiling.Profiler(spec, digests, [core_set(0), core_set(1)], ProfileStore(tmp_path, "here"))
+    found = profiler.measure_all([ProfileRequest(x, "cpu-1", "FP32", (1,)) for x in digests.values()], quick=True)
+    assert len(found.profiles) == 2
+    assert sorted(used) == [("cpu0", True, []), ("cpu1", True, [])]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -13,7 +14,7 @@ from ensemble_runtime.config.base import legacy_device_types
 A, B = "a" * 64, "b" * 64
 
 points = st.builds(
-    Point, st.integers(1, 16), st.floats(1e-6, 0.49, allow_nan=False), st.integers(0, 2**40)
+    Point, st.integers(1, 16), st.floats(1e-6, 0.019, allow_nan=False), st.integers(0, 2**40)
 )  # fmt: skip
 profiles = st.builds(
     Profile,
@@ -93,6 +94,21 @@ def test_sizes_above_slow_batch_are_required_only_without_smaller_one() -> None:
     assert missing(1, 2, 4, 8, 16) == [(2,)]
     assert missing(1, 4, 8) == missing(4, 8) == []
     assert missing(8, 16) == [(8,)]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "expected"),
+    [
+        pytest.param((0.03, 0.061, 0.118), [], id="flat"),
+        pytest.param((0.03, 0.05, 0.09), [(8, 16)], id="falling"),
+        pytest.param((0.03, 0.09, 0.12), [(8, 16)], id="noisy"),
+        pytest.param((0.001, 0.002, 0.004), [(8, 16)], id="flat but short"),
+    ],
+)
+def test_sizes_above_a_flat_cost_per_row_are_not_required(seconds: tuple[float, ...], expected: list[object]) -> None:
+    known = build_table([Profile(A, "cpu-1", "FP32", tuple(Point(2**i, s, 1) for i, s in enumerate(seconds)))])
+    missing = known.missing([ProfileRequest(A, "cpu-1", "FP32", (1, 2, 4, 8, 16))])
+    assert [want.batch_sizes for want in missing] == expected
 
 
 @settings(deadline=None)

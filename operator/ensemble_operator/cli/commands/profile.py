@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from rich.console import Group, RenderableType
+from rich.text import Text
 
 from ensemble_operator.api.ensemble import API_VERSION
 from ensemble_operator.cli.local.planning import PlanningInput, prepare_planning, with_interference
@@ -48,6 +49,8 @@ def show_profiles(file: Path, profiles: Sequence[Path], *, refresh: bool, pairs:
         costs = titled_table(f"What the members of '{prepared.ensemble.metadata.name}' cost", columns, rows, left=2)
         pair_rows = [_pair_row(prepared, key, factor) for key, factor in factors.items()]
         title = "Rate side by side over rate one after the other"
+        engines = [f"{name} on {profile.device_type}: {profile.engine}" for name, profile in known if profile.engine]
+        costs = Group(costs, Text(f"engines: {'; '.join(engines)}")) if engines else costs
         return (
             Group(costs, titled_table(title, ["member", "beside", "device type", "factor"], pair_rows, left=3))
             if pair_rows
@@ -104,6 +107,7 @@ def _document(name: str, profile: Profile, factors: Mapping[InterferenceKey, flo
         "spec": {
             "model": {"sha256": profile.digest},
             **({"architecture": profile.architecture} if profile.architecture else {}),
+            **({"engine": profile.engine} if profile.engine else {}),
             "deviceType": profile.device_type,
             "precision": profile.precision,
             **(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from ensemble_operator.cli.client.server import API_KEY_VARIABLE
 from ensemble_operator.cli.local.measured_plans import load_measured_plan
 from ensemble_operator.cli.local.models import fetch_missing, members_to_load
 from ensemble_operator.cli.local.planning import find_best_plans, prepare_planning
+from ensemble_operator.cli.local.refinement import can_refine, refine_when_idle
 from ensemble_operator.cli.local.serving import (
     RuntimeProcess,
     Terminated,
@@ -27,7 +29,16 @@ _EXAMPLE_LENGTH = 4
 _MAX_EXAMPLE_VALUES = 256
 
 
-def serve(file: Path, host: str, port: int, profiles: Sequence[Path], *, verbose: bool, output: OutputFormat) -> int:
+def serve(
+    file: Path,
+    host: str,
+    port: int,
+    profiles: Sequence[Path],
+    *,
+    verbose: bool,
+    wait_for_profiles: bool,
+    output: OutputFormat,
+) -> int:
     """Serve a manifest until Ctrl-C, SIGTERM or the runtime's exit, and return the exit code.
 
     Raises:
@@ -36,7 +47,7 @@ def serve(file: Path, host: str, port: int, profiles: Sequence[Path], *, verbose
     require_free_port(host, port)
     with raise_on_sigterm():
         try:
-            prepared = prepare_planning(file, profiles)
+            prepared = prepare_planning(file, profiles, quick=not wait_for_profiles)
             measured = load_measured_plan(prepared)
             plan, rate = (measured.plan, measured.rate) if measured else (find_best_plans(prepared.problem)[0], None)
             config = local_runtime_config(prepared, plan, Listen(host=host, port=port))
@@ -46,10 +57,15 @@ def serve(file: Path, host: str, port: int, profiles: Sequence[Path], *, verbose
             with RuntimeProcess(config, log_level="INFO" if verbose else "WARNING") as runtime:
                 runtime.wait_until_ready()
                 if output is not OutputFormat.TABLE:
-                    document = {"url": runtime.url, "plan": plan.document()}
+                    document = {"url": runtime.url, "plan": plan.document(), "provisional": bool(prepared.provisional)}
                     emit(output, document | ({"measuredRate": rate} if rate else {}), lambda: "")
+                refines = bool(prepared.provisional) and can_refine(prepared, plan)
+                if prepared.provisional:
+                    later = ", or leave the server idle" if refines else ""
+                    note(f"the plan is provisional; to refine it for the next start, run `ensemblectl profile`{later}")
                 note(ready_message(config, runtime.url))
-                runtime.wait()
+                with refine_when_idle(prepared, runtime.group) if refines else nullcontext():
+                    runtime.wait()
                 return 0
         except Terminated:
             return 0

@@ -23,12 +23,13 @@ from ensemble_operator.cli.local.models import (
     restrict_to_working_gpus,
     warn_about_spec,
 )
+from ensemble_operator.cli.local.profiling import Profiler
 from ensemble_operator.cli.manifest_file import read_manifest, read_profiles
-from ensemble_operator.cli.output import format_number, note, note_if_no_tty, progress
+from ensemble_operator.cli.output import format_number, note, progress
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.local import build_simulated_devices, discover_local_devices
-from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
-from ensemble_operator.manifests.fusion import add_missing_fusion_costs, can_be_fused
+from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.manifests.fusion import add_missing_fusion_costs
 from ensemble_operator.manifests.planning_problem import (
     build_problem,
     list_required_pair_profiles,
@@ -37,72 +38,19 @@ from ensemble_operator.manifests.planning_problem import (
 )
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
 from ensemble_operator.planner.campaign import Progress
-from ensemble_operator.planner.pairs import pair_of
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import Problem
 from ensemble_operator.planner.solve import candidates, make_plan
-from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model
 from ensemble_operator.profiles.table import (
     InterferenceKey,
     ProfileRequest,
     ProfileTable,
-    build_table,
-    dump_known_point,
     parse_model_profiles,
-    parse_point,
 )
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 
 _PHYSICAL_KINDS = (DeviceKind.GPU, DeviceKind.CPU)
-
-
-def measure_profiles(
-    spec: EnsembleSpec,
-    digests: Mapping[str, str],
-    devices: Sequence[Device],
-    missing: Sequence[ProfileRequest],
-    store: ProfileStore,
-) -> ProfileTable:
-    """Measure the missing profiles on the first device of each type, and cache each point immediately.
-
-    Raises:
-        RuntimeCommandError: A model failed to load or run. It is not an error if a model is too large for a device,
-            cannot be partitioned, or lacks only its fused costs; the planner then omits that option.
-    """
-    measured: dict[tuple[ProfileRequest, int], Profile] = {}
-    names = dict.fromkeys(_member_for(want, spec, digests).name for want in missing)
-    with progress() as bar:
-        total = sum(len(want.batch_sizes) + sum(not p.further_seconds for p in want.known) for want in missing)
-        task = bar.add_task("profiling", total=total, detail="", visible=bool(total))
-        for want in missing:
-            member = _member_for(want, spec, digests)
-            bar.update(task, detail=f"{member.name} on {want.device_type}")
-            try:
-                for profile in _profile_member(spec, member, devices, want):
-                    store.save(profile)
-                    if not measured:  # only once a model is known to match the manifest
-                        note_if_no_tty(f"profiling {', '.join(names)}")
-                    measured[want, profile.points[0].batch_size] = profile
-                    bar.update(task, completed=len(measured))
-            except RuntimeCommandError as error:
-                # A model that cannot be partitioned is also profiled whole, which reveals whether it is broken.
-                tolerated = {OutOfMemoryError.exit_code, *([ModelInvalidError.exit_code] if want.partition else [])}
-                if error.exit_code not in tolerated and want.batch_sizes:
-                    raise
-                note(f"{error}; planning without this profile")
-    return build_table(measured.values())
-
-
-def _member_for(want: ProfileRequest, spec: EnsembleSpec, digests: Mapping[str, str]) -> MemberSpec:
-    """Return a member that needs this profile; members that share a file may differ in their partitioning."""
-    return next(
-        member
-        for member in spec.members
-        if (digests[member.name], member.precision) == (want.digest, want.precision)
-        and want.partition in (None, member.partition)
-    )
 
 
 def measure_interference(
@@ -159,50 +107,9 @@ def _colocated_pairs(plan: Plan) -> Iterator[tuple[Device, tuple[str, str], dict
                 yield device, pair, {name: sizes[name] for name in pair}
 
 
-def _profile_member(
-    spec: EnsembleSpec, member: MemberSpec, devices: Sequence[Device], want: ProfileRequest
-) -> Iterator[Profile]:
-    """Yield single-point profiles as they are measured; a later point replaces one of the same batch size."""
-    device = next((d for d in devices if d.type == want.device_type), None)
-    if device is None:
-        yield from _profile_partitioned(spec, member, pair_of(devices, want.device_type), want)
-        return
-    request = {
-        "members": [dump_config(to_runtime_member(member, want.digest))],
-        "inputs": [dump_config(tensor) for tensor in spec.inputs],
-        "outputs": [dump_config(tensor) for tensor in spec.outputs],
-        "devices": [dump_config(to_runtime_device(device))],
-        "batchSizes": [*want.batch_sizes, *(point.batch_size for point in want.known)],
-        "folds": bool(want.known) or can_be_fused(spec, member, device.kind),
-        "known": [dump_known_point(point) for point in want.known],
-        "peers": [
-            dump_config(to_runtime_device(other)) for other in devices if other.cores and other.node == device.node
-        ],
-    }
-    for record in run_runtime_command("profile", document=request):
-        if "seconds" in record:
-            points, architecture = (parse_point(record),), record.get("architecture")
-            yield Profile(want.digest, want.device_type, want.precision, points, architecture=architecture)
-
-
-def _profile_partitioned(
-    spec: EnsembleSpec, member: MemberSpec, pair: tuple[Device, Device], want: ProfileRequest
-) -> Iterator[Profile]:
-    """Yield single-point profiles of a member that is partitioned across two devices."""
-    request = {
-        "member": dump_config(to_runtime_member(member, want.digest)),
-        "inputs": [dump_config(tensor) for tensor in spec.inputs],
-        "devices": [dump_config(to_runtime_device(device)) for device in pair],
-        "batchSizes": want.batch_sizes,
-        "chart": False,
-    }
-    for record in run_runtime_command("partition", document=request):
-        yield Profile(want.digest, want.device_type, want.precision, (parse_point(record),), want.partition)
-
-
 @dataclass(frozen=True)
 class PlanningInput:
-    """An ensemble with its devices and complete profiles."""
+    """An ensemble with its devices and profiles."""
 
     ensemble: InferenceEnsemble
     digests: dict[str, str]
@@ -212,6 +119,9 @@ class PlanningInput:
     profiles: ProfileTable
     row_bytes: int
     """Maximum row size according to the manifest, before the members' length limits are applied."""
+    profiler: Profiler
+    provisional: tuple[ProfileRequest, ...] = ()
+    """The profiles for which quick ones stand in."""
 
     @property
     def problem(self) -> Problem:
@@ -220,7 +130,7 @@ class PlanningInput:
 
 
 def prepare_planning(
-    file: Path, profile_files: Sequence[Path], *, refresh: bool = False, to_evaluate: bool = False
+    file: Path, profile_files: Sequence[Path], *, refresh: bool = False, to_evaluate: bool = False, quick: bool = False
 ) -> PlanningInput:
     """Read a manifest, resolve digests and devices, and measure the missing profiles.
 
@@ -231,6 +141,7 @@ def prepare_planning(
         profile_files: Additional ModelProfile files.
         refresh: Ignore cached profiles and measure again.
         to_evaluate: See `load_manifest`.
+        quick: Use quick profiles for members that have none. They are cached separately.
 
     Raises:
         EnsembleError: The manifest is invalid, a model or a device is missing, or profiling failed.
@@ -250,17 +161,26 @@ def prepare_planning(
     needed = (*list_required_profiles(spec, digests, physical), *list_required_pair_profiles(spec, digests, physical))
     # A declared partition profile may apply to any objective; it then overrides the cached one.
     undeclared = (want for want in needed if want.partition is None or stated.missing([want]))
-    cached = ProfileTable() if refresh else store.load(want.key for want in undeclared)
+    keys = [want.key for want in undeclared]
+    cached = ProfileTable() if refresh else store.load(keys)
     missing = cached.merge(stated).missing(needed)
-    unknown = {want.digest for want in missing}
-    fetch_missing(to_runtime_member(m, digests[m.name]) for m in spec.members if digests[m.name] in unknown)
     cached_only = ProfileTable({key: profile for key, profile in cached.profiles.items() if not stated.get(*key)})
-    measured = measure_profiles(
-        spec, digests, devices, add_missing_fusion_costs(spec, digests, physical, missing, cached_only), store
-    )
+    wanted = add_missing_fusion_costs(spec, digests, physical, missing, cached_only)
+    profiler = Profiler(spec, digests, devices, store)
+    provisional = tuple(want for want in wanted if quick and want.partition is None and not cached_only.get(*want.key))
+    estimates = _profile_store(spec, "provisional").load(want.key for want in provisional)
+    # A quick profile ends early, so it is complete if it has the smallest batch size of every member.
+    smallest = estimates.missing(replace(want, batch_sizes=(min(want.batch_sizes),)) for want in needed)
+    unestimated = [want for want in provisional if want.key in {each.key for each in smallest}]
+    wanted = tuple(want for want in wanted if want not in provisional)
+    unknown = {want.digest for want in (*wanted, *unestimated) if want.batch_sizes}
+    fetch_missing(to_runtime_member(m, digests[m.name]) for m in spec.members if digests[m.name] in unknown)
+    measured = replace(profiler, store=_profile_store(spec, "provisional")).measure_all(unestimated, quick=True)
+    measured = measured.merge(profiler.measure_all(wanted, discard=refresh))
     check_members(spec, digests, physical, unknown & {digest for digest, *_ in measured.profiles})
     ensemble = manifest.ensemble.model_copy(update={"spec": spec})
-    return PlanningInput(ensemble, digests, devices, cached.merge(measured).merge(stated), row_bytes)
+    profiles = estimates.merge(cached).merge(measured).merge(stated)
+    return PlanningInput(ensemble, digests, devices, profiles, row_bytes, profiler, provisional)
 
 
 def with_interference(prepared: PlanningInput) -> PlanningInput:
@@ -271,9 +191,9 @@ def with_interference(prepared: PlanningInput) -> PlanningInput:
     return replace(prepared, profiles=measured.merge(profiles))
 
 
-def _profile_store(spec: EnsembleSpec) -> ProfileStore:
+def _profile_store(spec: EnsembleSpec, folder: str = "") -> ProfileStore:
     """Return the profile cache for this CPU model and row size."""
-    return ProfileStore(get_default_root(), read_cpu_model(), spec.row_bytes)
+    return ProfileStore(get_default_root() / folder, read_cpu_model(), spec.row_bytes)
 
 
 def _list_devices(manifest: Manifest) -> tuple[Device, ...]:
