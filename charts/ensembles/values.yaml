@@ -81,6 +81,9 @@ watchNamespaces: []
 # within their disruption budgets. SpecPriority: by spec.priority, and victims are deleted; only for tenants who trust each other.
 crossNamespacePreemption: PriorityClass
 
+# Allow ensembles to run their authors' code: members and preprocessing steps in format Python, and spec.placement.image.
+allowCustomCode: false
+
 inventory:
   # A static list of nodes and GPUs, which overrides node labels and ResourceSlices.
   # [{name, gpus: {type, count, memoryMib}, cores, memoryMib}]

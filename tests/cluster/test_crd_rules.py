@@ -19,6 +19,7 @@ pytestmark = pytest.mark.timeout(300)  # the first test starts the control plane
 SHA = "0123456789abcdef" * 4
 TOP = {"uri": "https://models.example/top.onnx", "format": "ONNX"}
 STACKING = {"rule": "Stacking", "model": TOP}
+PYTHON = {"format": "Python", "className": "A", "allowCode": True, "sha256": SHA}
 
 
 def ensemble(**spec: Any) -> Manifest:
@@ -126,7 +127,8 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
         "only ONNX",
     ),
     ({"members": model(format="Tokenizer")}, "spec.members[0].model.format", "move it to `prepare`"),
-    ({"members": prepared(format="TorchExport")}, "spec.members[0].prepare.format", "expected ONNX or Tokenizer"),
+    ({"members": prepared(format="TorchExport")}, "spec.members[0].prepare.format", "expected ONNX, Python or"),
+    ({"members": model(**PYTHON | {"allowCode": False})}, "spec.members[0].model.allowCode", "runs the file's code"),
     ({"members": prepared(sha256=None)}, "spec.members[0].prepare", "needs the digests of both files"),
     (
         {"members": [{**m, "partition": {"objective": "Latency"}} for m in prepared()]},
@@ -144,6 +146,7 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
 # Invalid only in a cluster.
 CLUSTER_ONLY: list[tuple[Mapping[str, Any], str, str]] = [
     ({"members": model(uri="file://./a.onnx")}, "spec.members[0].model.uri", "relative to a manifest on a disk"),
+    ({"members": model(format="Python", className="A", allowCode=True)}, "spec.members[0].model.format", "`sha256`"),
     ({"members": model(uri="pvc://Claim")}, "spec.members[0].model.uri", "expected pvc://CLAIM/path"),
     (
         {"members": model(uri="pvc://claim/m", secretName="s")},
@@ -154,6 +157,8 @@ CLUSTER_ONLY: list[tuple[Mapping[str, Any], str, str]] = [
 VALID: list[Mapping[str, Any]] = [
     {},
     {"members": prepared()},
+    {"members": model(**PYTHON)},
+    {"members": prepared(**PYTHON), "placement": {"image": "registry.example:5000/team/runtime:1"}},
     {"combination": {"rule": "Stacking", "model": {**TOP, "secretName": "s", "sha256": SHA}}},
     {"combination": {"rule": "TrimmedMean", "trim": 0}},
     {"combination": STACKING, "outputs": outputs([-1, 10])},

@@ -63,6 +63,8 @@ spec:
               value: {{ printf "%s/%s" .Release.Namespace .Release.Name | quote }}
             - name: ENSEMBLES_CROSS_NAMESPACE_PREEMPTION
               value: {{ .Values.crossNamespacePreemption | default "PriorityClass" }}
+            - name: ENSEMBLES_ALLOW_CUSTOM_CODE
+              value: {{ .Values.allowCustomCode | default false | quote }}
             - name: ENSEMBLES_RUNTIME_IMAGE_ONNX
               value: {{ include "ensembles.image" (dict "root" . "image" .Values.runtime.onnx "suffix" "-onnx") }}
             - name: ENSEMBLES_RUNTIME_IMAGE_FULL

@@ -196,6 +196,15 @@ class EnsembleSpec(Schema):
         """The maximum size of an input row in bytes, on which a model's profile depends."""
         return sum(tensor.row_bytes for tensor in self.inputs)
 
+    @property
+    def custom_code_fields(self) -> tuple[str, ...]:
+        """The paths of the fields that make pods run the author's code, which a cluster's administrator must allow."""
+        sources = {"combination.model": self.combination.model}
+        for i, member in enumerate(self.members):
+            sources |= {f"members[{i}].model": member.model, f"members[{i}].prepare": member.prepare}
+        fields = [f"spec.{path}" for path, x in sources.items() if x is not None and format_info(x.format).runs_code]
+        return (*fields, *(["spec.placement.image"] if self.placement.image else []))
+
     @model_validator(mode="after")
     def _check_consistency(self, info: ValidationInfo) -> Self:
         named = {"members", "outputs", "combination", "placement"}

@@ -9,7 +9,7 @@ from pydantic import Field, StringConstraints, model_validator
 from ensemble_operator.api.contradiction import distinct, refuse
 from ensemble_operator.api.schema import SET
 from ensemble_runtime.config import ObjectName, Schema
-from ensemble_runtime.config.base import Choice
+from ensemble_runtime.config.base import Choice, optional
 
 MAX_SELECTORS = 32
 MAX_TOLERATIONS = 32
@@ -29,6 +29,7 @@ LabelValue = Annotated[str, StringConstraints(pattern=r"^([A-Za-z0-9]([-A-Za-z0-
 AnnotationValue = Annotated[str, StringConstraints(max_length=4096)]
 Quantity = Annotated[str, StringConstraints(pattern=r"^[0-9]+(\.[0-9]+)?(m|k|Ki|Mi|Gi|Ti|M|G|T)?$", max_length=32)]
 Resources = dict[LabelKey, Quantity]
+Image = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][-A-Za-z0-9._:/@]*$", max_length=512)]
 
 
 class DevicePinning(Choice):
@@ -133,6 +134,10 @@ class Placement(Schema):
     runtime_class_name: ObjectName | None = Field(None, description="RuntimeClass of the pods, e.g. nvidia.")
     service_account_name: ObjectName | None = Field(
         None, description="ServiceAccount of the pods; its token is not mounted."
+    )
+    image: Image | None = optional(
+        "Image of the serving and profiling pods, derived from a runtime image of the operator's version. It needs the "
+        "Helm value `allowCustomCode`. Default: the smallest runtime image that fits."
     )
     image_pull_secrets: Annotated[tuple[ObjectName, ...], distinct()] = Field(
         (), max_length=MAX_PULL_SECRETS, description="Image pull Secrets of the pods.", json_schema_extra=SET

@@ -129,8 +129,8 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             ".model.format",
         ),
         Validation(
-            "!has(self.prepare) || self.prepare.format in ['ONNX', 'Tokenizer']",
-            "expected ONNX or Tokenizer",
+            "!has(self.prepare) || self.prepare.format in ['ONNX', 'Python', 'Tokenizer']",
+            "expected ONNX, Python or Tokenizer",
             ".prepare.format",
         ),
         Validation(
@@ -151,6 +151,16 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
         ),
     ),
     ModelSource: (
+        Validation(
+            "self.format != 'Python' || (has(self.allowCode) && self.allowCode)",
+            "format Python runs the file's code; if you trust it, set it to true",
+            ".allowCode",
+        ),
+        Validation(
+            "self.format != 'Python' || (has(self.className) && has(self.sha256))",
+            "in a cluster, format Python needs `className` and `sha256`",
+            ".format",
+        ),
         Validation(
             "!self.uri.startsWith('file://.')",
             "file://. is relative to a manifest on a disk; a cluster needs file:///path (in the image), "

@@ -195,6 +195,8 @@ class Decision:
 
     spec_error: str | None = None
     """The validation error of the spec. Running pods keep serving."""
+    spec_error_reason: str = "Invalid"
+    """The reason of the Accepted condition if there is a `spec_error`."""
     suspended: bool = False
     plan_only: bool = False
     """Whether the plans are only reported, not applied."""

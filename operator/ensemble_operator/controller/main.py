@@ -87,6 +87,7 @@ async def run(settings: Settings) -> None:
     reserve, claim = settings.gpu_reserve_mib * _MIB, settings.model_cache_claim
     trust = settings.cross_namespace_preemption == "SpecPriority"
     scheduler = partial(Scheduler, reserve, settings.dra_drivers, settings.platforms, claim)
+    scheduler = partial(scheduler, allow_custom_code=settings.allow_custom_code)
     worker = PlanningProcess(partial(scheduler, trust_spec_priority=trust, gpu_images=tuple(settings.gpu_images)))
     async with (
         connect(partial(_record_request, metrics, heartbeat)) as kube,

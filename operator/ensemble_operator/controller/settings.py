@@ -99,6 +99,9 @@ class Settings(BaseModel):
             "deleted; use it only if all authors of ensembles trust each other."
         ),
     )
+    allow_custom_code: bool = Field(
+        False, description="Create pods for ensembles with members in format Python, or with an image of their own."
+    )
     static_inventory: str = Field(
         "", description="Name of a ConfigMap that lists nodes and node pools (the static inventory)."
     )

@@ -160,5 +160,5 @@ def _allows_fusion(member: MemberSpec, kind: DeviceKind) -> bool:
 
 def _get_fusion_key(member: MemberSpec) -> tuple[object, ...]:
     """Return the settings that all members of a fused group must share."""
-    prepared_by = member.prepare.sha256 if member.prepare else None
+    prepared_by = member.prepare.identity if member.prepare else None
     return member.model.format, member.precision, member.engines, prepared_by, member.batch_sizes, member.device_kinds

@@ -43,6 +43,7 @@ _PLACEMENT_FIELDS = {
     "priority_class_name",
     "runtime_class_name",
     "service_account_name",
+    "image",
     "image_pull_secrets",
     "labels",
     "annotations",

@@ -51,7 +51,9 @@ class PodSettings:
         return ["--cache", CACHE, *(["--cache-mib", str(self.model_cache_mib)] if self.model_cache_mib else [])]
 
     def image(self, ensemble: InferenceEnsemble, devices: Sequence[Device]) -> str:
-        """Return the smallest image that can serve the members on these devices."""
+        """Return the ensemble's own image, or else the smallest one that can serve the members on these devices."""
+        if ensemble.spec.placement.image is not None:
+            return ensemble.spec.placement.image
         models = [member.model for member in ensemble.spec.members]
         stacking = ensemble.spec.combination.model
         formats = {model.format for model in (*models, *([stacking] if stacking else []))}

@@ -115,13 +115,18 @@ class ModelBackend(ABC):
         """
         return path.suffix.lower() in format_info(self.name).suffixes
 
+    def read_source_signature(self, path: Path, source: ModelSource) -> Signature:
+        """Read the signature of the model that a manifest's source selects. Most files hold only one."""
+        return self.read_signature(path)
+
     def open_unchecked(self, path: Path, signature: Signature) -> UncheckedModel:
         """Open a file on CPU without a manifest, so that `ensemblectl init` can run synthetic inputs through it.
 
         The default calls `load` with tensors taken from the signature. Override it if only a run reveals the outputs.
+        The caller must have the user's permission if the format runs code.
         """
         inputs, outputs = signature_specs(signature)
-        member = Member(name="model", model=ModelSource(uri=path.absolute().as_uri(), format=self.name))
+        member = Member(name="model", model=make_trusted_source(path, signature))
         model = self.load(member, path, inputs, outputs, default_cpu_device())
         names = [tensor.name for tensor in signature.outputs or ()]
         return lambda batch: [(name, array.copy()) for name, array in zip(names, model.predict(batch), strict=True)]
@@ -133,6 +138,12 @@ class ModelBackend(ABC):
     def architecture_parts(self, path: Path) -> Iterable[bytes] | None:
         """Return bytes that are equal for models that differ only in their weights, or None if that is unknown."""
         return None
+
+
+def make_trusted_source(path: Path, signature: Signature) -> ModelSource:
+    """Return the source of a local file, with permission to run its code if it is a program."""
+    name = signature.class_name
+    return ModelSource(uri=path.absolute().as_uri(), format=signature.format, class_name=name, allow_code=bool(name))
 
 
 def signature_specs(signature: Signature) -> tuple[tuple[TensorSpec, ...], tuple[TensorSpec, ...]]:

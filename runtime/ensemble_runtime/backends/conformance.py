@@ -9,10 +9,10 @@ from pathlib import Path
 
 import numpy as np
 
-from ensemble_runtime.backends.base import Array, Model, default_cpu_device, signature_specs
+from ensemble_runtime.backends.base import Array, Model, default_cpu_device, make_trusted_source, signature_specs
 from ensemble_runtime.backends.checks import check_outputs, relative_difference, synthetic_inputs
 from ensemble_runtime.backends.registry import detect_format, get_backend, read_signature
-from ensemble_runtime.config import Member, ModelSource, TensorSpec
+from ensemble_runtime.config import Member, TensorSpec
 from ensemble_runtime.config.model_description import TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 
@@ -44,7 +44,7 @@ def check_backend(name: str, path: Path, outputs: Sequence[TensorSpec] = ()) -> 
 
     with tempfile.TemporaryDirectory() as folder:
         cached = shutil.copyfile(path, Path(folder, "cached"))  # files in the model cache have no suffix
-        member = Member(name="model", model=ModelSource(uri=cached.as_uri(), format=name))
+        member = Member(name="model", model=make_trusted_source(cached, signature))
         model = backend.load(member, cached, input_specs, output_specs, default_cpu_device())
         batch = synthetic_inputs(model, input_specs, _BATCH_SIZE)
         expected = _predict(model, batch, output_specs)

@@ -11,7 +11,7 @@ from pathlib import Path
 from ensemble_runtime.backends.base import NOT_A_MODEL, ModelBackend
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.backends.torch.archive import list_archive
-from ensemble_runtime.config import ModelFormat
+from ensemble_runtime.config import ModelFormat, ModelSource
 from ensemble_runtime.config.formats import BACKENDS_GROUP, canonical_format, format_info
 from ensemble_runtime.config.model_description import Signature
 from ensemble_runtime.errors import ModelInvalidError
@@ -96,14 +96,15 @@ def explain_format_mismatch(path: Path, declared: str) -> str | None:
     return f"this is a file in {detected}; set `model.format: {detected}`"
 
 
-def read_signature(path: Path, model_format: str) -> Signature:
-    """Read a file's inputs and outputs without running the model.
+def read_signature(path: Path, model_format: str, source: ModelSource | None = None) -> Signature:
+    """Read a file's inputs and outputs without running the model. `source` selects among the models of one file.
 
     Raises:
         ModelInvalidError: The file cannot be read in this format.
     """
     try:
-        return get_backend(model_format).read_signature(path)
+        backend = get_backend(model_format)
+        return backend.read_signature(path) if source is None else backend.read_source_signature(path, source)
     except ModelInvalidError:
         raise
     except ImportError as error:

@@ -75,6 +75,7 @@ class ModelFormat(Choice):
     ONNX = "ONNX"
     TOKENIZER = "Tokenizer"
     """A ``tokenizer.json``; valid only in `prepare`."""
+    PYTHON = "Python"
 
 
 class Precision(Choice):

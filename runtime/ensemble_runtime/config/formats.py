@@ -51,6 +51,8 @@ class FormatInfo:
     """A model can be split over two devices."""
     may_contain_pickle: bool = False
     """Files may hold pickled objects, which the backend must load only if `model.allowPickle` is set."""
+    runs_code: bool = False
+    """The file is a program. A source needs `allowCode` and `className`, and a cluster needs `allowCustomCode`."""
     has_external_data: bool = False
     """Weights may be stored in ONNX external data files, which are fetched and hashed with the model."""
     reshapes_inputs: bool = False
@@ -104,6 +106,8 @@ _BUILT_IN: dict[str, FormatInfo] = {
     ModelFormat.TOKENIZER: FormatInfo(
         extra="tokenizers", preload=("ensemble_runtime.backends.tokenizer",), is_tokenizer=True, can_preprocess=True
     ),
+    # No suffixes: the Python files and archives in a folder of models are rarely members.
+    ModelFormat.PYTHON: FormatInfo(preload=("ensemble_runtime.backends.python",), can_preprocess=True, runs_code=True),
 }
 
 

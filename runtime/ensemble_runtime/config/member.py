@@ -41,6 +41,8 @@ Classes = Annotated[
     tuple[Annotated[str, StringConstraints(min_length=1, max_length=256)], ...], Field(max_length=65536)
 ]
 
+_ClassName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z_][A-Za-z0-9_]*$", max_length=128)]
+
 TEXT_BYTES, LABEL_BYTES = 4096, 256
 """Default `maxBytes` of a text input and of a text output."""
 
@@ -52,18 +54,36 @@ class ModelSource(Schema):
 
     uri: Annotated[str, StringConstraints(pattern=r"^[a-z][a-z0-9+.-]*://.+", max_length=2048)] = Field(
         description=(
-            "file://, http(s)://, or with the matching extra s3://, gs://, hf://; locally relative to the manifest as "
-            "file://./name; in a cluster pvc://CLAIM/path for a file on a PersistentVolumeClaim."
+            "file://, http(s)://, oci://, or with the matching extra s3://, gs://, az://, hf://; locally relative to "
+            "the manifest as file://./name; in a cluster pvc://CLAIM/path for a file on a PersistentVolumeClaim."
         )
     )
     format: FormatName = Field(
-        description="ONNX, TorchExport, TorchScript or a plug-in's name; in `prepare`, ONNX or Tokenizer."
+        description="ONNX, TorchExport, TorchScript, Python or a plug-in; in `prepare`, ONNX, Python or Tokenizer."
     )
     sha256: Sha256 | None = Field(None, description="SHA-256 digest of the file, verified before it is parsed.")
     allow_pickle: bool = Field(False, description="Permit formats whose loading can run code from the file.")
     secret_name: ObjectName | None = Field(
         None, description="In a cluster, a Secret whose keys become environment variables for the download."
     )
+    class_name: _ClassName | None = optional("For format Python, the class with the methods `load` and `predict`.")
+    allow_code: bool | None = optional(
+        "Permit format Python, which runs the file's code. A cluster also needs the Helm value `allowCustomCode`."
+    )
+
+    @property
+    def identity(self) -> tuple[str | None, str | None]:
+        """The digest and the class, which together determine what a pinned source computes."""
+        return self.sha256, self.class_name
+
+    @model_validator(mode="after")
+    def _check_code(self) -> Self:
+        runs_code = format_info(self.format).runs_code
+        if runs_code and not self.allow_code:
+            raise ValueError(f"`allowCode`: format {self.format} runs the file's code; if you trust it, set it to true")
+        if runs_code != (self.class_name is not None):
+            raise ValueError("`className` is required by format Python and by no other")
+        return self
 
 
 class Detection(Schema):
@@ -329,7 +349,7 @@ class Member(Schema):
         None,
         description=(
             "A preprocessing step that runs before the model on the same device: an ONNX graph (e.g. to resize and "
-            "normalize images) or a tokenizer. Both files must be pinned by `sha256`."
+            "normalize images), a tokenizer or a Python class. Both files must be pinned by `sha256`."
         ),
     )
 
@@ -361,22 +381,23 @@ class Member(Schema):
         """The key of the member's profiles; None if the model is not pinned.
 
         It is the model's digest, or a hash that also covers the other factors of its cost: the `prepare` file,
-        `rowsInteract` and `engines`.
+        `className`, `rowsInteract` and `engines`.
         """
         independent_rows = self.partition is not None or not self.rows_interact
-        if self.model.sha256 is None or (self.prepare is None and self.engines is None and independent_rows):
+        classes = [source.class_name for source in self.sources if source.class_name]
+        if self.model.sha256 is None or (not (self.prepare or self.engines or classes) and independent_rows):
             return self.model.sha256
         parts = [*(source.sha256 for source in reversed(self.sources)), *([] if independent_rows else ["rowsInteract"])]
         if self.engines is not None:
             parts += ["pin", *sorted(self.engines.pin or ()), "disable", *sorted(self.engines.disable or ())]
-        return hashlib.sha256(" ".join(map(str, parts)).encode()).hexdigest()
+        return hashlib.sha256(" ".join(map(str, [*parts, *classes])).encode()).hexdigest()
 
     @model_validator(mode="after")
     def _check_prepare(self) -> Self:
         if self.prepare is None:
             return self
         if not format_info(self.prepare.format).can_preprocess:
-            raise ValueError(f"`prepare.format`: got {self.prepare.format}, expected ONNX or Tokenizer")
+            raise ValueError(f"`prepare.format`: got {self.prepare.format}, expected ONNX, Python or Tokenizer")
         if None in (self.model.sha256, self.prepare.sha256):
             raise ValueError("`prepare`: needs the digests of both files, `model.sha256` and `prepare.sha256`")
         if self.partition is not None:

@@ -39,6 +39,7 @@ class Signature(Schema):
     format: FormatName
     inputs: tuple[TensorSignature, ...]
     outputs: tuple[TensorSignature, ...] | None = Field(None, description="None if only a run reveals them.")
+    class_name: str | None = Field(None, description="The class that declares the signature, if the file is code.")
 
 
 class LastOperator(StrEnum):
@@ -143,6 +144,7 @@ class DescriptionRequest(Schema):
 
     files: tuple[str, ...] = Field(min_length=1, description="Local paths or model URIs.")
     digests: dict[str, str] = Field({}, description="Digests of already fetched files, by URI.")
+    allow_code: bool = Field(False, description="Run files that are programs, instead of rejecting them.")
     tokenizers: bool = Field(False, description="Search for a tokenizer next to every model, for any URI scheme.")
     shapes: dict[str, tuple[int, ...]] = Field(
         {}, description="Input shapes that the files lack, without the batch axis; -1 is variable."

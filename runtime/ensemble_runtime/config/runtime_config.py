@@ -216,7 +216,7 @@ class RuntimeConfig(Schema):
 
 
 def _fusion_key(member: Member) -> tuple[object, ...]:
-    return member.model.format, member.precision, member.engines, member.prepare and member.prepare.sha256
+    return member.model.format, member.precision, member.engines, member.prepare and member.prepare.identity
 
 
 def check_fused_groups(config: RuntimeConfig) -> Iterator[str]:

@@ -110,7 +110,7 @@ def shared_preprocess_groups(config: RuntimeConfig) -> tuple[tuple[int, ...], ..
         member = members.get(cell.member)
         if member is not None and member.prepare is not None and cell.device in kinds and working[i]:
             strict = member.precision is Precision.FP32_STRICT
-            groups.setdefault((member.prepare.sha256, strict, kinds[cell.device]), []).append(i)
+            groups.setdefault((member.prepare.identity, strict, kinds[cell.device]), []).append(i)
     return tuple(tuple(cells) for cells in groups.values() if len({config.cells[i].member for i in cells}) > 1)
 
 

@@ -1,4 +1,4 @@
-"""The steps before a model: column selection, and `prepare`, an ONNX graph (e.g. image resizing) or a tokenizer."""
+"""The steps before a model: column selection, and `prepare`, an ONNX graph, a Python class or a tokenizer."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def load_with_graph(
     assert member.prepare is not None
     path, graph_path = files
     try:
-        signature = read_signature(graph_path, member.prepare.format)
+        signature = read_signature(graph_path, member.prepare.format, member.prepare)
         taken = _graph_input_indices([str(tensor.name) for tensor in signature.inputs], inputs)
         longest = max((spec.max_length for spec in inputs if not spec.fixed), default=1)
         prepared = tuple(_graph_output_spec(tensor, longest) for tensor in signature.outputs or ())
@@ -249,7 +249,7 @@ def load_with_tokenizer(
         OutOfMemoryError: Long texts do not fit in memory.
     """
     path, file = files
-    signature = read_signature(path, member.model.format)
+    signature = read_signature(path, member.model.format, member.model)
     try:
         index = find_text_input(inputs)
         tokens = token_specs(signature.inputs, member.inputs, inputs[index].max_length)

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.backends.base import Array, UncheckedModel
+from ensemble_runtime.backends.base import Array, UncheckedModel, make_trusted_source
 from ensemble_runtime.backends.checks import classify_error, make_plausible, summarize_error
 from ensemble_runtime.backends.registry import architecture_hash, detect_format, get_backend, read_signature
 from ensemble_runtime.config import ModelSource
@@ -65,10 +65,13 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
         if not isinstance(signature, Signature):
             yield DescribedModel(file=file, refused=signature)
             continue
+        if format_info(signature.format).runs_code and not request.allow_code:
+            yield DescribedModel(file=file, refused="inspecting it runs its code; if you trust it, pass --allow-code")
+            continue
         try:
             digest = request.digests.get(file)
             if digest is None:
-                digest = fetch(ModelSource(uri=path.as_uri(), format=signature.format), cache).sha256
+                digest = fetch(make_trusted_source(path, signature), cache).sha256
             complete = _complete_signature(signature, known, request)
             address = file if file in request.digests else path.as_uri()
             evidence = _read_evidence(path, signature.format)

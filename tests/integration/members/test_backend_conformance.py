@@ -74,7 +74,9 @@ def write_torch(name: str, path: Path) -> Path:
     return path
 
 
-@pytest.mark.parametrize("name", [name for name in installed_formats() if not format_info(name).is_tokenizer])
+@pytest.mark.parametrize(
+    "name", [name for name in installed_formats() if not format_info(name).is_tokenizer and name != "Python"]
+)
 def test_registered_backend_conforms(name, onnx_mlp, spec, tmp_path):
     path = onnx_mlp() if name == ModelFormat.ONNX else write_torch(name, tmp_path / "model.pt2")
     check_backend(name, path, [spec("y", 3)])

@@ -258,7 +258,7 @@ def write_manifest(
             note(f"skipped {listed} ({reason})")
     if len(files) > MAX_MEMBERS:
         raise ManifestError(f"got {len(files)} files, expected at most {MAX_MEMBERS} members")
-    models = list(_inspect_models(files, shapes, text)) if files else []
+    models = list(_inspect_models(files, shapes, text, hints)) if files else []
     if not models:
         raise ModelInvalidError("none of these files is a usable model")
     folder, paths = manifest_folder(), [file.path for file, _, _ in models]
@@ -283,7 +283,15 @@ def write_manifest(
     preprocessors = [(file_uri(folder / graph.file, folder), graph_digest(graph), ModelFormat.ONNX) for graph in graphs]
     preprocessors += [_tokenizer_source(model.tokenizer, folder) for model in inspected if text and model.tokenizer]
     members = [
-        MemberEntry(model.name, file.uri or file_uri(file.path, folder), model.signature.format, digest, own, prepare)
+        MemberEntry(
+            model.name,
+            file.uri or file_uri(file.path, folder),
+            model.signature.format,
+            digest,
+            own,
+            prepare,
+            model.signature.class_name,
+        )
         for model, (file, _, digest), own, prepare in zip_longest(inspected, models, signature.overrides, preprocessors)
     ]
     folds = _count_same_architecture([model.architecture for model in inspected])
@@ -354,7 +362,7 @@ def parse_rule(text: str) -> str:
 
 
 def _inspect_models(
-    files: Sequence[ModelFile], shapes: Mapping[str, Sequence[int]], text: bool
+    files: Sequence[ModelFile], shapes: Mapping[str, Sequence[int]], text: bool, hints: Hints
 ) -> Iterator[tuple[ModelFile, InspectedModel, str]]:
     """Yield each file with its description and digest. Non-models found in a folder are reported and skipped."""
     remote = [
@@ -368,6 +376,7 @@ def _inspect_models(
         digests={member.model.uri: digests[member.name] for member in remote},
         shapes={name: tuple(shape) for name, shape in shapes.items()},
         tokenizers=text,
+        allow_code=hints.allow_code,
     )
     with progress() as bar:
         task = bar.add_task("inspecting", total=len(files), detail="")

@@ -32,6 +32,7 @@ class MemberEntry:
     overrides: MemberOverrides
     prepare: tuple[str, str, str] | None = None
     """URI, digest and format of the member's preprocessor."""
+    class_name: str | None = None
 
 
 def render_manifest(
@@ -88,6 +89,10 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
     yield f"        uri: {member.uri}"
     yield f"        format: {member.format}"
     yield f"        sha256: {_format_digest(member.sha256)}"
+    if member.class_name is not None:
+        yield f"        className: {_format_string(member.class_name)}"
+        yield "        allowCode: true"
+        yield "      deviceKinds: [CPU]  # add GPU if the class computes on `context.device`"
     if member.prepare is not None:
         address, digest, model_format = member.prepare
         yield "      prepare:"

@@ -89,6 +89,7 @@ class Hints:
     """`--columns` by member."""
     table: Mapping[str, bool] = field(default_factory=dict)
     """The columns of `--data` in order, and whether each is numeric."""
+    allow_code: bool = False
 
 
 NO_HINTS = Hints()

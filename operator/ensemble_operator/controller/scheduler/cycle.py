@@ -92,9 +92,11 @@ class _RollbackTarget:
 class _SchedulingCycle:
     """The working state of one scheduling cycle."""
 
-    def __init__(self, cache: SchedulerCache, cluster: ClusterIndex, *, trust_spec_priority: bool) -> None:
+    def __init__(
+        self, cache: SchedulerCache, cluster: ClusterIndex, *, trust_spec_priority: bool, allow_custom_code: bool
+    ) -> None:
         """Index the cluster state. `cache` holds the results of earlier cycles."""
-        self._trust_spec_priority = trust_spec_priority
+        self._trust_spec_priority, self._allow_custom_code = trust_spec_priority, allow_custom_code
         self._cache, self._cluster = cache, cluster
         self._names = {"/".join(key) for key, record in cluster.state.ensembles.items() if not record.deleting}
         self._decisions: dict[ObjectKey, Decision] = {}
@@ -168,6 +170,9 @@ class _SchedulingCycle:
         if spec.suspend:
             self._cache.release(record.uid)
             return Decision(suspended=True), None
+        if not self._allow_custom_code and (fields := spec.custom_code_fields):
+            message = f"{fields[0]}: this cluster does not allow custom code"
+            return Decision(spec_error=message, spec_error_reason="CustomCodeNotAllowed", frozen=True), None
         if self._cluster.static_error is not None and not spec.devices.simulated:
             # A typo in the static inventory must not cost an ensemble its devices.
             return Decision(frozen=True, waiting=self._cluster.static_error), None
@@ -406,6 +411,8 @@ class _SchedulingCycle:
         before = self._cache.parse_restored(record, document)
         if isinstance(before, str):  # written by an incompatible operator version
             return None, None
+        if not self._allow_custom_code and before.custom_code_fields:
+            return None, None
         spec_revision = _RollbackTarget(document, before, good.digests)
         if failure is not None:
             return Rollback(desired, failure.message), spec_revision
@@ -597,6 +604,7 @@ class Scheduler:
         cache_claim: str = "",
         *,
         trust_spec_priority: bool = False,
+        allow_custom_code: bool = False,
         gpu_images: tuple[CudaBuild, ...] = (),
     ) -> None:
         """Create a scheduler with an empty cache.
@@ -607,13 +615,14 @@ class Scheduler:
             platforms: Platforms of the runtime images.
             cache_claim: The model cache's PersistentVolumeClaim, which every pod mounts, or an empty string.
             trust_spec_priority: Whether `spec.priority` counts across namespaces, instead of PriorityClasses.
+            allow_custom_code: Whether ensembles with Python members or an image of their own get pods.
             gpu_images: See `NodeConstraints.gpu_images`.
         """
-        self._trust_spec_priority = trust_spec_priority
+        self._policy = {"trust_spec_priority": trust_spec_priority, "allow_custom_code": allow_custom_code}
         self._cache = SchedulerCache(gpu_reserve_bytes, dra_drivers, platforms, cache_claim, gpu_images)
 
     def __call__(self, state: ClusterState, deadline: float) -> Decisions:
         """Run one cycle. Planning stops at `deadline`, on the monotonic clock."""
         self._cache.set_deadline(deadline)
         cluster = ClusterIndex(_distrust_foreign_pods(state))
-        return _SchedulingCycle(self._cache, cluster, trust_spec_priority=self._trust_spec_priority).run()
+        return _SchedulingCycle(self._cache, cluster, **self._policy).run()

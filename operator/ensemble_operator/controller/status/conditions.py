@@ -226,7 +226,7 @@ def condition_statuses(written: Mapping[str, Any]) -> dict[str, str]:
 def _base_conditions(view: StatusInput) -> list[Condition]:
     decision = view.decision
     if decision.spec_error is not None:
-        invalid = Condition(ConditionType.ACCEPTED, "False", "Invalid", decision.spec_error)
+        invalid = Condition(ConditionType.ACCEPTED, "False", decision.spec_error_reason, decision.spec_error)
         unknown = [
             Condition(kind, "Unknown", "NotAccepted") for kind in (ConditionType.PROFILED, ConditionType.PLANNED)
         ]

@@ -61,7 +61,7 @@ class Stacking(PerRowRule):
 def _input_width(path: Path, source: ModelSource) -> int | None:
     """Return the last dimension of a model's first input, if its file declares one."""
     with contextlib.suppress(ModelInvalidError):  # loading reports an invalid file
-        return next((x.shape[-1] for x in read_signature(path, source.format).inputs if x.shape), None)
+        return next((x.shape[-1] for x in read_signature(path, source.format, source).inputs if x.shape), None)
     return None
 
 

@@ -1,0 +1,296 @@
+"""Custom Python members: a class with `load` and `predict`, in a source file or in a zip archive with its weights.
+
+Detection and signatures only parse the source. Code runs in `PythonBackend.load` alone, which requires `allowCode`.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import os
+import re
+import shutil
+import sys
+import tempfile
+import traceback
+import zipfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.backends.base import (
+    Array,
+    Model,
+    ModelBackend,
+    cast_output,
+    is_same_shape_squeezed,
+    match_tensors,
+    reshape_unit_axes,
+    signature_specs,
+)
+from ensemble_runtime.backends.checks import classify_error, summarize_error
+from ensemble_runtime.config import Device, DeviceKind, Member, ModelSource, TensorSpec
+from ensemble_runtime.config.model_description import Signature, TensorSignature
+from ensemble_runtime.devices.binding import thread_count
+from ensemble_runtime.errors import ModelInvalidError
+
+ENTRY_FILE = "model.py"
+"""The file of an archive that defines the class."""
+_MAX_SOURCE_BYTES = 2**22
+_MAX_ARCHIVE_FILES = 100_000
+_METHODS = {"load", "predict"}
+_CLASS_PATTERN = re.compile(rb"^class \w", re.MULTILINE)
+
+_Attributes = dict[str, ast.expr | None]
+"""The names that a class body defines, each with its value; None for a method."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoadContext:
+    """The argument of a Python member's `load` method."""
+
+    folder: Path
+    """The extracted archive, which is deleted when `load` returns. It is empty for a single source file."""
+    device: str
+    """``cpu`` or ``cuda:0``. The process sees only the GPU that the plan assigns to it."""
+    threads: int
+    """The number of cores that the model may use."""
+    precision: str
+    """The member's `precision`, such as ``FP32``."""
+
+
+class PythonBackend(ModelBackend):
+    """Loads a user's class, whose literal `inputs` and `outputs` attributes declare its signature.
+
+    Example::
+
+        class Doubler:
+            inputs = {"x": ("FP32", [4])}
+            outputs = {"y": ("FP32", [4])}
+
+            def load(self, context):
+                self.factor = 2
+
+            def predict(self, inputs):
+                return {"y": self.factor * inputs["x"]}
+    """
+
+    def detect(self, path: Path) -> bool:
+        """Return whether a file is Python source that defines a class, or an archive with `ENTRY_FILE`."""
+        if zipfile.is_zipfile(path):
+            with contextlib.suppress(zipfile.BadZipFile), zipfile.ZipFile(path) as archive:
+                return _find_entry(archive) is not None
+        with path.open("rb") as file:
+            start = file.read(2**16)
+        return path.suffix == ".py" or (b"\0" not in start and _CLASS_PATTERN.search(start) is not None)
+
+    def read_signature(self, path: Path) -> Signature:
+        """Read the signature of the file's only model class."""
+        return self._parse(path, None)
+
+    def read_source_signature(self, path: Path, source: ModelSource) -> Signature:
+        """Read the signature of the class that `className` names."""
+        return self._parse(path, source.class_name)
+
+    def _parse(self, path: Path, class_name: str | None) -> Signature:
+        name, attributes = _find_class(_read_source(path), class_name)
+        inputs, outputs = (_parse_tensors(name, field, attributes.get(field)) for field in ("inputs", "outputs"))
+        return Signature(format=self.name, inputs=inputs, outputs=outputs, class_name=name)
+
+    def load(
+        self,
+        member: Member,
+        path: Path,
+        inputs: tuple[TensorSpec, ...],
+        outputs: tuple[TensorSpec, ...],
+        device: Device,
+    ) -> Model:
+        """Import the file, create the class and call its `load`; see `ModelBackend.load`."""
+        if not member.model.allow_code:
+            raise ModelInvalidError("loading this file runs its code; if you trust it, set `allowCode: true`")
+        signature = self.read_source_signature(path, member.model)
+        own_inputs, own_outputs = signature_specs(signature)
+        taken = [own_inputs[i] for i in match_tensors("inputs", [x.name for x in own_inputs], inputs, member.inputs)]
+        given = match_tensors("outputs", [x.name for x in own_outputs], outputs, member.outputs)
+        for own, spec in zip(taken, inputs, strict=True):
+            _check_input(own, spec)
+        instance = _create_instance(path, str(signature.class_name), device, member.precision.value)
+        return PythonModel(instance, taken, [(own_outputs[i], spec) for i, spec in zip(given, outputs, strict=True)])
+
+
+class PythonModel:
+    """Adapts a user's object, which takes and returns arrays by name, to the `Model` protocol."""
+
+    def __init__(
+        self, instance: Any, inputs: Sequence[TensorSpec], outputs: Sequence[tuple[TensorSpec, TensorSpec]]
+    ) -> None:
+        """`inputs` are the class's, in the manifest's order. `outputs` pairs the class's with the manifest's."""
+        self._instance, self._inputs, self._outputs = instance, inputs, outputs
+
+    def predict(self, inputs: Sequence[Array]) -> list[Array]:
+        """See `Model.predict`."""
+        batch = {own.name: _copy_input(values, own) for own, values in zip(self._inputs, inputs, strict=True)}
+        with contextlib.redirect_stdout(sys.stderr):
+            results = self._instance.predict(batch)
+        if not isinstance(results, Mapping):
+            raise ModelInvalidError(f"`predict` returned {type(results).__name__}, expected a dict of arrays by name")
+        if missing := [own.name for own, _ in self._outputs if own.name not in results]:
+            raise ModelInvalidError(f"`predict` returned no '{missing[0]}', which the class declares in `outputs`")
+        return [cast_output(np.asarray(results[own.name]), spec) for own, spec in self._outputs]
+
+
+def _copy_input(values: Array, own: TensorSpec) -> Array:
+    """Return an input as the class declares it. It is a copy, because other members read the same shared memory."""
+    if values.ndim != len(own.shape) + 1:
+        values = reshape_unit_axes(values, own.shape)
+    return np.char.decode(values, "utf-8").astype(object) if own.text else values.astype(own.numpy)
+
+
+def _check_input(own: TensorSpec, spec: TensorSpec) -> None:
+    fits = len(own.shape) == len(spec.shape) and all(a in (b, -1) for a, b in zip(own.shape, spec.shape, strict=True))
+    fits = fits or (len(own.shape) != len(spec.shape) and is_same_shape_squeezed(spec.shape, own.shape))
+    is_float = own.datatype.fractions
+    if not fits or own.text != spec.text or not (own.text or is_float or np.can_cast(spec.numpy, own.numpy)):
+        raise ModelInvalidError(
+            f"input '{spec.name}': got {spec.datatype} {list(spec.shape)}, but the class declares "
+            f"{own.datatype} {list(own.shape)}; change one of them"
+        )
+
+
+def _find_entry(archive: zipfile.ZipFile) -> str | None:
+    """Return the name of `ENTRY_FILE` at the root of an archive, or in one of its top-level folders."""
+    names = archive.namelist()
+    nested = [name for name in names if name.partition("/")[2] == ENTRY_FILE]
+    return ENTRY_FILE if ENTRY_FILE in names else nested[0] if len(nested) == 1 else None
+
+
+def _read_source(path: Path) -> bytes:
+    with contextlib.ExitStack() as stack:
+        if not zipfile.is_zipfile(path):
+            source = stack.enter_context(path.open("rb")).read(_MAX_SOURCE_BYTES + 1)
+        elif entry := _find_entry(archive := stack.enter_context(zipfile.ZipFile(path))):
+            source = stack.enter_context(archive.open(entry)).read(_MAX_SOURCE_BYTES + 1)
+        else:
+            raise ModelInvalidError(f"the archive has no {ENTRY_FILE}; put the class into a file of that name")
+    if source.startswith(b"PK\x03\x04"):
+        raise ModelInvalidError("a truncated zip archive; create or download it again")
+    if len(source) > _MAX_SOURCE_BYTES:
+        raise ModelInvalidError(f"more than {_MAX_SOURCE_BYTES >> 20} MiB of source; put weights into a zip archive")
+    return source
+
+
+def _find_class(source: bytes, name: str | None) -> tuple[str, _Attributes]:
+    """Return the name and attributes of a model class, including those inherited from classes of the same file."""
+    try:
+        module = ast.parse(source)
+    except SyntaxError as error:
+        raise ModelInvalidError(f"invalid Python in line {error.lineno or 1}: {error.msg}") from error
+    classes: dict[str, _Attributes] = {}
+    for node in (node for node in module.body if isinstance(node, ast.ClassDef)):
+        attributes: _Attributes = {}
+        for base in reversed(node.bases):
+            attributes |= classes.get(ast.unparse(base), {})
+        for item in node.body:
+            match item:
+                case ast.FunctionDef(name=key):
+                    attributes[key] = None
+                case ast.Assign(targets=[ast.Name(id=key)]) | ast.AnnAssign(target=ast.Name(id=key)):
+                    attributes[key] = item.value
+        classes[node.name] = attributes
+    if name is not None:
+        if name not in classes:
+            raise ModelInvalidError(f"`className`: got {name}, but the file defines {', '.join(classes) or 'no class'}")
+        return name, classes[name]
+    models = [name for name, attributes in classes.items() if attributes.keys() >= _METHODS]
+    if not models:
+        raise ModelInvalidError("Python source without a model; expected a class with the methods `load` and `predict`")
+    if len(models) > 1:
+        raise ModelInvalidError(f"several model classes ({', '.join(models)}); write a manifest that sets `className`")
+    return models[0], classes[models[0]]
+
+
+def _parse_tensors(class_name: str, field: str, node: ast.expr | None) -> tuple[TensorSignature, ...]:
+    with contextlib.suppress(ValueError, TypeError, AttributeError):
+        declared = ast.literal_eval(node).items() if node else ()
+        if specs := [TensorSpec(name=name, datatype=datatype, shape=shape) for name, (datatype, shape) in declared]:
+            return tuple(TensorSignature(name=x.name, datatype=x.datatype, shape=(-1, *x.shape)) for x in specs)
+    raise ModelInvalidError(
+        f"{class_name}.{field}: expected a literal class attribute that maps each name to a datatype and a shape "
+        f'without the batch axis, e.g. {field} = {{"x": ("FP32", [4])}}'
+    )
+
+
+def _create_instance(path: Path, class_name: str, device: Device, precision: str) -> Any:
+    """Run the user's module, and return a loaded instance of its class."""
+    _reserve_stdout()
+    with tempfile.TemporaryDirectory(prefix="ensembles-") as name:
+        folder, file = Path(name), path
+        if zipfile.is_zipfile(path):
+            file = _extract(path, folder)
+            folder = file.parent
+        target = "cuda:0" if device.kind is DeviceKind.GPU else "cpu"
+        try:
+            with _isolated_module(file, folder) as module, contextlib.redirect_stdout(sys.stderr):
+                # Not imported, since cached bytecode beside the file is not covered by its digest.
+                exec(compile(file.read_bytes(), file, "exec", dont_inherit=True), vars(module))  # noqa: S102
+                instance = getattr(module, class_name)()
+                instance.load(LoadContext(folder, target, thread_count(device), precision))
+        except (Exception, SystemExit) as error:
+            lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(file)]
+            message = f"{class_name} failed to load{f' in line {lines[-1]}' if lines else ''}: {summarize_error(error)}"
+            if isinstance(error, ModuleNotFoundError):
+                message += "; install the package, or in a cluster set `placement.image` to an image that has it"
+            raise classify_error(error, message) from error
+    return instance
+
+
+def _extract(path: Path, folder: Path) -> Path:
+    """Extract an archive, and return the path of its `ENTRY_FILE`. `zipfile` writes nothing outside the folder."""
+    with zipfile.ZipFile(path) as archive:
+        files, free = archive.infolist(), shutil.disk_usage(folder).free
+        if (size := sum(file.file_size for file in files)) > free or len(files) > _MAX_ARCHIVE_FILES:
+            raise ModelInvalidError(
+                f"the archive holds {size} bytes in {len(files)} files, expected at most the {free} bytes that are "
+                f"free in {folder.parent} and {_MAX_ARCHIVE_FILES} files; set TMPDIR, or make the archive smaller"
+            )
+        archive.extractall(folder)
+        return Path(archive.extract(str(_find_entry(archive)), folder))
+
+
+@contextlib.contextmanager
+def _isolated_module(file: Path, folder: Path) -> Iterator[ModuleType]:
+    """Yield an empty module for `file`, make `folder` importable, and afterwards forget the modules of both.
+
+    Members may share a process, and each must get its own `utils`.
+    """
+    module, known = ModuleType(Path(ENTRY_FILE).stem), set(sys.modules)
+    module.__file__ = str(file)
+    sys.modules[module.__name__] = module
+    sys.path.insert(0, str(folder))
+    try:
+        yield module
+    finally:
+        own = {module.__name__, *(name for name in sys.modules.keys() - known if _is_from_folder(name, folder))}
+        for name in own:
+            sys.modules.pop(name, None)
+        sys.path[:] = [entry for entry in sys.path if not str(entry).startswith(str(folder))]
+
+
+def _is_from_folder(name: str, folder: Path) -> bool:
+    spec = getattr(sys.modules[name], "__spec__", None)
+    places = [spec.origin, *(spec.submodule_search_locations or ())] if spec else []
+    return any(str(place).startswith(str(folder)) for place in places)
+
+
+@cache
+def _reserve_stdout() -> None:
+    """Send the output of native libraries and subprocesses to stderr, because commands print JSON to stdout."""
+    if (stdout := sys.__stdout__) is not None and stdout is sys.stdout:
+        stdout.flush()
+        sys.stdout = os.fdopen(os.dup(1), "w")
+        os.dup2(2, 1)
