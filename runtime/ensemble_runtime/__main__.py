@@ -36,6 +36,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     log_to_stderr(options.log_level)
     reduce_garbage_collection()
     try:
+        if hasattr(options, "cache"):
+            from ensemble_runtime.storage.artifacts import enable_artifact_cache
+
+            enable_artifact_cache(options.cache)
         return int(options.command(options))
     except EnsembleError as error:
         print(f"ensemble-runtime: {error}", file=sys.stderr)

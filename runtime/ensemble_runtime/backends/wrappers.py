@@ -18,6 +18,7 @@ class FixedBatchModel:
         self._model = model
         self.size = size
         self._step = 1 if apart else size
+        self.ignores_precision: bool = getattr(model, "ignores_precision", False)
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""

@@ -49,6 +49,8 @@ class Benchmark(ABC, Generic[ResultT]):
     """The batch sizes to time, in ascending order."""
     max_seconds: float = math.inf
     """Once a batch takes longer than this, its result also stands for the larger sizes."""
+    is_slow: bool = False
+    """Whether runs delay the start noticeably. A candidate is then timed first, and verified only if it wins."""
 
     @abstractmethod
     def verify(self, result: ResultT, tolerance: float | None) -> str | None:
@@ -86,6 +88,7 @@ def autotune(
     cache: TuningCache | None = None,
     key: str = "engine",
     reuse: bool = True,
+    known: str | None = None,
     on_reject: Callable[[str, str | Exception], None] | None = None,
 ) -> dict[int, Choice[ResultT]]:
     """Select the fastest candidate whose outputs match the reference's.
@@ -103,6 +106,7 @@ def autotune(
         cache: Records the decision, and the engine to blame for a crash. Its demoted engines are not tried.
         key: The name of the decision in the cache.
         reuse: Whether to rebuild a cached decision without verification or timing.
+        known: The engine that an earlier process selected. It counts as a cached decision.
         on_reject: Called with the name of a candidate that fails, and the mismatch or the exception. It may raise.
 
     Returns:
@@ -116,16 +120,17 @@ def autotune(
     demoted = cache.list_demoted()
     candidates = (candidate for candidate in candidates if candidate.name not in demoted)
     choices = None
-    if reuse and (cached := cache[key]) is not None:
+    if reuse and (cached := cache[key] or (known and ",".join(known for _ in benchmark.sizes))):
         candidates = list(candidates)
         try:
-            choices = _rebuild(str(cached).split(","), baseline, candidates, benchmark)
+            choices = _rebuild(str(cached).split(","), baseline, candidates, benchmark, cache)
         except Exception as error:  # for example, less memory is free than when the decision was made
             logger.info("%s: ignoring the cached autotuning result: %s", subject, summarize_error(error))
+        cache.set_on_trial()
     source = "autotuning" if choices is None else "the tuning cache"
     if choices is None:
         choices = _Tournament(subject, baseline, benchmark, policy, reference_ratio, on_reject, cache).run(candidates)
-        cache[key] = ",".join(choice.engine for choice in choices.values())
+    cache[key] = ",".join(choice.engine for choice in choices.values())
     names = [choice.engine for choice in choices.values()]
     by_size = ", ".join(f"'{choice.engine}' up to batch size {size}" for size, choice in choices.items())
     logger.info("%s: %s selected %s", subject, source, by_size if len(set(names)) > 1 else f"'{names[0]}'")
@@ -142,11 +147,13 @@ def _rebuild(
     baseline: Choice[ResultT],
     candidates: Sequence[Candidate[ResultT]],
     benchmark: Benchmark[ResultT],
+    cache: TuningCache,
 ) -> dict[int, Choice[ResultT]]:
     """Build the engines that a cached decision names, one name for each batch size."""
     built = {REFERENCE: baseline}
-    for candidate in candidates:
-        if candidate.name in names and (result := candidate.build()) is not None:
+    for candidate in (candidate for candidate in candidates if candidate.name in names):
+        cache.set_on_trial(candidate.name)
+        if (result := candidate.build()) is not None:
             benchmark.warm_up(result)
             built[candidate.name] = Choice(candidate.name, result, candidate.close, candidate.tolerance)
     return {size: built[name] for size, name in zip(benchmark.sizes, names, strict=True)}
@@ -212,9 +219,11 @@ class _Tournament(Generic[ResultT]):
         challenger = Choice(candidate.name, result, candidate.close, candidate.tolerance)
         alive = {challenger, *self._best.values()}
         try:
-            mismatch = self._benchmark.verify(result, candidate.tolerance)
+            won = self._winning_sizes(challenger, candidate.max_time_ratio) if self._benchmark.is_slow else None
+            mismatch = None if won == [] else self._benchmark.verify(result, candidate.tolerance)
             if mismatch is None:
-                self._best |= dict.fromkeys(self._winning_sizes(challenger, candidate.max_time_ratio), challenger)
+                won = self._winning_sizes(challenger, candidate.max_time_ratio) if won is None else won
+                self._best |= dict.fromkeys(won, challenger)
             return mismatch
         finally:
             _close(alive.difference(self._best.values()))
@@ -251,7 +260,7 @@ def _close(choices: Iterable[Choice[ResultT]]) -> None:
             choice.close(choice.result)
 
 
-def time_calls(calls: Sequence[Callable[[], object]]) -> list[float]:
+def time_calls(calls: Sequence[Callable[[], object]], clock: Callable[[], float] = time.perf_counter) -> list[float]:
     """Return the seconds per call of each callable: the best of interleaved samples, since the machine may be busy."""
     best = [math.inf for _ in calls]
     start = time.perf_counter()
@@ -259,8 +268,8 @@ def time_calls(calls: Sequence[Callable[[], object]]) -> list[float]:
         if sample >= _MIN_SAMPLES and time.perf_counter() - start > _TIME_BUDGET_SECONDS:
             break
         for i, call in enumerate(calls):
-            begin, count = time.perf_counter(), 0
-            while (spent := time.perf_counter() - begin) < _SAMPLE_SECONDS or not count:
+            begin, count = clock(), 0
+            while (spent := clock() - begin) < _SAMPLE_SECONDS or not count:
                 call()
                 count += 1
             best[i] = min(best[i], spent / count)
@@ -297,6 +306,11 @@ class ModelBenchmark(Benchmark[Model]):
     """Applies to engines that declare no tolerance."""
     matches: Matches = are_outputs_close
     max_seconds: float = math.inf
+    is_slow: bool = False
+    checks_indices: bool = False
+    """See `find_distinct_rows`."""
+    scales: Sequence[float] | None = None
+    """The largest value of each output. `guard` measures it unless it is known."""
     _cases: list[tuple[list[Array], list[Array]]] = field(default_factory=list, init=False)
     """The inputs and the reference's outputs of each batch."""
 
@@ -332,9 +346,11 @@ class ModelBenchmark(Benchmark[Model]):
         }
         if not engines:
             return model
-        self.record_cases()  # a cached decision has not been verified
-        scales = [max(map(max_magnitude, each)) for each in zip(*(outputs for _, outputs in self._cases), strict=True)]
-        guard = EngineGuard(subject, list(engines), max(engines.values()), cache or TuningCache(), scales)
+        if self._cases or self.scales is None:
+            self.record_cases()  # a cached decision has not been verified
+            by_output = zip(*(outputs for _, outputs in self._cases), strict=True)
+            self.scales = [max(map(max_magnitude, each)) for each in by_output]
+        guard = EngineGuard(subject, list(engines), max(engines.values()), cache or TuningCache(), self.scales)
         return GuardedModel(model, fallback, guard)
 
     def _run_distinct_batches(self, tolerance: float) -> list[tuple[list[Array], list[Array]]]:
@@ -346,7 +362,11 @@ class ModelBenchmark(Benchmark[Model]):
             length = 1 if is_fixed else length
             if length not in distinct:
                 largest = max(rows for rows, other in self.shapes if is_fixed or other == length)
-                distinct[length] = find_distinct_rows(self.reference, self.inputs, length, tolerance, largest)
+                distinct[length] = find_distinct_rows(
+                    *(self.reference, self.inputs, length, tolerance, largest),
+                    is_slow=self.is_slow,
+                    checks_indices=self.checks_indices,
+                )
             if (known := distinct[length]) is None:
                 return []
             batch = [varied_rows(spec, size, length, random) for spec in self.inputs]

@@ -18,13 +18,13 @@ It does not verify or time its result: `autotune.autotune` does, and `guard` wat
 Example::
 
     # [project.entry-points."ensembles.engines"]
-    # "onnx.cpu.openvino" = "my_package:OpenVinoEngine"
-    class OpenVinoEngine(Engine[ModelTarget, Model]):
+    # "onnx.cpu.tvm" = "my_package:TvmEngine"
+    class TvmEngine(Engine[ModelTarget, Model]):
         def applies(self, target: ModelTarget) -> bool:
             return target.member.precision.full
 
         def build(self, target: ModelTarget) -> Model:
-            return OpenVinoModel(target.path, target.inputs, target.outputs)
+            return TvmModel(target.path, target.inputs, target.outputs)
 """
 
 from __future__ import annotations
@@ -38,14 +38,24 @@ from typing import Any, Generic, TypeVar
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import Device, Member, TensorSpec
+from ensemble_runtime.devices.resources import available_memory
+from ensemble_runtime.storage.artifacts import ArtifactCache
+from ensemble_runtime.storage.external_data import total_model_bytes
 
 TargetT = TypeVar("TargetT")
 ResultT = TypeVar("ResultT")
 OtherT = TypeVar("OtherT")
 
+SMALL_MODEL_BYTES = 2**20
+"""Smaller models are dominated by call overhead and are tuned in milliseconds, so nothing is cached for them."""
+
 
 class UnstackableError(Exception):
     """A graph has operators or differences between members that stacking does not support."""
+
+
+class UnsupportedBatchError(Exception):
+    """An engine leaves a batch to the reference model. This does not count as a failure."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +70,20 @@ class ModelTarget:
     device: Device
     scratch: dict[str, Any] = field(default_factory=dict)
     """Intermediate results that engines share. They are released when autotuning ends."""
+    artifacts: ArtifactCache = field(default_factory=ArtifactCache)
+    """Compiled forms of this model on this type of device, which outlive the process; see `Engine.store`."""
+
+    @property
+    def file_bytes(self) -> int:
+        """The size of the model's files."""
+        if "bytes" not in self.scratch:  # finding external data reads the whole file
+            self.scratch["bytes"] = total_model_bytes(self.path) if self.path.is_file() else 0
+        return int(self.scratch["bytes"])
+
+    def require_memory(self, copies: int) -> None:
+        """Raise MemoryError unless so many further copies of the weights fit into the free memory."""
+        if (needed := copies * self.file_bytes) > (free := available_memory()):
+            raise MemoryError(f"it needs {needed >> 20} MiB of memory, but only {free >> 20} are free")
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +134,9 @@ class Engine(ABC, Generic[TargetT, ResultT]):
 
     def close(self, result: ResultT) -> None:  # an optional hook
         """Release a result that was not selected. Override this if dropping the reference is not enough."""
+
+    def store(self, target: TargetT, result: ResultT) -> None:  # an optional hook
+        """Write to `ModelTarget.artifacts` what speeds up the next `build`. Only a selected result is passed here."""
 
     def bind(self, target: TargetT) -> Candidate[ResultT]:
         """Return the candidate that builds this engine for the target."""

@@ -10,6 +10,7 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import exclude_nan_inputs, find_non_finite_rows, max_magnitude, summarize_error
+from ensemble_runtime.engines.base import UnsupportedBatchError
 from ensemble_runtime.engines.tuning_cache import TuningCache
 
 logger = logging.getLogger(__name__)
@@ -41,7 +42,7 @@ class EngineGuard:
             scales: The largest value of each output at load time. One row alone may be too near 0 to set the scale.
         """
         self._subject, self._engines, self._cache = subject, engines, cache
-        self._tolerance = min(_TOLERANCE_FACTOR * tolerance, _MAX_TOLERANCE)
+        self._tolerance = min(_TOLERANCE_FACTOR * tolerance, max(_MAX_TOLERANCE, 2 * tolerance))
         self._scales = dict(enumerate(scales))
         self._failures = 0
         self._seconds_until_sample = 0.0
@@ -114,6 +115,8 @@ class GuardedModel:
             return self.reference.predict(inputs)
         try:
             outputs = self.model.predict(inputs)
+        except UnsupportedBatchError:
+            return self.reference.predict(inputs)
         except Exception as error:  # an engine may raise anything
             outputs = self.reference.predict(inputs)
             guard.record_failure(error)

@@ -15,12 +15,21 @@ UNVERIFIED = "nothing was verified, because the outputs are the same for all syn
 _SCALES = (1, 10, 1000)
 """Ranges of synthetic floats. Larger ones round worse, so they are tried only if the smaller ones do not suffice."""
 _ROWS, _ENOUGH_ROWS = 4, 3
+_TOKENS_PER_SCALE = 8
+"""The lowest token IDs are often unused, and have nearly the same embedding."""
 _MARGIN = 2
 """Rows count as distinct if their outputs differ by this multiple of the tolerance."""
 
 
 def find_distinct_rows(
-    model: Model, inputs: Sequence[TensorSpec], length: int, tolerance: float, max_batch_size: int
+    model: Model,
+    inputs: Sequence[TensorSpec],
+    length: int,
+    tolerance: float,
+    max_batch_size: int,
+    *,
+    is_slow: bool = False,
+    checks_indices: bool = False,
 ) -> list[Array] | None:
     """Return two or more rows whose outputs all differ by more than the tolerance, or None if none are found.
 
@@ -30,6 +39,8 @@ def find_distinct_rows(
         length: The length of variable dimensions.
         tolerance: The allowed error, relative to the largest output value.
         max_batch_size: The largest batch that the model may be given.
+        is_slow: Run fewer rows, and settle for two distinct ones.
+        checks_indices: Whether the model survives a token ID beyond its vocabulary, so that many can be tried.
 
     Raises:
         Exception: The model fails on ordinary synthetic rows.
@@ -37,8 +48,11 @@ def find_distinct_rows(
     random = np.random.default_rng(0)
     best: list[Array] | None = None
     for attempt, scale in enumerate(_SCALES):
-        count = _ROWS << attempt
+        count = 2 + attempt if is_slow else _ROWS << attempt
         rows = [varied_rows(spec, count, length, random, scale) for spec in inputs]
+        for spec, values in zip(inputs, rows, strict=True):
+            if attempt and checks_indices and spec.name == "input_ids" and values.dtype in (np.int32, np.int64):
+                values[..., :-1] += random.integers(0, _TOKENS_PER_SCALE * scale, values[..., :-1].shape, values.dtype)
         try:
             parts = [
                 [output.copy() for output in model.predict([x[start : start + max_batch_size] for x in rows])]
@@ -51,7 +65,7 @@ def find_distinct_rows(
         kept = _select_distinct([np.concatenate(outputs) for outputs in zip(*parts, strict=True)], tolerance)
         if len(kept) > (1 if best is None else len(best[0])):
             best = [x[kept] for x in rows]
-        if len(kept) >= _ENOUGH_ROWS:
+        if len(kept) >= (2 if is_slow else _ENOUGH_ROWS):
             break
     return best
 
@@ -63,6 +77,10 @@ def varied_rows(spec: TensorSpec, count: int, length: int, random: np.random.Gen
     if rows.dtype.kind == "f":
         is_flat = rows.ndim <= 2
         return (scale * (rows if is_flat else (rows + levels) / 2)).astype(rows.dtype)
+    if spec.name.endswith("attention_mask") and rows.ndim == 2 and not spec.text:
+        # In turn: padded on the right, not padded, and with gaps. The output of a row without tokens is undefined.
+        rows[::3] = np.arange(rows.shape[1]) < random.integers(1, max(2, rows.shape[1]), (len(rows[::3]), 1))
+        rows[1::3] = rows[:, 0] = 1
     if rows.dtype == np.uint8 and rows.ndim > 2:  # an image; other integers may be indices
         noise = random.integers(0, 128, rows.shape, np.uint8)
         pixels: Array = noise + (64 * (levels + 1)).astype(np.uint8)

@@ -3,22 +3,36 @@
 from __future__ import annotations
 
 import fnmatch
+import json
 import logging
+from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from time import process_time
 from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.backends.base import Model
-from ensemble_runtime.backends.checks import random_rows, summarize_error
+from ensemble_runtime.backends.base import Array, Model
+from ensemble_runtime.backends.checks import (
+    find_working_length,
+    random_rows,
+    relative_difference,
+    summarize_error,
+    synthetic_inputs,
+)
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
-from ensemble_runtime.engines.autotune import ModelBenchmark, autotune, sole_result
-from ensemble_runtime.engines.base import Candidate, Engine, ModelTarget
+from ensemble_runtime.devices.binding import thread_count
+from ensemble_runtime.devices.resources import available_memory
+from ensemble_runtime.engines.autotune import ModelBenchmark, are_outputs_close, autotune, time_calls
+from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget
 from ensemble_runtime.engines.guard import PaddedModel
-from ensemble_runtime.engines.tuning_cache import TuningCache
+from ensemble_runtime.engines.probes import UNVERIFIED
+from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.util.registry import Registry
 
 logger = logging.getLogger(__name__)
@@ -27,10 +41,12 @@ ENGINES: Registry[type[Engine[Any, Any]]] = Registry("ensembles.engines")
 
 _VERIFIED_SHAPES = ((1, 8), (3, 5), (3, 5), (2, 8))
 """Batch sizes and variable lengths. One repeats, because JIT compilers specialize on the second call of a shape."""
+_LARGE_MODEL_BYTES, _SLOW_MODEL_SHAPES = 2**25, ((1, 8), (2, 8))
+_AMPLE_MEMORY_FACTOR = 16
 _CPU_SIZES, _GPU_SIZES = (1, 8), (8,)
 _LONG_BATCH_SECONDS = 0.02
 """If one row takes longer than this, a larger batch takes no less per row, and timing it only delays the start."""
-_FP32_TOLERANCE, _HALF_TOLERANCE = 1e-3, 5e-2
+_FP32_TOLERANCE, _NARROW_TOLERANCE, _HALF_TOLERANCE = 1e-3, 2e-2, 5e-2
 
 
 def load_engine(name: str) -> Engine[Any, Any]:
@@ -82,20 +98,89 @@ def optimize_model(
         ModelInvalidError: The member's `engines` names an unknown engine.
     """
     check_engine_names(member)
-    kind, sizes = ("gpu", _GPU_SIZES) if device.kind is DeviceKind.GPU else ("cpu", _CPU_SIZES)
-    target = ModelTarget(member, model, path, inputs, outputs, device)
-    candidates: list[Candidate[Model]] = find_candidates(member, model, kind, target)
-    if candidates:
-        subject, tolerance = f"member '{member.name}'", _FP32_TOLERANCE if member.precision.full else _HALF_TOLERANCE
-        benchmark = _MemberBenchmark(model, inputs, _VERIFIED_SHAPES, sizes, tolerance, max_seconds=_LONG_BATCH_SECONDS)
-        choices = autotune(subject, model, candidates, benchmark, cache=cache)
-        model = benchmark.guard(subject, choices.values(), sole_result(choices), model, cache)
+    kind = "gpu" if device.kind is DeviceKind.GPU else "cpu"
+    artifacts = open_artifacts(member, path, (*inputs, *outputs), device)
+    target = ModelTarget(member, model, path, inputs, outputs, device, artifacts=artifacts)
+    if candidates := find_candidates(member, model, kind, target):
+        model = _select_engine(target, candidates, cache or TuningCache())
     return PaddedModel(model) if kind == "gpu" and not isinstance(model, FixedBatchModel) else model
 
 
+def open_artifacts(member: Member, path: Path, tensors: Sequence[TensorSpec], device: Device) -> ArtifactCache:
+    """Return the cache for a member's model file with these inputs and outputs, on this type of device."""
+    settings = member.model_dump_json(exclude={"name", "model", "prepare", "weight", "shadow", "engines"})
+    context = device.type, thread_count(device), settings, [spec.model_dump_json() for spec in tensors]
+    return ArtifactCache(path, repr(context))
+
+
+def _select_engine(target: ModelTarget, candidates: list[Candidate[Model]], cache: TuningCache) -> Model:
+    """Autotune a member, or repeat the decision that an earlier start on the same kind of CPU has stored."""
+    member, subject, size = target.member, f"member '{target.member.name}'", target.file_bytes
+    benchmark = _create_benchmark(target)
+    # Engines skip a model if memory is short, so such a decision does not apply to a process with more memory.
+    name = repr(("decision", [each.name for each in candidates], available_memory() >= _AMPLE_MEMORY_FACTOR * size))
+    is_pinned = any(member.is_engine_pinned(each.name) for each in candidates)
+    persists = target.device.kind is DeviceKind.CPU and size >= SMALL_MODEL_BYTES and not is_pinned
+    known = None
+    if persists and (stored := target.artifacts.read(name)) is not None:
+        known, benchmark.scales = json.loads(bytes(stored))
+    choices = autotune(subject, target.model, candidates, benchmark, cache=cache, known=known)
+    choice = next(iter(choices.values()))
+    model = benchmark.guard(subject, [choice], choice.result, target.model, cache)
+    if choice.engine != REFERENCE and size >= SMALL_MODEL_BYTES and target.artifacts.is_enabled:
+        try:
+            load_engine(choice.engine).store(target, choice.result)
+        except Exception as error:  # the engine serves all the same
+            logger.info("%s: cannot cache the compiled model: %s", subject, summarize_error(error))
+    if persists and known is None and not cache.list_demoted():
+        target.artifacts.write(name, json.dumps([choice.engine, benchmark.scales]).encode())
+    return model
+
+
+def _create_benchmark(target: ModelTarget) -> _MemberBenchmark:
+    on_cpu, is_fixed = target.device.kind is DeviceKind.CPU, all(spec.fixed for spec in target.inputs)
+    is_slow = on_cpu and is_fixed and target.file_bytes >= _LARGE_MODEL_BYTES
+    shapes = _SLOW_MODEL_SHAPES if is_slow else _VERIFIED_SHAPES
+    lengths = {length: find_working_length(target.model, target.inputs, length) for length in dict(shapes).values()}
+    benchmark = _MemberBenchmark(
+        target.model,
+        target.inputs,
+        [(size, lengths[length]) for size, length in shapes],
+        _CPU_SIZES if on_cpu else _GPU_SIZES,
+        _FP32_TOLERANCE if target.member.precision.full else _HALF_TOLERANCE,
+        max_seconds=_LONG_BATCH_SECONDS,
+        is_slow=is_slow,
+        checks_indices=on_cpu,
+    )
+    benchmark.uses_cpu_time = on_cpu and thread_count(target.device) == 1 and target.file_bytes >= SMALL_MODEL_BYTES
+    return benchmark
+
+
 class _MemberBenchmark(ModelBenchmark):
+    uses_cpu_time = False
+    """Whether to time by CPU time, which excludes other members that load on the same core."""
+
+    def verify(self, result: Model, tolerance: float | None) -> str | None:
+        """See `Benchmark.verify`. If a wide tolerance covers all differences between rows, a narrower one applies."""
+        is_wide = tolerance is not None and tolerance > _HALF_TOLERANCE
+        self.matches = _are_scores_close if is_wide else are_outputs_close
+        mismatch = super().verify(result, tolerance)
+        return super().verify(result, _NARROW_TOLERANCE) if is_wide and mismatch == UNVERIFIED else mismatch
+
+    def time(self, best: Model, challenger: Model, size: int) -> Sequence[float]:
+        """See `Benchmark.time`."""
+        if not self.uses_cpu_time:
+            return super().time(best, challenger, size)
+        batch = synthetic_inputs(best, self.inputs, size)
+        return time_calls([partial(model.predict, batch) for model in (best, challenger)], process_time)
+
     def warm_up(self, result: Model) -> None:
         """Run the verification shapes, so that a JIT compiler specializes as it did when it was timed."""
         random = np.random.default_rng(0)
-        for size, length in self.shapes:
+        for size, length in () if self.is_slow else self.shapes:
             result.predict([random_rows(spec, size, length, random) for spec in self.inputs])
+
+
+def _are_scores_close(expected: Sequence[Array], actual: Sequence[Array], tolerance: float) -> bool:
+    """Compare outputs without their labels, which a lower precision flips at near ties."""
+    return relative_difference(expected, actual) <= tolerance

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
@@ -11,8 +12,10 @@ import numpy as np
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.backends.registry import describe_missing_package, explain_format_mismatch, get_backend
-from ensemble_runtime.config import Device, Member, Predictions, TensorSpec
+from ensemble_runtime.config import Device, DeviceKind, Member, ModelSource, Predictions, TensorSpec
 from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.engines.guard import unwrap_engine
+from ensemble_runtime.engines.openvino import explain_fp32_fallback
 from ensemble_runtime.engines.registry import optimize_model
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
@@ -21,6 +24,8 @@ from ensemble_runtime.members.postprocess import add_postprocessing, read_output
 from ensemble_runtime.members.preprocess import ColumnSelection, load_with_graph, load_with_tokenizer
 from ensemble_runtime.members.preprocess_cache import PreprocessCache
 from ensemble_runtime.members.validation import ensure_row_independence, limit_length
+
+logger = logging.getLogger(__name__)
 
 __all__ = ["Model", "add_postprocessing", "format_modules", "load_member", "preload_modules"]
 
@@ -74,7 +79,7 @@ def load_member(
     read = read_outputs(outputs) if detector is None else detector.model_outputs
     derived = {spec.name for spec in outputs if spec.is_derived}
     member = member.model_copy(update={"outputs": {k: v for k, v in member.outputs.items() if k not in derived}})
-    load_file = partial(_load_file, cache=cache, optimize=is_batched)
+    load_file = partial(_load_file, cache=cache, optimize=member.model if is_batched else None)
     try:
         preprocessed = None
         if member.prepare is None:
@@ -106,9 +111,12 @@ def _load_file(
     device: Device,
     *,
     cache: TuningCache,
-    optimize: bool,
+    optimize: ModelSource | None,
 ) -> Model:
-    """Load the reference model through its backend, and return it on the fastest engine."""
+    """Load the reference model through its backend, and return it on the fastest engine if it is `optimize`.
+
+    A preprocessing graph is not optimized, because a cell records only one engine.
+    """
     name = member.model.format
     backend = get_backend(name)
     try:
@@ -119,4 +127,12 @@ def _load_file(
         raise
     except Exception as error:  # a plug-in may pass on any exception of its library
         raise classify_error(error, f"cannot be loaded as {name}: {summarize_error(error)}") from error
-    return optimize_model(reference, member, path, inputs, outputs, device, cache) if optimize else reference
+    model = reference
+    if member.model == optimize:
+        model = optimize_model(reference, member, path, inputs, outputs, device, cache)
+    if getattr(unwrap_engine(model), "ignores_precision", False):
+        reason = "only FP16 is converted on a GPU, if it passes verification and is faster"
+        if device.kind is not DeviceKind.GPU:
+            reason = explain_fp32_fallback(member.precision)
+        logger.warning("member '%s' computes in FP32 and not in %s: %s", member.name, member.precision.value, reason)
+    return model

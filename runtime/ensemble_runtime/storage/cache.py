@@ -35,6 +35,8 @@ from ensemble_runtime.storage.external_data import EXTERNAL_DATA_SUFFIX, externa
 _PARTIAL_PREFIX = "fetch-"
 """The prefix of downloads that are in progress, or whose process died."""
 _LOCK_SUFFIX = ".lock"
+ARTIFACT_FOLDER = "engines"
+"""The subfolder for `storage.artifacts`. It has the same layout, and counts toward the size of the cache."""
 
 logger = logging.getLogger(__name__)
 Progress = Callable[[int, int | None], None]
@@ -404,7 +406,8 @@ class _CacheEntry:
 
 
 def _list_entries(cache: Path) -> Iterator[_CacheEntry]:
-    for path in (*cache.glob("sha256/??/*"), *cache.glob(f"{_PARTIAL_PREFIX}*")):
+    patterns = "sha256/??/*", f"{ARTIFACT_FOLDER}/sha256/??/*", f"{_PARTIAL_PREFIX}*"
+    for path in [path for pattern in patterns for path in cache.glob(pattern)]:
         if path.suffix in (_LOCK_SUFFIX, EXTERNAL_DATA_SUFFIX):
             continue
         try:

@@ -26,18 +26,23 @@ def external_data_folder(path: Path) -> Path:
     return own if own.is_dir() else path.parent
 
 
+def has_bytes(path: Path, *markers: bytes) -> bool:
+    """Return whether a file contains one of the markers, such as the name of an operator, without parsing it."""
+    with path.open("rb") as file:
+        if file.seek(0, 2) == 0:
+            return False
+        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+            return any(content.find(marker) >= 0 for marker in markers)
+
+
 def external_data_files(path: Path) -> tuple[str, ...]:
     """Return the sorted names of a model's external data files, relative to its folder.
 
     Raises:
         ModelInvalidError: A file is outside that folder, or there are too many.
     """
-    with path.open("rb") as file:
-        if file.seek(0, 2) == 0:
-            return ()
-        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-            if content.find(_LOCATION_MARKER) < 0:  # the common case, which avoids importing onnx
-                return ()
+    if not has_bytes(path, _LOCATION_MARKER):  # the common case, which avoids importing onnx
+        return ()
     try:
         names = sorted(set(_locations(path)))
     except Exception:  # not a valid model; loading reports that

@@ -75,8 +75,7 @@ def test_fp16_graph_requires_fp16_precision(loaded, spec, onnx_mlp):
 @pytest.mark.parametrize(
     ("model", "inputs", "outputs", "precision", "message"),
     [
-        ({}, {"x": (4,)}, {"y": (3,)}, "FP16", "got FP16.*set `precision: FP32`, or convert the file"),
-        ({}, {"x": (4,)}, {"y": (3,)}, "BF16", "do not support BF16"),
+        ({"half": True}, {"x": (4,)}, {"y": (3,)}, "BF16", "got BF16.*set `precision: FP16`"),
         ({}, {"x": (5,)}, {"y": (3,)}, "FP32", r"input 'x' has shape \[4\], the manifest's 'x' has \[5\]"),
         ({}, {"x": (2, 2)}, {"y": (3,)}, "FP32", r"shape \[4\], the manifest's 'x' has \[2, 2\]"),
         ({}, {"x": (-1,)}, {"y": (3,)}, "FP32", r"shape \[4\], the manifest's 'x' has \[-1\]"),

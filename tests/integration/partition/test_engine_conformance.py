@@ -15,6 +15,7 @@ import pytest
 
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.backends.registry import get_backend
+from ensemble_runtime.config.member import Engines
 from ensemble_runtime.devices.cuda import CudaContext
 from ensemble_runtime.engines.base import Engine, ModelTarget
 from ensemble_runtime.engines.cuda import torch_graphs
@@ -57,7 +58,8 @@ def test_model_engine_matches_reference_and_leaves_it_usable(name: str, tmp_path
     member = Member(tmp_path, SUFFIXES[name.split(".")[0]], SMALL, CORE)
     files = member.path, member.inputs, member.outputs, CORE
     reference = get_backend(member.member.model.format).load(member.member, *files)
-    check_outputs(build_with(name, ModelTarget(member.member, reference, *files)), [member])
+    pinned = member.member.model_copy(update={"engines": Engines(pin=(name,))})  # some engines skip small models
+    check_outputs(build_with(name, ModelTarget(pinned, reference, *files)), [member])
     check_outputs(reference, [member])
     assert not load_engine(name).applies(ModelTarget(member.member, object(), *files))
 

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import ctypes
 import logging
 import secrets
@@ -124,7 +125,12 @@ class OnnxModel:
         self._run_options: Any = None
         self._session: Any = None
         self._weights = weights or {}
+        self._is_converted = False
         changed = self._open(changed, spins=spins)
+        self.runs_file = changed is None
+        """Whether the session runs the graph in the file, apart from `exported_batch`."""
+        self.exported_batch: int | None = None
+        """The static batch size in the file, if the session's graph has a dynamic one instead."""
         self._changed = changed if device.kind is DeviceKind.GPU else None  # for `reopen`; a graph may be large
         self._weights = self._weights if device.kind is DeviceKind.GPU else {}
         if any_batch and self.fixed_batch is not None:
@@ -153,7 +159,7 @@ class OnnxModel:
         found_inputs = _match_session_tensors("inputs", self._session.get_inputs(), inputs, member.inputs)
         found_outputs = _match_session_tensors("outputs", self._session.get_outputs(), outputs, member.outputs)
         if stream is None:  # with a stream, the graph is cast to the manifest's types
-            _check_precision(member.precision, [*found_inputs, *found_outputs])
+            self._needs_conversion = _check_precision(member, [*found_inputs, *found_outputs])
         batch_axes = _input_batch_axes(found_inputs, inputs)
         batches = [
             batch_first_shape(x.shape, batch_axis)[0]
@@ -185,6 +191,31 @@ class OnnxModel:
         """Whether all inputs and outputs are numeric and batch-first, so that rows can be bound directly."""
         _, _, inputs, outputs, _ = self._given
         return self._layout is None and not any(spec.text for spec in (*inputs, *outputs))
+
+    @property
+    def ignores_precision(self) -> bool:
+        """Whether the member asks for a reduced precision, and this model computes in FP32."""
+        return self._needs_conversion and not self._is_converted
+
+    @property
+    def session(self) -> Any:
+        """The ONNX Runtime session, or its replacement."""
+        return self._session
+
+    def read_graph(self) -> Any:
+        """Read the session's graph with all its weights. This requires `runs_file`."""
+        from ensemble_runtime.backends.onnx.graph import make_batch_dynamic, read_graph_with_weights
+
+        graph = read_graph_with_weights(self._given[1])
+        if self.exported_batch is not None:
+            make_batch_dynamic(graph, self.exported_batch)
+        return graph
+
+    def with_session(self, session: Any, *, is_converted: bool = False) -> OnnxModel:
+        """Return the same model, computed by another object with the `run` method of an ONNX Runtime session."""
+        model = copy.copy(self)
+        model._session, model._is_converted, model.runs_file = session, is_converted, False
+        return model
 
     def reopen(self, stream: int | None = None, *, graphs: bool = False, terms: Sequence[SumTerms] = ()) -> Any:
         """Replace the GPU session. The old one is closed first, since two may not fit in memory.
@@ -433,23 +464,17 @@ def _reshape_target(tensor: Any, batch_axis: BatchAxis, spec: TensorSpec) -> lis
     )
 
 
-def _check_precision(precision: Precision, tensors: Sequence[Any]) -> None:
-    """Check the member's precision against the graph's types, which ONNX Runtime does not convert."""
-    types = {tensor.type for tensor in tensors}
-    graph_precision = Precision.FP32
-    if "tensor(bfloat16)" in types:
-        graph_precision = Precision.BF16
-    elif "tensor(float16)" in types:
-        graph_precision = Precision.FP16
-    if precision is Precision.BF16 or graph_precision is Precision.BF16:
+def _check_precision(member: Member, tensors: Sequence[Any]) -> bool:
+    """Check the member's precision against the graph's types, and return whether an engine must convert the graph."""
+    precision, is_half = member.precision, any(tensor.type == "tensor(float16)" for tensor in tensors)
+    needs_conversion = not is_half and not precision.full
+    if (is_half and precision is not Precision.FP16) or (needs_conversion and member.partition is not None):
+        graph_precision = "FP16" if is_half else "FP32"
         raise ModelInvalidError(
-            "ONNX members do not support BF16; set `precision` to FP32 or FP16, or use a torch format"
+            f"`precision`: got {precision.value}, but the graph's inputs and outputs are {graph_precision}"
+            f"{'' if is_half else ' and a partition is not converted'}; set `precision: {graph_precision}`"
         )
-    if precision is not graph_precision and not (precision.full and graph_precision.full):
-        raise ModelInvalidError(
-            f"`precision`: got {precision.value}, but the graph's inputs and outputs are {graph_precision.value}; "
-            f"set `precision: {graph_precision.value}`, or convert the file (onnxconverter_common.float16 makes FP16)"
-        )
+    return needs_conversion
 
 
 def _input_type(tensor: Any, spec: TensorSpec) -> np.dtype[Any]:
@@ -487,6 +512,7 @@ def with_dynamic_batch(model: OnnxModel, given: _LoadArguments) -> Model:
         make_batch_dynamic(graph, size)
         dynamic = OnnxModel(*given, any_batch=True, changed=graph)
         if _outputs_match(static, dynamic, given[2], size):
+            dynamic.runs_file, dynamic.exported_batch = model.runs_file, size
             return dynamic
     except Exception as error:  # operators or constants depend on the batch size
         if is_out_of_memory(error):
