@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -17,12 +17,22 @@ from ensemble_runtime.errors import ModelInvalidError
 
 TOKEN_TENSORS = {"input_ids": "ids", "attention_mask": "attention_mask", "token_type_ids": "type_ids"}
 """Maps a model's input name to the corresponding attribute of a `tokenizers.Encoding`."""
-MAX_BATCH_TOKENS = 4096
-"""Token limit of one model call, unless a single row is longer. It bounds the memory used by long texts."""
-_MAX_PADDING_TOKENS = 512
-"""Up to this many padding tokens cost less than an additional model call."""
 _PAD_TOKENS = ("[PAD]", "<pad>", "<|endoftext|>")
 """Candidate padding tokens, for files that specify none."""
+
+
+class BucketLimits(NamedTuple):
+    """The limits of one model call on texts of similar length."""
+
+    tokens: int
+    """Tokens including padding, unless a single row is longer. This bounds the memory used by long texts."""
+    padding: int
+    """Up to this many padding tokens cost less than an additional model call."""
+
+
+GPU_BUCKETS = BucketLimits(4096, 512)
+CPU_BUCKETS = BucketLimits(512, 16)
+"""On a CPU, a padding token costs as much as a real one, and a call costs only as much as a few tokens."""
 
 
 class TokenizerBackend(ModelBackend):
@@ -47,13 +57,14 @@ class TokenizerBackend(ModelBackend):
 class Tokenizer:
     """Tokenizes texts or text pairs, and pads each batch to its longest row."""
 
-    def __init__(self, path: Path, tensors: Sequence[TensorSpec], longest: int) -> None:
+    def __init__(self, path: Path, tensors: Sequence[TensorSpec], longest: int, limits: BucketLimits) -> None:
         """Load a tokenizer.
 
         Args:
             path: A ``tokenizer.json``. Its truncation and padding lengths are ignored; the model determines them.
             tensors: The tensors to produce, named as in `TOKEN_TENSORS`.
             longest: Truncation length. Texts are truncated on the right, the longer text of a pair first.
+            limits: The limits of a bucket.
 
         Raises:
             ModelInvalidError: The file cannot be read, or the package is not installed.
@@ -74,6 +85,7 @@ class Tokenizer:
             (field := TOKEN_TENSORS[spec.name], dtype_of(spec), pad_values.get(field, 0)) for spec in tensors
         ]
         self._pad_left = padding.get("direction") == "left"
+        self.limits = limits
         self.lengths: Sequence[int] = ()
         """If set, rows are padded to the next of these ascending token counts."""
         self._tokenizer.no_padding()
@@ -90,7 +102,7 @@ class Tokenizer:
     def encode_buckets(self, texts: Array) -> list[tuple[Sequence[int], list[Array]]]:
         """Tokenize a batch into buckets of similar length, and return each bucket's row indices and tensors."""
         found = self._encode(texts)
-        buckets = bucket_by_length([self._round_up(len(row)) for row in found])
+        buckets = bucket_by_length([self._round_up(len(row)) for row in found], self.limits)
         return [(rows, self._pad([found[row] for row in rows])) for rows in buckets]
 
     def _round_up(self, length: int) -> int:
@@ -112,16 +124,16 @@ class Tokenizer:
         return arrays
 
 
-def bucket_by_length(lengths: Sequence[int]) -> list[Sequence[int]]:
+def bucket_by_length(lengths: Sequence[int], limits: BucketLimits) -> list[Sequence[int]]:
     """Group row indices by token count, so that one long row does not force padding on all others."""
-    if len(lengths) * max(lengths) <= min(MAX_BATCH_TOKENS, sum(lengths) + _MAX_PADDING_TOKENS):
+    if len(lengths) * max(lengths) <= min(limits.tokens, sum(lengths) + limits.padding):
         return [range(len(lengths))]
     buckets: list[Sequence[int]] = []
     bucket: list[int] = []
     tokens = 0
     for row in sorted(range(len(lengths)), key=lengths.__getitem__):
         padded = (len(bucket) + 1) * lengths[row]
-        if bucket and (padded > MAX_BATCH_TOKENS or padded - tokens - lengths[row] > _MAX_PADDING_TOKENS):
+        if bucket and (padded > limits.tokens or padded - tokens - lengths[row] > limits.padding):
             buckets.append(bucket)
             bucket, tokens = [], 0
         bucket.append(row)

@@ -9,7 +9,7 @@ from functools import partial
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import find_working_length
-from ensemble_runtime.backends.tokenizer import MAX_BATCH_TOKENS
+from ensemble_runtime.backends.tokenizer import GPU_BUCKETS
 from ensemble_runtime.backends.wrappers import PostprocessedModel
 from ensemble_runtime.config import Member, TensorSpec
 from ensemble_runtime.engines.autotune import ModelBenchmark, Policy, autotune, sole_result
@@ -51,7 +51,7 @@ def compile_blocking(
     if isinstance(model, TextModel):
         if not (lengths := _enable_length_buckets(member, model)):
             return model
-        by_length = {length: padded_sizes(max(1, min(batch_size, MAX_BATCH_TOKENS // length))) for length in lengths}
+        by_length = {length: padded_sizes(max(1, min(batch_size, GPU_BUCKETS.tokens // length))) for length in lengths}
         shapes = [(size, length) for length, each in by_length.items() for size in each]
         build = partial(BlockingStreamModel, model.model, model.given, by_length)
         return model.before(select(model.model, model.model, model.given, shapes, build))
@@ -108,7 +108,7 @@ def _select_engine(
 
     candidates = [engine.with_build(partial(build_in_thread, engine)) for engine in engines]
     subject, fallback = f"member '{member.name}'", ThreadBoundModel(reference, thread)
-    timed = min(batch_size, MAX_BATCH_TOKENS // _PROBE_LENGTH)
+    timed = min(batch_size, GPU_BUCKETS.tokens // _PROBE_LENGTH)
     # Every shape runs twice, so that a graph that does nothing returns other rows than it should.
     twice = [shape for shape in reversed(shapes) for _ in range(2)]
     benchmark = ModelBenchmark(fallback, inputs, twice, (timed,), TOLERANCE[member.precision])

@@ -19,8 +19,8 @@ from ensemble_runtime.backends.checks import (
     summarize_error,
 )
 from ensemble_runtime.backends.registry import read_signature
-from ensemble_runtime.backends.tokenizer import MAX_BATCH_TOKENS, Tokenizer, find_text_input, token_specs
-from ensemble_runtime.config import Datatype, Device, Member, Precision, TensorSpec
+from ensemble_runtime.backends.tokenizer import CPU_BUCKETS, GPU_BUCKETS, Tokenizer, find_text_input, token_specs
+from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.config.model_description import TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.preprocess_cache import PreprocessCache
@@ -253,7 +253,8 @@ def load_with_tokenizer(
     try:
         index = find_text_input(inputs)
         tokens = token_specs(signature.inputs, member.inputs, inputs[index].max_length)
-        tokenizer = Tokenizer(file, tokens, inputs[index].max_length)
+        limits = GPU_BUCKETS if device.kind is DeviceKind.GPU else CPU_BUCKETS
+        tokenizer = Tokenizer(file, tokens, inputs[index].max_length, limits)
     except ModelInvalidError as error:
         raise ModelInvalidError(f"`prepare`: {error}") from error
     if variable := [spec.name for spec in outputs if not spec.fixed]:
@@ -276,7 +277,7 @@ def _fit_truncation(tokenizer: Tokenizer, model: Model, specs: Sequence[TensorSp
     longest = find_max_length(probe, specs)
     assert longest is not None, "tokens have a variable length"
     tokenizer.set_truncation(longest)
-    rows = max(1, MAX_BATCH_TOKENS // longest)
+    rows = max(1, tokenizer.limits.tokens // longest)
     try:
         probe.predict(
             [np.zeros((rows, *(longest if size == -1 else size for size in x.shape)), x.numpy) for x in specs]

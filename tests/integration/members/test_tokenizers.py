@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import warm_up
-from ensemble_runtime.backends.tokenizer import MAX_BATCH_TOKENS, bucket_by_length
+from ensemble_runtime.backends.tokenizer import CPU_BUCKETS, GPU_BUCKETS, BucketLimits, bucket_by_length
 from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, ModelSource, TensorSpec
 from ensemble_runtime.config.model_description import DescriptionRequest
@@ -145,11 +145,12 @@ def test_long_text_does_not_pad_short_texts(load_tokenized: Behind, tmp_path: Pa
     texts = [("good " if i % 2 else "bad ") * (600 if i == 3 else 1 + i % 5) for i in range(12)]
     together = model.predict(rows(*texts))[0].copy()
     np.testing.assert_allclose(together, [model.predict(rows(text))[0][0].copy() for text in texts], rtol=1e-5)
-    assert [len(part) for part in bucket_by_length([5, 6, 600, 7, 3])] == [4, 1]
+    assert [len(part) for part in bucket_by_length([5, 6, 600, 7, 3], GPU_BUCKETS)] == [4, 1]
+    assert [len(part) for part in bucket_by_length([5, 6, 40, 7, 38], CPU_BUCKETS)] == [3, 2]
 
 
-@given(st.lists(st.integers(0, 512), min_size=1, max_size=128))
-def test_buckets_cover_each_row_once_within_token_limit(lengths: list[int]) -> None:
-    parts = bucket_by_length(lengths)
+@given(st.lists(st.integers(0, 512), min_size=1, max_size=128), st.sampled_from([CPU_BUCKETS, GPU_BUCKETS]))
+def test_buckets_cover_each_row_once_within_token_limit(lengths: list[int], limits: BucketLimits) -> None:
+    parts = bucket_by_length(lengths, limits)
     assert sorted(row for part in parts for row in part) == list(range(len(lengths)))
-    assert all(len(part) * max(lengths[row] for row in part) <= MAX_BATCH_TOKENS for part in parts)
+    assert all(len(part) * max(lengths[row] for row in part) <= limits.tokens for part in parts)
