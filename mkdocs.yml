@@ -44,6 +44,7 @@ nav:
           - how-to/tasks/detection.md
           - how-to/tasks/embeddings.md
       - how-to/load-models.md
+      - how-to/python-members.md
       - how-to/text.md
       - how-to/send-requests.md
       - how-to/evaluate.md
