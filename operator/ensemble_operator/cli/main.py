@@ -152,6 +152,9 @@ def init(
             "--text", help="Accept text, and tokenize it in the server with the tokenizer.json beside each model."
         ),
     ] = False,
+    allow_code: Annotated[
+        bool, typer.Option("--allow-code", help="Run Python members to inspect them, and set their `allowCode`.")
+    ] = False,
 ) -> None:
     """Generate an ensemble manifest from model files.
 
@@ -199,6 +202,7 @@ def init(
         parse_name_lists("--classes", classes or []),
         parse_name_lists("--columns", columns or []),
         {} if data is None else read_sample_table(data, text_format, labels),
+        allow_code=allow_code,
     )
     shapes = parse_shapes(shape or [])
     write_manifest(files, name=name, hints=hints, shapes=shapes, images=images, text=text, strict=strict)

@@ -218,7 +218,7 @@ def parse_profiles(message: str) -> tuple[Profile, ...]:
 
 def _pin_model(member: MemberSpec, digest: str | None) -> ModelSource:
     """Return the member's model source with the digest that is known from earlier profiles."""
-    if member.rows_interact:  # the digest then covers more than the file
+    if member.rows_interact or member.model.class_name:  # the digest then covers more than the file
         return member.model
     return member.model.model_copy(update={"sha256": member.model.sha256 or digest})
 

@@ -212,9 +212,8 @@ def resolve_digests(spec: EnsembleSpec) -> tuple[EnsembleSpec, dict[str, str]]:
     """
     unpinned = [member for member in spec.members if member.digest is None]
     fetched = fetch_digests(unpinned) if unpinned else {}
-    members = tuple(
-        _pin_digest(m, fetched[m.name]) if m.name in fetched and m.rows_interact else m for m in spec.members
-    )
+    pinned = {m.name: _pin_digest(m, fetched[m.name]) for m in unpinned}
+    members = tuple(x if (x := pinned.get(m.name)) and x.digest != x.model.sha256 else m for m in spec.members)
     return spec.model_copy(update={"members": members}), {m.name: m.digest or fetched[m.name] for m in members}
 
 
