@@ -40,7 +40,8 @@ def find_distinct_rows(
         tolerance: The allowed error, relative to the largest output value.
         max_batch_size: The largest batch that the model may be given.
         is_slow: Run fewer rows, and settle for two distinct ones.
-        checks_indices: Whether the model survives a token ID beyond its vocabulary, so that many can be tried.
+        checks_indices: Whether the process survives an index out of range, as it does on a CPU but not on a GPU. Only
+            then are many token IDs tried, and large values in flat rows, whose columns may be category numbers.
 
     Raises:
         Exception: The model fails on ordinary synthetic rows.
@@ -49,7 +50,8 @@ def find_distinct_rows(
     best: list[Array] | None = None
     for attempt, scale in enumerate(_SCALES):
         count = 2 + attempt if is_slow else _ROWS << attempt
-        rows = [varied_rows(spec, count, length, random, scale) for spec in inputs]
+        scales = [scale if checks_indices or len(spec.shape) > 1 else 1 for spec in inputs]
+        rows = [varied_rows(spec, count, length, random, each) for spec, each in zip(inputs, scales, strict=True)]
         for spec, values in zip(inputs, rows, strict=True):
             if attempt and checks_indices and spec.name == "input_ids" and values.dtype in (np.int32, np.int64):
                 values[..., :-1] += random.integers(0, _TOKENS_PER_SCALE * scale, values[..., :-1].shape, values.dtype)

@@ -76,9 +76,8 @@ def _autotune_group(group: FusionGroup, batch_size: int, cache: TuningCache | No
     sizes, length = tuning_batch_sizes(batch_size), find_working_length(reference, group.inputs, _PROBE_LENGTH)
     tolerance = _FP32_TOLERANCE if group.members[0].precision.full else _HALF_TOLERANCE
     subject = f"fusion group of '{group.members[0].name}'"
-    benchmark = ModelBenchmark(
-        reference, group.inputs, [(size, length) for size in sizes], sizes, tolerance, _is_within
-    )
+    shapes, on_cpu = [(size, length) for size in sizes], group.device.kind is DeviceKind.CPU
+    benchmark = ModelBenchmark(reference, group.inputs, shapes, sizes, tolerance, _is_within, checks_indices=on_cpu)
     choices = autotune(
         subject,
         reference,

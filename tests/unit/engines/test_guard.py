@@ -118,6 +118,15 @@ def test_distinct_rows_are_found_if_they_exist(datatype, function, exists):
         assert len(outputs) > 1 and np.diff(outputs).min() > 0.01 * outputs.max()
 
 
+@pytest.mark.parametrize("checks_indices", [False, True])
+def test_flat_rows_are_scaled_only_where_a_bad_index_is_harmless(checks_indices):
+    largest = []
+    model = Function(lambda x: largest.append(np.abs(x).max()) or np.ones(len(x), "f4"))
+    inputs = [TensorSpec(name="x", datatype="FP32", shape=(8,))]
+    find_distinct_rows(model, inputs, 1, 0.01, 4, checks_indices=checks_indices)
+    assert (max(largest) > 100) == checks_indices
+
+
 def member(**engines):
     model = {"uri": "file:///m", "format": "ONNX", "sha256": 64 * "a"}
     return Member(name="m", model=model, engines=Engines(**engines) if engines else None)
