@@ -178,6 +178,17 @@ def test_devices_endpoint_lists_devices(served: Any) -> None:
     ]
 
 
+def test_load_endpoint_counts_served_rows_but_not_invalid_requests(served: Any) -> None:
+    for body in (json.dumps(INFER).encode(), b"{}"):
+        with served.wire() as wire:
+            wire.send(served.head(body) + body)
+            wire.receive()
+
+    load = served.get("/v2/ensemble/load").json
+    assert load.pop("seconds") > 0
+    assert load == {"requests": 1, "rows": 2, "dropped": 0, "pending": 0}
+
+
 def test_statistics_count_both_lanes(served: Any) -> None:
     for lane in ("fast", "aiohttp"):
         served.post_json(INFER, lane)

@@ -69,6 +69,7 @@ class Members:
             combination=Combination(rule=Rule.SOFT_VOTE, cascade=document),
             remotes=(),
             serving=SimpleNamespace(queue_requests=64, quorum=None),
+            under_load_requests=None,
         )
         self.max_rows = 100
         self.in_flight = 0
@@ -292,6 +293,18 @@ def test_thresholds_relax_only_under_backpressure(
     pipeline.full = False
     cascade.lease(1, [])
     assert ask(cascade, Rows(said(random, 1, 0.1)))[0] is COMPLETE
+
+
+def test_thresholds_relax_while_the_queue_exceeds_the_latency_target(loop: asyncio.AbstractEventLoop) -> None:
+    certainty, surest, least_sure = ENDS[0]
+    eased = {"agreement": 0.8, "thresholds": (least_sure, least_sure)}
+    pipeline = Members(staged(surest, surest, thresholds_of=certainty, audit=0.0, under_load=eased))
+    pipeline.config.under_load_requests = 10
+    cascade, random = CascadePipeline(pipeline, loop), np.random.default_rng(3)
+    for pipeline.in_flight, relaxed in ((10, 0), (11, 1), (10, 1)):
+        cascade.lease(1, [])
+        ask(cascade, Rows(said(random, 1, 0.1)))
+        assert status(cascade).relaxed == relaxed
 
 
 @pytest.mark.parametrize(("certainty", "least_sure"), [(certainty, least) for certainty, _, least in ENDS])

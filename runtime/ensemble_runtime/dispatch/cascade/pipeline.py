@@ -89,7 +89,7 @@ class CascadePipeline:
         self._drift = None if target_agreement.agreement is None else DriftDetector(target_agreement.agreement)
         self._steps = self._counts.most(self._widened)
         self._overloaded = False
-        """Whether requests are waiting for capacity."""
+        """Whether requests are waiting for capacity, or so many are queued that they would miss the latency target."""
         self.relaxed_outcomes = (
             self.stages.outcomes(target_agreement.under_load.agreement) if target_agreement.under_load else []
         )
@@ -120,7 +120,8 @@ class CascadePipeline:
         except OverloadedError:
             self._overloaded = True
             raise
-        self._overloaded = False
+        limit = self.config.under_load_requests
+        self._overloaded = limit is not None and self.in_flight > limit
         return lease
 
     def submit(self, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]) -> None:

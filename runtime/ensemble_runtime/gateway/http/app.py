@@ -82,6 +82,7 @@ def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Applic
         ((f"{_REGIONS}/region/{{region}}/register",), "POST", endpoints.register),
         ((f"{_REGIONS}/unregister", f"{_REGIONS}/region/{{region}}/unregister"), "POST", endpoints.unregister),
         (("/v2/ensemble/devices",), "GET", endpoints.devices),
+        (("/v2/ensemble/load",), "GET", endpoints.traffic),
         (("/v2/ensemble/status",), "GET", endpoints.status),
         (("/v2/ensemble/table",), "POST", endpoints.table),
         (("/metrics",), "GET", endpoints.metrics if serving.metrics_port is None else endpoints.metrics_moved),
@@ -100,6 +101,7 @@ def build_metrics_app(service: InferenceService) -> web.Application:
         (("/v2/health/ready",), "GET", endpoints.ready),
         (("/v2/models/stats", *_model_paths("/stats")), "GET", endpoints.statistics),
         (("/v2/ensemble/devices",), "GET", endpoints.devices),
+        (("/v2/ensemble/load",), "GET", endpoints.traffic),
     )
     return app
 
@@ -262,6 +264,21 @@ class Endpoints:
     async def devices(self, request: web.Request) -> web.Response:
         """List the physical devices behind the configured ones."""
         return _json_response(metadata.device_list(self._config))
+
+    async def traffic(self, request: web.Request) -> web.Response:
+        """Return the cumulative counters from which the operator's autoscaler derives the arrival rate."""
+        counters = self._service.counters
+        failed = counters.failed
+        load = {
+            "requests": counters.succeeded,
+            "rows": counters.rows,
+            "seconds": counters.pipeline_ns / 1e9,
+            "dropped": sum(
+                failed[x] for x in (FailureReason.REJECTED, FailureReason.TIMED_OUT, FailureReason.CANCELED)
+            ),
+            "pending": self._pipeline.health().in_flight + len(self._service.queue.entries),
+        }
+        return _json_response(load)
 
     async def metrics(self, request: web.Request) -> web.Response:
         """Return the Prometheus metrics."""

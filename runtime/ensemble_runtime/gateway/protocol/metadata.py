@@ -29,6 +29,7 @@ _GET_ENDPOINTS: dict[str, tuple[str, str]] = {
     "/v2/models/{model}/config": ("Ensemble", "the model configuration in Triton's format"),
     "/v2/models/{model}/stats": ("Ensemble", "the statistics in Triton's format"),
     "/v2/ensemble/devices": ("Ensemble", "the devices that members run on"),
+    "/v2/ensemble/load": ("Ensemble", "the request counters for autoscaling"),
     "/v1/models": ("V1", "the ensemble's name"),
     "/v1/models/{model}": ("V1", "the ensemble's readiness"),
 }
