@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Self
+from typing import Any, Self
 
 from pydantic import Field, model_validator
 
@@ -53,7 +53,10 @@ class Objective(Schema):
         ),
     )
     p99_ms: float | None = Field(
-        None, gt=0, le=3_600_000, description="Upper bound on p99 latency. Required by Goodput."
+        None,
+        gt=0,
+        le=3_600_000,
+        description="Upper bound on p99 latency. Required by Goodput. It turns the default goal into Goodput.",
     )
     request_rows: int = Field(1, ge=1, le=65_536, description="Rows per request, for latency estimates.")
 
@@ -69,6 +72,14 @@ class Objective(Schema):
         le=1,
         description="Minimum relative throughput gain that justifies each new or changed cell in a running plan.",
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _imply_goodput(cls, fields: Any) -> Any:
+        """Treat Throughput within a p99 as Goodput. The API server fills in the default goal, so it is never absent."""
+        if not isinstance(fields, dict) or fields.get("p99Ms", fields.get("p99_ms")) is None:
+            return fields
+        return fields | {"goal": Goal.GOODPUT} if fields.get("goal", Goal.THROUGHPUT) == Goal.THROUGHPUT else fields
 
     @model_validator(mode="after")
     def _check_parameters(self) -> Self:

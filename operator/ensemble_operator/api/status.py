@@ -13,6 +13,7 @@ from ensemble_runtime.config import MAX_MEMBERS, Name, Schema
 Text = Annotated[str, StringConstraints(max_length=1024)]
 LongText = Annotated[str, StringConstraints(max_length=32768)]
 MAX_ENGINES = 16
+MAX_SCALING_DECISIONS = 5
 
 
 class ConditionType(StrEnum):
@@ -35,6 +36,8 @@ class ConditionType(StrEnum):
     """Another operator also manages the ensemble. Present only while True."""
     DRIFTED = "Drifted"
     """The cascade's agreement with the full ensemble is below the target. Present only while True."""
+    SCALING_ACTIVE = "ScalingActive"
+    """The built-in autoscaler can follow the load. Present only with `spec.autoscaling`."""
 
 
 class Condition(Schema):
@@ -95,6 +98,26 @@ class SeenInventory(Schema):
     sources: tuple[Text, ...] = Field((), max_length=8, description="Inventory sources.")
 
 
+class ScalingDecision(Schema):
+    """A change that the autoscaler made."""
+
+    time: str = Field(description="When it was made.", json_schema_extra={"format": "date-time"})
+    reason: Text = Field(description="ScaledUp, ScaledDown, Resized, MovedToCpu or MovedToGpu.")
+    message: Text = Field(description="The new scale, and the load that it was chosen for.")
+
+
+class AutoscalingStatus(Schema):
+    """The scale that the autoscaler has chosen."""
+
+    replicas: int = Field(ge=0, description="Desired replicas.")
+    devices_per_replica: int = Field(ge=1, description="Devices of each desired replica.")
+    idle: bool = Field(description="Whether the desired replicas run on CPU because the ensemble is idle.")
+    capacity: float = Field(ge=0, description="Predicted rows per second of the desired replicas within `p99Ms`.")
+    decisions: tuple[ScalingDecision, ...] = Field(
+        (), max_length=MAX_SCALING_DECISIONS, description="The latest decisions, oldest first."
+    )
+
+
 class EnsembleStatus(Schema):
     """The most recently observed state and plan. Fields that a newer operator wrote are ignored."""
 
@@ -106,6 +129,7 @@ class EnsembleStatus(Schema):
     )
     replicas: int | None = Field(None, ge=0, description="Replicas that exist.")
     ready_replicas: int | None = Field(None, ge=0, description="Replicas that are ready.")
+    autoscaling: AutoscalingStatus | None = Field(None, description="State of the built-in autoscaler.")
     selector: str | None = Field(None, max_length=2048, description="Label selector of the pods, for autoscalers.")
     members: str | None = Field(None, max_length=64, description="Ready members out of all members, e.g. 3/4.")
     devices: int | None = Field(None, ge=0, description="Devices that the plan uses.")
