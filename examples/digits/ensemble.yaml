@@ -14,6 +14,7 @@ spec:
     - name: probabilities
       datatype: FP32
       shape: [10]
+      kind: MultiClass
   members:
     - name: mlp
       model:
