@@ -145,6 +145,9 @@ class RuntimeConfig(Schema):
     predicted_rows_per_second: float | None = Field(
         None, description="The plan's predicted throughput, reported next to the observed one."
     )
+    under_load_requests: int | None = Field(
+        None, ge=1, description="Requests in one gateway's pipeline above which a cascade's `underLoad` applies."
+    )
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
