@@ -29,6 +29,7 @@ from ensemble_operator.cli.options import (
     PortOption,
     ProfilesOption,
     ResizeOption,
+    SampleOption,
     parse_assignments,
     parse_device_changes,
     parse_image_size,
@@ -40,6 +41,7 @@ from ensemble_runtime.errors import EnsembleError
 
 if TYPE_CHECKING:
     from ensemble_operator.cli.data.inputs import DataOptions
+    from ensemble_operator.cli.data.sample import SampleFile
 
 
 app = typer.Typer(
@@ -251,6 +253,12 @@ def up(
         bool, typer.Option("--wait-for-profiles", help="Measure full profiles first, instead of a provisional plan.")
     ] = False,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Show the runtime's log on stderr.")] = False,
+    data: SampleOption = None,
+    columns: ColumnsOption = "",
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
+    pixels: PixelsOption = None,
+    resize: ResizeOption = False,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Serve an ensemble on this machine until Ctrl-C.
@@ -269,8 +277,18 @@ def up(
     """
     from ensemble_operator.cli.commands.up import serve
 
+    sample = _sample_file(data, _data_options(columns, decimal, encoding, pixels, resize=resize))
     sys.exit(
-        serve(file, host, port, profiles or [], verbose=verbose, wait_for_profiles=wait_for_profiles, output=output)
+        serve(
+            file,
+            host,
+            port,
+            profiles or [],
+            verbose=verbose,
+            wait_for_profiles=wait_for_profiles,
+            data=sample,
+            output=output,
+        )
     )
 
 
@@ -295,6 +313,12 @@ def plan(
     html: Annotated[
         Path | None, typer.Option(callback=check_html_path, help="Also write the plan as an HTML report with charts.")
     ] = None,
+    data: SampleOption = None,
+    columns: ColumnsOption = "",
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
+    pixels: PixelsOption = None,
+    resize: ResizeOption = False,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Show the placement of members on devices, their batch sizes, and the predicted throughput.
@@ -323,7 +347,10 @@ def plan(
     if measure and change:
         raise typer.BadParameter("hypothetical devices cannot be measured; omit --measure", param_hint="--what-if")
     limit = math.inf if seconds is None else seconds
-    show_plan(file, profiles or [], measure=measure, seconds=limit, change=change, page=html, output=output)
+    sample = _sample_file(data, _data_options(columns, decimal, encoding, pixels, resize=resize))
+    show_plan(
+        file, profiles or [], measure=measure, seconds=limit, change=change, page=html, data=sample, output=output
+    )
 
 
 @app.command()
@@ -334,6 +361,12 @@ def profile(
     pairs: Annotated[
         bool, typer.Option("--pairs", help="Also measure the interference of members that share a device.")
     ] = False,
+    data: SampleOption = None,
+    columns: ColumnsOption = "",
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
+    pixels: PixelsOption = None,
+    resize: ResizeOption = False,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Measure each member's latency and memory for every local device type and batch size.
@@ -345,13 +378,16 @@ def profile(
 
         ensemblectl profile ensemble.yaml
 
+        ensemblectl profile ensemble.yaml --data rows.csv
+
         ensemblectl profile ensemble.yaml --pairs
 
         ensemblectl profile ensemble.yaml --refresh -o yaml > profiles.yaml
     """
     from ensemble_operator.cli.commands.profile import show_profiles
 
-    show_profiles(file, profiles or [], refresh=refresh, pairs=pairs, output=output)
+    sample = _sample_file(data, _data_options(columns, decimal, encoding, pixels, resize=resize))
+    show_profiles(file, profiles or [], refresh=refresh, pairs=pairs, data=sample, output=output)
 
 
 @app.command()
@@ -608,6 +644,14 @@ def bench(
     from ensemble_operator.cli.commands.bench import run_bench
 
     run_bench(address, port, connections=connections, rows=rows, seconds=seconds, output=output)
+
+
+def _sample_file(data: Path | None, options: DataOptions) -> SampleFile | None:
+    from ensemble_operator.cli.data.sample import SampleFile
+
+    if data is None and options != type(options)():
+        raise typer.BadParameter("is required by the options that describe a data file", param_hint="--data")
+    return None if data is None else SampleFile(data, options)
 
 
 def _data_options(

@@ -67,6 +67,10 @@ ProfilesOption = Annotated[
     list[Path] | None,
     typer.Option("--profiles", metavar="FILE", help="A file with additional ModelProfiles. Repeatable."),
 ]
+SampleOption = Annotated[
+    Path | None,
+    typer.Option("--data", help="Typical rows to profile on, in any format of `predict`. Default: synthetic rows."),
+]
 ColumnsOption = Annotated[
     str, typer.Option(metavar="A,B,...", help="Table columns to use, in the model's order. Default: match by name.")
 ]

@@ -82,6 +82,7 @@ class _StoredProfile(_Stored):
     partition: Partition | None = None
     architecture: str | None = None
     engine: str | None = None
+    sample: str | None = None
     points: tuple[_StoredPoint, ...]
     interference: dict[Sha256, float] = Field({})
 
@@ -89,16 +90,17 @@ class _StoredProfile(_Stored):
 class ProfileStore:
     """A folder of profiles that is safe for concurrent processes: writers lock, and readers see whole files."""
 
-    def __init__(self, root: Path, host: str, row_bytes: int | None = None) -> None:
+    def __init__(self, root: Path, host: str, row_bytes: int | None = None, sample: str | None = None) -> None:
         """Open a store.
 
         Args:
             root: The folder.
             host: The key of CPU profiles (see `read_cpu_model`).
             row_bytes: The maximum size of an input row.
+            sample: The digest of the rows that are profiled. If it is set, profiles of other rows count as absent.
         """
         self._root = root
-        self._host = host
+        self._host, self._sample = host, sample
         self._size = "" if row_bytes is None else f".{row_bytes}B"
 
     def load(self, keys: Iterable[ProfileKey]) -> ProfileTable:
@@ -129,7 +131,10 @@ class ProfileStore:
     def discard(self, key: ProfileKey) -> None:
         """Remove a profile's points, so that those of a new measurement are not mixed with them."""
         if (before := self._read(*key)) is not None:
-            replace_file(self._path(*key), before.model_copy(update={"points": ()}).model_dump_json(by_alias=True))
+            replace_file(
+                self._path(*key),
+                before.model_copy(update={"points": (), "sample": None}).model_dump_json(by_alias=True),
+            )
 
     def _stored(self, profile: Profile, factors: dict[str, float], before: _StoredProfile | None) -> _StoredProfile:
         unknown = (before.model_extra or {}) if before else {}
@@ -142,6 +147,7 @@ class ProfileStore:
             partition=profile.partition,
             architecture=profile.architecture,
             engine=profile.engine,
+            sample=before.sample if before and before.points else self._sample,
             host=self._get_host(profile.device_type),
             points=tuple(kept.get(point) or _to_stored_point(point) for point in profile.points),
             **unknown,
@@ -154,12 +160,13 @@ class ProfileStore:
         paths = [self._path(digest, name, precision, partition) for name in names]
         path = next((found for path in paths if (found := self._find_file(path)) is not None), paths[0])
         try:
-            return _StoredProfile.model_validate_json(path.read_bytes()).model_copy(update={"device_type": device_type})
+            stored = _StoredProfile.model_validate_json(path.read_bytes())
         except FileNotFoundError:
             return None
         except (OSError, ValidationError) as error:
             logger.warning("cannot read profile %s; measuring it again: %s", path, str(error).splitlines()[0])
             return None
+        return stored.model_copy(update={"device_type": device_type}) if self._sample in (None, stored.sample) else None
 
     def _find_file(self, path: Path) -> Path | None:
         """Find a profile's file. A file without a row size is adopted unless one exists for any size."""

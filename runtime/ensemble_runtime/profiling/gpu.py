@@ -27,6 +27,7 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.fusion import fusion_candidates
 from ensemble_runtime.members.gpu_graphs import compile_blocking
 from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.profiling.batches import Sample, VariedBatches
 
 _SAMPLES_PER_BUILD = 3
 
@@ -44,10 +45,11 @@ class GpuProfiler:
         inputs: tuple[TensorSpec, ...],
         outputs: tuple[TensorSpec, ...],
         cache: TuningCache | None = None,
+        rows: Sample = (),
     ) -> None:
         """Prepare to profile a loaded model."""
         self._member, self._model, self._inputs, self._outputs = member, model, inputs, outputs
-        self._cache = cache or TuningCache()
+        self._cache, self._rows = cache or TuningCache(), rows
         self._samples: dict[int, list[dict[str, float]]] = {}
         self._held: object = None
         """The engine of the last batch size, with its buffers."""
@@ -77,7 +79,8 @@ class GpuProfiler:
             executor = select_executor(member, inputs, adapter, size, device_inputs, self._cache)
         self._held = model, executor
         if not isinstance(executor, StreamExecutor):
-            return lambda: {"seconds": mean(batches.batch(size))}
+            varied = VariedBatches(member.name, model, inputs, outputs, size, self._rows)
+            return lambda: {"seconds": mean(varied.batch(size))}
         rows = batches.rows(size)
         upload, download = executor.copy_functions(rows)
         return lambda: {

@@ -24,12 +24,12 @@ from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.sizes import input_mirror_bytes
 from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.devices.resources import available_memory, retain_freed_memory
-from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.engines.fusion.group import MAX_SMALL_GROUP_BYTES, FusionGroup
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TextStore, TuningCache
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.loader import Model, load_member, preload_modules
 from ensemble_runtime.members.validation import check_length
+from ensemble_runtime.profiling.batches import Sample, VariedBatches
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.storage.external_data import total_model_bytes
 from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_spawner
@@ -38,6 +38,7 @@ logger = logging.getLogger(__name__)
 
 MIN_RUNS, MIN_SECONDS = 4, 0.1
 """One sample runs a batch at least this many times and for at least this long."""
+MIN_UNEVEN_RUNS = 32
 MAX_RUNS, MAX_SECONDS = 4_000, 0.5
 """One sample stops at either of these limits, but runs at least once."""
 QUICK_SECONDS = 0.02
@@ -55,10 +56,17 @@ class ProfiledMember:
     largest: int
     is_quick: bool = False
     """Whether samples are short."""
+    rows: Sample = ()
+    """The user's rows, which replace synthetic ones."""
+    turns: int = 1
+    """The number of members that are expected to share a CPU set."""
 
 
 class ProfilingProcess:
     """A process that runs a member on a device, and exits with its parent."""
+
+    turns = 1
+    """The number of copies of the member that take turns in the next samples."""
 
     def __init__(self, subject: ProfiledMember, device: Device, copies: int = 1) -> None:
         """Start the process. With several `copies`, it times them both fused and sequentially."""
@@ -70,7 +78,7 @@ class ProfilingProcess:
         self._context: Any = multiprocessing.get_context("fork" if device.kind is DeviceKind.CPU else "spawn")
         self._decisions = _SharedString(self._context.RawArray("c", CACHE_BYTES))
         self._arguments = subject, device, copies, self._decisions
-        self._task: tuple[int, bool] | None = None
+        self._task: tuple[int, bool, int] | None = None
         self._start_process()
 
     def _start_process(self) -> None:
@@ -93,13 +101,13 @@ class ProfilingProcess:
         Raises:
             EnsembleError: The model failed. OutOfMemoryError if the process was killed.
         """
-        self._send((size, True))
+        self._send((size, True, self.turns))
         record: dict[str, Any] = self._receive(f"batch size {size}")
         return record
 
     def start(self, size: int) -> None:
         """Run batches of a size continuously until the next command."""
-        self._send((size, False))
+        self._send((size, False, 1))
 
     def wait_started(self) -> None:
         """Wait until the batches of `start` are running.
@@ -115,7 +123,7 @@ class ProfilingProcess:
         self._process.join()
         self._pipe.close()
 
-    def _send(self, task: tuple[int, bool]) -> None:
+    def _send(self, task: tuple[int, bool, int]) -> None:
         self._task = task
         with contextlib.suppress(OSError):  # the next receive reports that the process has exited
             self._pipe.send(task)
@@ -225,7 +233,7 @@ def profiling_processes(
 
 
 def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copies: int, store: TextStore) -> None:
-    """Load the member, then run commands: a batch size, and whether to time it or to run it until the next command."""
+    """Load the member, then run commands: a batch size, whether to time it or to keep running it, and the turns."""
     os.dup2(2, 1)  # keeps library output out of the records on stdout
     die_with_spawner()
     name, cache = subject.member.name, TuningCache(store)
@@ -238,9 +246,10 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
             GpuMemoryMeter(device).begin(input_mirror_bytes(subject.inputs)) if on_gpu else _CpuMemoryMeter()
         )
         path, prepare = verified_path(subject.model), verified_prepare_path(subject.model)
-        model = load_member(subject.member, path, subject.inputs, subject.outputs, device, prepare=prepare, cache=cache)
+        load = partial(load_member, subject.member, path, subject.inputs, subject.outputs, device, prepare=prepare)
+        model, loaded = load(cache=cache), 1
         check_length(name, model, subject.inputs)
-        rows = SyntheticBatches(name, model, subject.inputs, subject.outputs, subject.largest)
+        rows = VariedBatches(name, model, subject.inputs, subject.outputs, subject.largest, subject.rows)
         if copies == 1:
             costs = _batch_timer(subject, device, rows, cache)
         else:
@@ -250,7 +259,10 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
         fused_copy = weights if on_gpu and weights <= MAX_SMALL_GROUP_BYTES // 2 else 0
         pipe.send(meter.peak_bytes())
         while True:
-            size, measure = pipe.recv()
+            size, measure, turns = pipe.recv()
+            while loaded < turns:
+                rows.add_copy(load(cache=cache))
+                loaded += 1
             if measure:
                 found = {**costs(size), "engine": ",".join(cache.list_active())}
                 pipe.send({**found, "memoryBytes": meter.peak_bytes() + fused_copy, **meter.extra_fields()})
@@ -282,7 +294,7 @@ def _fusion_timer(
     group = FusionGroup([subject.member] * copies, [model] * copies, [path] * copies, inputs, outputs, device)
     fused_model = fuse_members(group, subject.largest, cache)
     fused, sequential = (
-        SyntheticBatches(subject.member.name, each, inputs, outputs * copies, subject.largest)
+        VariedBatches(subject.member.name, each, inputs, outputs * copies, subject.largest, subject.rows)
         for each in (fused_model, SequentialModel(group.models))
     )
 
@@ -294,25 +306,28 @@ def _fusion_timer(
 
 
 def _batch_timer(
-    subject: ProfiledMember, device: Device, rows: SyntheticBatches, cache: TuningCache
+    subject: ProfiledMember, device: Device, rows: VariedBatches, cache: TuningCache
 ) -> Callable[[int], dict[str, float]]:
     """Return a function that times a batch size."""
-    mean = partial(_mean_seconds, max_seconds=QUICK_SECONDS if subject.is_quick else MAX_SECONDS)
+    # The cost of a text or a variable shape differs from row to row, so a sample needs more batches.
+    is_uneven = any(spec.text or not spec.fixed for spec in subject.inputs) and bool(subject.rows)
+    limit = (QUICK_SECONDS if subject.is_quick else MAX_SECONDS) * (2 if is_uneven else 1)
+    mean = partial(_mean_seconds, min_runs=MIN_UNEVEN_RUNS if is_uneven else MIN_RUNS, max_seconds=limit)
     if device.kind is DeviceKind.GPU:
         from ensemble_runtime.profiling.gpu import GpuProfiler  # lazy: needs the CUDA driver
 
-        profiler = GpuProfiler(subject.member, rows.adapter.model, subject.inputs, subject.outputs, cache)
+        profiler = GpuProfiler(subject.member, rows.adapter.model, subject.inputs, subject.outputs, cache, subject.rows)
         return lambda size: profiler.seconds(size, mean)
     return lambda size: {"seconds": mean(rows.batch(size))}
 
 
-def _mean_seconds(compute: Callable[[], object], max_seconds: float) -> float:
+def _mean_seconds(compute: Callable[[], object], min_runs: int, max_seconds: float) -> float:
     """Return the mean seconds per batch. Throughput depends on all batches, including the slow ones."""
     start, runs = time.perf_counter(), 0
     while True:
         compute()
         runs, spent = runs + 1, time.perf_counter() - start
-        if (runs >= MIN_RUNS and spent >= MIN_SECONDS) or runs >= MAX_RUNS or spent >= max_seconds:
+        if (runs >= min_runs and spent >= MIN_SECONDS) or runs >= MAX_RUNS or spent >= max_seconds:
             return spent / runs
 
 

@@ -1,9 +1,10 @@
 """Profiles members: seconds per batch and peak bytes per cell, for each member, device and batch size.
 
-Each member and device is measured in its own bound process, at increasing batch sizes, on synthetic inputs. Variable
-dimensions have their maximum length, so the result bounds every request. A batch includes the cell's work: gathering
-rows, and validating and writing outputs. The other CPU sets run the same member meanwhile, so that the profile
-describes a loaded machine and not an idle one.
+Each member and device is measured in its own bound process, at increasing batch sizes, on the user's rows or on
+synthetic ones, whose variable dimensions have their maximum length. A batch includes the cell's work: gathering rows,
+and validating and writing outputs. The other CPU sets run the same member meanwhile, so that the profile describes a
+loaded machine and not an idle one. Members that share a CPU set evict each other's caches, so copies of a small member
+take turns once its memory has been measured.
 
 Other programs can disturb a machine for a while. Sizes are therefore sampled in several rounds, so that a disturbance
 affects one sample of a size, and the median is reported. Sizes whose samples vary are sampled more often. A quick
@@ -33,6 +34,7 @@ from ensemble_runtime.config import BatchSize, Device, DeviceKind, Member, Schem
 from ensemble_runtime.config.batch_sizes import find_largest_useful_size
 from ensemble_runtime.config.fusion import can_gain_from_fusion
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError
+from ensemble_runtime.profiling.batches import read_sample
 from ensemble_runtime.profiling.processes import BackgroundLoad, ProfiledMember, ProfilingProcess, profiling_processes
 from ensemble_runtime.storage.cache import fetch_member, is_available_locally, verified_path
 from ensemble_runtime.util.process import die_with_parent
@@ -46,6 +48,9 @@ MAX_SAMPLE_SPREAD = 1.1
 """Samples vary if the slowest takes more than this multiple of the fastest."""
 QUICK_BATCH_SECONDS = 0.05
 """A quick profile ends with a batch that takes this long."""
+MAX_TURNS = 4
+_MAX_TURN_SECONDS, _MAX_TURN_BYTES = 0.02, 256 * 2**20
+"""A slower or larger member evicts its own caches, so it needs no copies."""
 TIMING_KEYS = ("seconds", "uploadSeconds", "downloadSeconds")
 
 
@@ -113,6 +118,8 @@ class ProfileRequest(Schema):
     batch_sizes: tuple[BatchSize, ...] = Field(min_length=1)
     folds: bool = Field(False, description="Whether to profile the members as fused groups too.")
     quick: bool = Field(False, description="Whether to take one short sample of each size, and only of fast sizes.")
+    data: Path | None = Field(None, description="A file with the rows to profile on; see `batches.read_sample`.")
+    turns: int = Field(1, ge=1, description="The number of members that are expected to share a CPU set.")
     background: bool = Field(False, description="Whether to run at the lowest priority.")
     known: tuple[KnownSize, ...] = Field(
         (), description="Existing points of one member and device, for which only fusion is profiled."
@@ -163,11 +170,14 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
     sizes = tuple(sorted(set(request.batch_sizes) - known.keys()))
     total = len(request.members) * len(request.devices) * len(sizes)
     done = 0
+    rows = read_sample(request.data, len(request.inputs)) if request.data else ()
     for member in request.members:
         model = fetch_member(member, cache)
         # A spawned process receives a pickled copy, so this process keeps the lease.
         largest = max(*sizes, *known, 1)
-        subject = ProfiledMember(member, model.without_lease(), request.inputs, request.outputs, largest, request.quick)
+        subject = ProfiledMember(
+            member, model.without_lease(), request.inputs, request.outputs, largest, request.quick, rows, request.turns
+        )
         for device in request.devices:
             labels = {"member": member.name, "deviceType": device.type}
             key = {
@@ -231,6 +241,9 @@ def _measure_sizes(
                 break
             if subject.is_quick:
                 return
+            is_small = found[0]["seconds"] < _MAX_TURN_SECONDS and found[-1]["memoryBytes"] < _MAX_TURN_BYTES
+            if is_small and device.kind is DeviceKind.CPU:
+                process.turns = min(subject.turns, MAX_TURNS)
             final = _resample(process, peers, found)
         yield from final
         # The medians may show that the first samples stopped too early.

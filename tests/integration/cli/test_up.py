@@ -442,6 +442,18 @@ def test_full_profile_is_stored_only_while_the_server_is_idle(tmp_path: Path, mo
     assert not prepare_planning(manifest, [], quick=True).provisional
 
 
+@pytest.mark.extended
+def test_members_are_profiled_once_for_each_data_file(ensemblectl: Run, tmp_path: Path) -> None:
+    manifest, data = write_real_manifest(tmp_path), tmp_path / "x.npy"
+    np.save(data, np.ones((3, 4), np.float32))
+    profiled = ensemblectl("profile", manifest, "--data", data)
+    assert profiled.returncode == 0 and "profiled" in profiled.stderr and "synthetic" not in profiled.stderr
+    assert ensemblectl("plan", manifest, "--data", data).stderr == ""
+    np.save(data, np.ones((3, 5), np.float32))
+    rejected = ensemblectl("up", manifest, "--data", data, "--port", free_ports(1)[0])
+    assert rejected.returncode == 65 and "data" in rejected.stderr and "Traceback" not in rejected.stderr
+
+
 class Store(SimpleHTTPRequestHandler):
     """An HTTP file server that records the requested paths."""
 

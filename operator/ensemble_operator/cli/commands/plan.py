@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ensemble_operator.cli.data.sample import SampleFile
 from ensemble_operator.cli.local.planning import PlanningInput, find_best_plans, prepare_planning
 from ensemble_operator.cli.local.serving import describe_gateway_limit
 from ensemble_operator.cli.output import OutputFormat, emit, format_number, note, titled_table
@@ -31,6 +32,7 @@ def show_plan(
     change: Mapping[str, int],
     page: Path | None,
     output: OutputFormat,
+    data: SampleFile | None = None,
 ) -> None:
     """Plan a manifest and print the plan with its explanation. A cached measured plan takes precedence.
 
@@ -42,11 +44,12 @@ def show_plan(
         change: Number of devices to add or remove, per device type.
         page: Path of an additional HTML report.
         output: The output format.
+        data: The rows to profile on.
 
     Raises:
         EnsembleError: The manifest, a model or a device is invalid or missing, or the members do not fit.
     """
-    prepared = prepare_planning(file, profiles)
+    prepared = prepare_planning(file, profiles, data=data)
     rate: float | None
     if measure:
         plan, rate = _measure_plans(

@@ -10,6 +10,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from ensemble_operator.api.ensemble import API_VERSION
+from ensemble_operator.cli.data.sample import SampleFile
 from ensemble_operator.cli.local.planning import PlanningInput, prepare_planning, with_interference
 from ensemble_operator.cli.output import OutputFormat, emit, format_number, titled_table
 from ensemble_operator.planner.pairs import pair_types
@@ -18,7 +19,15 @@ from ensemble_operator.profiles.store import read_cpu_model
 from ensemble_operator.profiles.table import MIB, InterferenceKey, dump_manifest_point
 
 
-def show_profiles(file: Path, profiles: Sequence[Path], *, refresh: bool, pairs: bool, output: OutputFormat) -> None:
+def show_profiles(
+    file: Path,
+    profiles: Sequence[Path],
+    *,
+    refresh: bool,
+    pairs: bool,
+    output: OutputFormat,
+    data: SampleFile | None = None,
+) -> None:
     """Measure missing profiles, and print the members' profiles for the local devices.
 
     Args:
@@ -27,11 +36,12 @@ def show_profiles(file: Path, profiles: Sequence[Path], *, refresh: bool, pairs:
         refresh: Ignore cached profiles and measure again.
         pairs: Also measure the interference between members that the plan co-locates.
         output: The output format.
+        data: The rows to profile on.
 
     Raises:
         EnsembleError: The manifest, a model or a device is invalid or missing, or profiling failed.
     """
-    prepared = prepare_planning(file, profiles, refresh=refresh)
+    prepared = prepare_planning(file, profiles, refresh=refresh, data=data)
     if pairs:
         prepared = with_interference(prepared)
     known = list(_known_profiles(prepared))

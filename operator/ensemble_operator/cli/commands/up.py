@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_operator.cli.client.server import API_KEY_VARIABLE
+from ensemble_operator.cli.data.sample import SampleFile
 from ensemble_operator.cli.local.measured_plans import load_measured_plan
 from ensemble_operator.cli.local.models import fetch_missing, members_to_load
 from ensemble_operator.cli.local.planning import find_best_plans, prepare_planning
@@ -38,6 +39,7 @@ def serve(
     verbose: bool,
     wait_for_profiles: bool,
     output: OutputFormat,
+    data: SampleFile | None = None,
 ) -> int:
     """Serve a manifest until Ctrl-C, SIGTERM or the runtime's exit, and return the exit code.
 
@@ -47,7 +49,7 @@ def serve(
     require_free_port(host, port)
     with raise_on_sigterm():
         try:
-            prepared = prepare_planning(file, profiles, quick=not wait_for_profiles)
+            prepared = prepare_planning(file, profiles, quick=not wait_for_profiles, data=data)
             measured = load_measured_plan(prepared)
             plan, rate = (measured.plan, measured.rate) if measured else (find_best_plans(prepared.problem)[0], None)
             config = local_runtime_config(prepared, plan, Listen(host=host, port=port))

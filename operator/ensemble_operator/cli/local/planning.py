@@ -14,6 +14,7 @@ from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
 from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.cli.data.sample import Sample, SampleFile, read_sample
 from ensemble_operator.cli.local.models import (
     apply_length_limits,
     check_members,
@@ -130,7 +131,13 @@ class PlanningInput:
 
 
 def prepare_planning(
-    file: Path, profile_files: Sequence[Path], *, refresh: bool = False, to_evaluate: bool = False, quick: bool = False
+    file: Path,
+    profile_files: Sequence[Path],
+    *,
+    refresh: bool = False,
+    to_evaluate: bool = False,
+    quick: bool = False,
+    data: SampleFile | None = None,
 ) -> PlanningInput:
     """Read a manifest, resolve digests and devices, and measure the missing profiles.
 
@@ -142,6 +149,7 @@ def prepare_planning(
         refresh: Ignore cached profiles and measure again.
         to_evaluate: See `load_manifest`.
         quick: Use quick profiles for members that have none. They are cached separately.
+        data: The rows to profile on. Cached profiles of other rows are replaced.
 
     Raises:
         EnsembleError: The manifest is invalid, a model or a device is missing, or profiling failed.
@@ -157,7 +165,9 @@ def prepare_planning(
     spec, digests = resolve_digests(spec)
     physical = [device for device in devices if device.kind in _PHYSICAL_KINDS]
     spec = apply_length_limits(spec, digests, physical)
-    store = _profile_store(spec)
+    ensemble = manifest.ensemble.model_copy(update={"spec": spec})
+    sample = read_sample(ensemble, data) if data else None
+    store, quick_store = _profile_store(spec, sample), _profile_store(spec, sample, "provisional")
     needed = (*list_required_profiles(spec, digests, physical), *list_required_pair_profiles(spec, digests, physical))
     # A declared partition profile may apply to any objective; it then overrides the cached one.
     undeclared = (want for want in needed if want.partition is None or stated.missing([want]))
@@ -166,19 +176,20 @@ def prepare_planning(
     missing = cached.merge(stated).missing(needed)
     cached_only = ProfileTable({key: profile for key, profile in cached.profiles.items() if not stated.get(*key)})
     wanted = add_missing_fusion_costs(spec, digests, physical, missing, cached_only)
-    profiler = Profiler(spec, digests, devices, store)
+    profiler = Profiler(spec, digests, devices, store, sample)
     provisional = tuple(want for want in wanted if quick and want.partition is None and not cached_only.get(*want.key))
-    estimates = _profile_store(spec, "provisional").load(want.key for want in provisional)
+    estimates = quick_store.load(want.key for want in provisional)
     # A quick profile ends early, so it is complete if it has the smallest batch size of every member.
     smallest = estimates.missing(replace(want, batch_sizes=(min(want.batch_sizes),)) for want in needed)
     unestimated = [want for want in provisional if want.key in {each.key for each in smallest}]
     wanted = tuple(want for want in wanted if want not in provisional)
     unknown = {want.digest for want in (*wanted, *unestimated) if want.batch_sizes}
     fetch_missing(to_runtime_member(m, digests[m.name]) for m in spec.members if digests[m.name] in unknown)
-    measured = replace(profiler, store=_profile_store(spec, "provisional")).measure_all(unestimated, quick=True)
+    measured = replace(profiler, store=quick_store).measure_all(unestimated, quick=True)
     measured = measured.merge(profiler.measure_all(wanted, discard=refresh))
     check_members(spec, digests, physical, unknown & {digest for digest, *_ in measured.profiles})
-    ensemble = manifest.ensemble.model_copy(update={"spec": spec})
+    if unknown and sample is None:
+        note("the inputs were synthetic; trees and text need `ensemblectl profile --data` for an accurate prediction")
     profiles = estimates.merge(cached).merge(measured).merge(stated)
     return PlanningInput(ensemble, digests, devices, profiles, row_bytes, profiler, provisional)
 
@@ -191,9 +202,9 @@ def with_interference(prepared: PlanningInput) -> PlanningInput:
     return replace(prepared, profiles=measured.merge(profiles))
 
 
-def _profile_store(spec: EnsembleSpec, folder: str = "") -> ProfileStore:
+def _profile_store(spec: EnsembleSpec, sample: Sample | None = None, folder: str = "") -> ProfileStore:
     """Return the profile cache for this CPU model and row size."""
-    return ProfileStore(get_default_root() / folder, read_cpu_model(), spec.row_bytes)
+    return ProfileStore(get_default_root() / folder, read_cpu_model(), spec.row_bytes, sample and sample.digest)
 
 
 def _list_devices(manifest: Manifest) -> tuple[Device, ...]:

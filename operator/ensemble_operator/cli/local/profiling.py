@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import math
+import os
+import tempfile
 import threading
 import time
 from collections import deque
@@ -11,6 +14,7 @@ from dataclasses import dataclass, replace
 from queue import SimpleQueue
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
+from ensemble_operator.cli.data.sample import Sample
 from ensemble_operator.cli.local.models import dump_config
 from ensemble_operator.cli.output import note, note_if_no_tty, progress
 from ensemble_operator.inventory.device import Device
@@ -33,6 +37,7 @@ class Profiler:
     digests: Mapping[str, str]
     devices: Sequence[Device]
     store: ProfileStore
+    sample: Sample | None = None
 
     def measure_all(
         self, wanted: Sequence[ProfileRequest], *, quick: bool = False, discard: bool = False
@@ -136,11 +141,17 @@ class Profiler:
             "peers": [dump_config(to_runtime_device(other)) for other in peers],
             "quick": quick,
             "background": background,
+            "turns": math.ceil(len(spec.members) / len(self.devices)),
         }
-        for record in run_runtime_command("profile", document=request):
-            if "seconds" in record:
-                labels = record.get("architecture"), record.get("engine")
-                yield Profile(want.digest, want.device_type, want.precision, (parse_point(record),), None, *labels)
+        with tempfile.TemporaryFile() as file:  # it has no name, so the user's rows cannot be left behind
+            if self.sample is not None:
+                file.write(self.sample.content)
+                file.flush()
+                request["data"] = f"/proc/{os.getpid()}/fd/{file.fileno()}"
+            for record in run_runtime_command("profile", document=request):
+                if "seconds" in record:
+                    labels = record.get("architecture"), record.get("engine")
+                    yield Profile(want.digest, want.device_type, want.precision, (parse_point(record),), None, *labels)
 
     def _measure_partitioned(self, member: MemberSpec, want: ProfileRequest) -> Iterator[Profile]:
         """Yield single-point profiles of a member that is partitioned across two devices."""
