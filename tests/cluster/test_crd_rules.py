@@ -109,6 +109,12 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
     ({"objective": {"goal": "FewestDevices", "p99Ms": 5}}, "spec.objective.rate", "goal FewestDevices needs it"),
     ({"objective": {"goal": "LowestCost"}}, "spec.objective.rate", "goal LowestCost needs it"),
     ({"objective": {"goal": "Goodput"}}, "spec.objective.p99Ms", "goal Goodput needs it"),
+    ({"autoscaling": {"maxDevices": 4}}, "spec.objective", "needs a latency target"),
+    (
+        {"objective": {"p99Ms": 5}, "autoscaling": {"minReplicas": 3, "maxDevices": 2}},
+        "spec.autoscaling.maxDevices",
+        "at least minReplicas",
+    ),
     ({"objective": {"rate": 5}}, "spec.objective.rate", "does not use it"),
     ({"objective": {"goal": "Latency", "rate": 5, "p99Ms": 5}}, "spec.objective.p99Ms", "does not use it"),
     ({"outputs": [{"name": "y", "datatype": "FP32", "shape": [0]}]}, "spec.outputs[0].shape", "a dimension is 0"),

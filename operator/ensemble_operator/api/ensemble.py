@@ -6,8 +6,9 @@ from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, ConfigDict, Field, StringConstraints, ValidationInfo, model_validator
 
+from ensemble_operator.api.autoscaling import MAX_REPLICAS, Autoscaling
 from ensemble_operator.api.contradiction import Path, distinct, refuse
-from ensemble_operator.api.objective import Objective
+from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.api.placement import Placement
 from ensemble_operator.api.plugins import check_plugin_names
 from ensemble_operator.api.rollout import Mode, Preemption, Rollout, ServiceSettings
@@ -35,7 +36,6 @@ from ensemble_runtime.config.rules import rule_traits
 API_VERSION = "ensembles.dev/v1alpha1"
 MAX_TENSORS = 64
 MAX_BATCH_SIZES = 32
-MAX_REPLICAS = 1000
 
 TO_EVALUATE = "to evaluate"
 """A validation context flag: cascade thresholds may be missing, because evaluation is about to find them."""
@@ -162,7 +162,13 @@ class EnsembleSpec(Schema):
     serving: Serving = Field(Serving(), description="Timeouts, queue limits, ports, TLS and authentication.")
     devices: DeviceChoice = Field(DeviceChoice(), description="Devices that may serve the ensemble.")
     replicas: int = Field(
-        1, ge=0, le=MAX_REPLICAS, description="Number of replicas in a cluster, each with its own devices."
+        1,
+        ge=0,
+        le=MAX_REPLICAS,
+        description="Number of replicas in a cluster, each with its own devices. `autoscaling` overrides it.",
+    )
+    autoscaling: Autoscaling | None = Field(
+        None, description="In a cluster, size and count the replicas so that the traffic meets `objective.p99Ms`."
     )
     mode: Mode = Field(
         Mode.SERVE, description="Serve applies the plan. PlanOnly reports it in the status and creates nothing."
@@ -215,6 +221,7 @@ class EnsembleSpec(Schema):
                 *self._combination_faults(evaluated=evaluated),
                 *self._quorum_faults(),
                 *self._device_faults(),
+                *self._autoscaling_faults(),
                 *self._partition_faults(),
             ]
         )
@@ -245,6 +252,16 @@ class EnsembleSpec(Schema):
             for i, member in enumerate(self.members)
             if not set(kinds) & set(member.device_kinds)
         ]
+
+    def _autoscaling_faults(self) -> list[tuple[Path, str]]:
+        if self.autoscaling is None:
+            return []
+        if self.objective.goal is not Goal.GOODPUT:
+            return [(("objective",), "autoscaling needs a latency target; set `p99Ms`, without `goal` and `rate`")]
+        kinds = (self.devices.effective_kinds, *(member.device_kinds for member in self.members))
+        if self.autoscaling.idle is not None and not all(DeviceKind.CPU in allowed for allowed in kinds):
+            return [(("autoscaling", "idle"), "needs CPU in `devices.kinds` and in every member's `deviceKinds`")]
+        return []
 
     @property
     def gpu_frameworks(self) -> frozenset[str]:

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 
 from pydantic import BaseModel
 
+from ensemble_operator.api.autoscaling import Autoscaling
 from ensemble_operator.api.ensemble import DeviceChoice, EnsembleSpec, MemberSpec
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.api.placement import Toleration
@@ -116,6 +117,11 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             "`partition`: a member with variable input dimensions cannot be split; remove it, or fix the shapes",
             ".members",
         ),
+        Validation(
+            "!has(self.autoscaling) || (has(self.objective.p99Ms) && !has(self.objective.rate))",
+            "autoscaling needs a latency target; set `p99Ms`, without `goal` and `rate`",
+            ".objective",
+        ),
         _immutable("inputs"),
         _immutable("outputs"),
     ),
@@ -216,8 +222,9 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
         _required_by_goal("LowestCost", "rate"),
         _required_by_goal("Goodput", "p99Ms"),
         _unused_by_goals("'Throughput', 'Goodput'", "rate"),
-        _unused_by_goals("'Throughput', 'Latency'", "p99Ms"),
+        _unused_by_goals("'Latency'", "p99Ms"),
     ),
+    Autoscaling: (Validation("self.maxDevices >= self.minReplicas", "expected at least minReplicas", ".maxDevices"),),
     TensorSpec: (
         Validation(
             "self.shape.all(d, d != 0)",

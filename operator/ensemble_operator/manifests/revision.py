@@ -16,6 +16,7 @@ from types import MappingProxyType
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.objective import Goal
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object, Owner, append_suffix, hash_json
 from ensemble_operator.planner.plan import Plan
@@ -106,7 +107,7 @@ FAILURE_ANNOTATION = f"{labels.GROUP}/failure"
 ON_GPUS_ANNOTATION = f"{labels.GROUP}/on-gpus"
 """Maps comma-separated members that run, or last ran, on GPUs to the replicas in which they do."""
 
-_UNVERSIONED_FIELDS = {"replicas", "suspend", "mode", "priority", "preemption", "rollout", "service"}
+_UNVERSIONED_FIELDS = {"replicas", "autoscaling", "suspend", "mode", "priority", "preemption", "rollout", "service"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +148,8 @@ def restore_spec(content: Mapping[str, Any], present: EnsembleSpec) -> str:
         present: The current spec.
     """
     unversioned = present.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=_UNVERSIONED_FIELDS)
+    if content.get("objective", {}).get("goal") != Goal.GOODPUT:  # that revision has no latency target to scale by
+        unversioned.pop("autoscaling", None)
     return json.dumps({**content, **unversioned}, sort_keys=True, separators=(",", ":"))
 
 

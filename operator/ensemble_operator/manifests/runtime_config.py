@@ -126,7 +126,17 @@ def build_head_config(
         listen=_ALL_ADDRESSES,
         folds=split_groups_by_stage(plan.problem.folded, combination),
         predicted_rows_per_second=plan.rate,
+        under_load_requests=_compute_under_load_requests(ensemble, plan),
     )
+
+
+def _compute_under_load_requests(ensemble: InferenceEnsemble, plan: Plan) -> int | None:
+    """Return the queue length at which an autoscaled cascade starts to miss its latency target, by Little's law."""
+    spec, cascade = ensemble.spec, ensemble.spec.combination.cascade
+    if spec.autoscaling is None or cascade is None or cascade.under_load is None or spec.objective.p99_ms is None:
+        return None
+    requests = (plan.goodput or plan.rate) * spec.objective.p99_ms / 1000 / spec.objective.request_rows
+    return max(1, round(requests / spec.serving.gateway_count))
 
 
 def build_shard_config(

@@ -255,6 +255,11 @@ BAD: dict[str, tuple[Callable[[Spec], object], str]] = {
     "latency without rate": (edit("objective.goal", "Latency"), "spec.objective.rate: missing; goal Latency needs it"),
     "goodput without p99": (edit("objective.goal", "Goodput"), "spec.objective.p99Ms: missing; goal Goodput needs it"),
     "throughput with a rate": (edit("objective.rate", 5), "spec.objective.rate: goal Throughput does not use it"),
+    "autoscaling without a target": (edit("autoscaling.maxDevices", 4), "spec.objective: autoscaling needs a latency"),
+    "autoscaling below its minimum": (
+        edit("autoscaling", {"minReplicas": 3, "maxDevices": 2}),
+        "spec.autoscaling.maxDevices: got 2, expected at least minReplicas",
+    ),
     "simulated kind without devices": (
         edit("devices.kinds", ["Simulated"]),
         "spec.devices.kinds: expected Simulated",
