@@ -26,6 +26,7 @@ from ensemble_runtime.config import (
     Serving,
     TensorSpec,
 )
+from ensemble_runtime.config.base import Choice
 from ensemble_runtime.config.combination import check_cascade, check_classes, check_inputs
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.gpu_support import list_frameworks
@@ -96,6 +97,12 @@ class SimulatedDevices(Schema):
     memory_mib: int = Field(ge=1, le=2**24, description="Memory of each device, in MiB.")
 
 
+class Sharing(Choice):
+    """The ensembles with which a replica may share a GPU."""
+
+    NAMESPACE = "Namespace"
+
+
 class DeviceChoice(Schema):
     """The devices that may serve the ensemble."""
 
@@ -112,6 +119,13 @@ class DeviceChoice(Schema):
         ge=1,
         le=65_536,
         description="Maximum devices per replica. Default: the number of members in a cluster, no limit locally.",
+    )
+    sharing: Sharing | None = Field(
+        None,
+        description=(
+            "Namespace: in a cluster, a replica that needs only part of a GPU shares it with other ensembles of this "
+            "namespace that opt in. The isolation is cooperative. Default: every replica has its own devices."
+        ),
     )
     cpu_cores_per_device: int = Field(1, ge=1, le=1024, description="Number of cores in one CPU device.")
     simulated: Annotated[tuple[SimulatedDevices, ...], distinct("type")] = Field(

@@ -79,6 +79,10 @@ class MatrixRow(Schema):
         description="Inventory source: Labels, ResourceSlices, Static, or a pod that holds the device."
     )
     cells: tuple[PlacedMember, ...] = Field((), max_length=MAX_MEMBERS, description="The members on this device.")
+    memory_mib: int | None = Field(None, ge=0, description="For a share of a GPU: its memory, in MiB.")
+    gpu_time: float | None = Field(
+        None, ge=0, description="For a share of a GPU: the fraction of time that the ensemble's rate needs."
+    )
 
 
 class LastFailure(Schema):

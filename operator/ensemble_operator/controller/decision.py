@@ -232,6 +232,8 @@ class Decision:
     """Nodes of its pods that are cordoned or tainted for removal."""
     replaceable: bool = False
     """Whether it has a single replica, and another node has a spare device that could replace it."""
+    sharing_note: str | None = None
+    """The reason why a replica that may share a GPU has its own devices, or stays on an overloaded GPU."""
     rollback: Rollback | None = None
     """Set if the rollout failed. Plans and digests then belong to the last good spec revision."""
 

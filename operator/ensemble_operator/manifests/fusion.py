@@ -27,7 +27,7 @@ def can_be_fused(spec: EnsembleSpec, member: MemberSpec, kind: DeviceKind) -> bo
         return False  # partitioned ensembles are planned on device pairs
     if any(output.kind is OutputKind.DETECTION for output in spec.outputs):
         return False  # each detector has its own decoder
-    if kind is DeviceKind.GPU and not _can_share_gpu_process(spec):
+    if kind is DeviceKind.GPU and not has_single_gpu_process(spec):
         return False
     alike = sum(
         _allows_fusion(other, kind) and _get_fusion_key(other) == _get_fusion_key(member) for other in spec.members
@@ -35,7 +35,7 @@ def can_be_fused(spec: EnsembleSpec, member: MemberSpec, kind: DeviceKind) -> bo
     return _allows_fusion(member, kind) and alike > 1
 
 
-def _can_share_gpu_process(spec: EnsembleSpec) -> bool:
+def has_single_gpu_process(spec: EnsembleSpec) -> bool:
     """Return whether the members on one GPU run in one process, which uploads the inputs once."""
     fixed = all(tensor.fixed for tensor in (*spec.inputs, *spec.outputs))
     return fixed and spec.serving.hosting is not Hosting.ISOLATED and can_share_gpu_process(spec.members)

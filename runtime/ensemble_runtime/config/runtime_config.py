@@ -93,6 +93,9 @@ class Cell(Schema):
     scarce_bytes: int | None = Field(
         None, ge=0, description="Memory that the plan reserves on the cell's first device."
     )
+    limit_bytes: int | None = Field(
+        None, gt=0, description="On a shared GPU: the memory that the member may allocate, without the CUDA context."
+    )
 
 
 class Remote(Schema):
