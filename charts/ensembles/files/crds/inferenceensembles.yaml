@@ -83,6 +83,10 @@ spec:
               message: '`partition`: a member with variable input dimensions cannot be split; remove it, or fix the shapes'
               reason: FieldValueInvalid
               fieldPath: .members
+            - rule: '!has(self.autoscaling) || (has(self.objective.p99Ms) && !has(self.objective.rate))'
+              message: autoscaling needs a latency target; set `p99Ms`, without `goal` and `rate`
+              reason: FieldValueInvalid
+              fieldPath: .objective
             - rule: self.inputs.map(t, t.name) == oldSelf.inputs.map(t, t.name) && self.inputs.all(t, oldSelf.inputs.exists(o,
                 o.name == t.name && o.datatype == t.datatype && o.shape == t.shape))
               message: 'names, datatypes and shapes cannot change: clients of the endpoint would break; create another ensemble'
@@ -114,8 +118,8 @@ spec:
                     message: a tokenizer is not a model; move it to `prepare`
                     reason: FieldValueInvalid
                     fieldPath: .model.format
-                  - rule: '!has(self.prepare) || self.prepare.format in [''ONNX'', ''Tokenizer'']'
-                    message: expected ONNX or Tokenizer
+                  - rule: '!has(self.prepare) || self.prepare.format in [''ONNX'', ''Python'', ''Tokenizer'']'
+                    message: expected ONNX, Python or Tokenizer
                     reason: FieldValueInvalid
                     fieldPath: .prepare.format
                   - rule: '!has(self.prepare) || (has(self.model.sha256) && has(self.prepare.sha256))'
@@ -141,6 +145,14 @@ spec:
                       description: The location, format and digest of a model file.
                       type: object
                       x-kubernetes-validations:
+                      - rule: self.format != 'Python' || (has(self.allowCode) && self.allowCode)
+                        message: format Python runs the file's code; if you trust it, set it to true
+                        reason: FieldValueInvalid
+                        fieldPath: .allowCode
+                      - rule: self.format != 'Python' || (has(self.className) && has(self.sha256))
+                        message: in a cluster, format Python needs `className` and `sha256`
+                        reason: FieldValueInvalid
+                        fieldPath: .format
                       - rule: '!self.uri.startsWith(''file://.'')'
                         message: file://. is relative to a manifest on a disk; a cluster needs file:///path (in the image),
                           pvc://CLAIM/path, https://... or s3://...
@@ -156,13 +168,15 @@ spec:
                         fieldPath: .secretName
                       properties:
                         uri:
-                          description: file://, http(s)://, or with the matching extra s3://, gs://, hf://; locally relative
-                            to the manifest as file://./name; in a cluster pvc://CLAIM/path for a file on a PersistentVolumeClaim.
+                          description: file://, http(s)://, oci://, or with the matching extra s3://, gs://, az://, hf://;
+                            locally relative to the manifest as file://./name; in a cluster pvc://CLAIM/path for a file on
+                            a PersistentVolumeClaim.
                           maxLength: 2048
                           pattern: ^[a-z][a-z0-9+.-]*://.+
                           type: string
                         format:
-                          description: ONNX, TorchExport, TorchScript or a plug-in's name; in `prepare`, ONNX or Tokenizer.
+                          description: ONNX, TorchExport, TorchScript, Python or a plug-in; in `prepare`, ONNX, Python or
+                            Tokenizer.
                           maxLength: 63
                           pattern: ^[A-Za-z][A-Za-z0-9]*$
                           type: string
@@ -179,6 +193,15 @@ spec:
                           maxLength: 253
                           pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                           type: string
+                        className:
+                          description: For format Python, the class with the methods `load` and `predict`.
+                          maxLength: 128
+                          pattern: ^[A-Za-z_][A-Za-z0-9_]*$
+                          type: string
+                        allowCode:
+                          description: Permit format Python, which runs the file's code. A cluster also needs the Helm value
+                            `allowCustomCode`.
+                          type: boolean
                       required:
                       - uri
                       - format
@@ -342,9 +365,17 @@ spec:
                             type: string
                     prepare:
                       description: 'A preprocessing step that runs before the model on the same device: an ONNX graph (e.g.
-                        to resize and normalize images) or a tokenizer. Both files must be pinned by `sha256`.'
+                        to resize and normalize images), a tokenizer or a Python class. Both files must be pinned by `sha256`.'
                       type: object
                       x-kubernetes-validations:
+                      - rule: self.format != 'Python' || (has(self.allowCode) && self.allowCode)
+                        message: format Python runs the file's code; if you trust it, set it to true
+                        reason: FieldValueInvalid
+                        fieldPath: .allowCode
+                      - rule: self.format != 'Python' || (has(self.className) && has(self.sha256))
+                        message: in a cluster, format Python needs `className` and `sha256`
+                        reason: FieldValueInvalid
+                        fieldPath: .format
                       - rule: '!self.uri.startsWith(''file://.'')'
                         message: file://. is relative to a manifest on a disk; a cluster needs file:///path (in the image),
                           pvc://CLAIM/path, https://... or s3://...
@@ -360,13 +391,15 @@ spec:
                         fieldPath: .secretName
                       properties:
                         uri:
-                          description: file://, http(s)://, or with the matching extra s3://, gs://, hf://; locally relative
-                            to the manifest as file://./name; in a cluster pvc://CLAIM/path for a file on a PersistentVolumeClaim.
+                          description: file://, http(s)://, oci://, or with the matching extra s3://, gs://, az://, hf://;
+                            locally relative to the manifest as file://./name; in a cluster pvc://CLAIM/path for a file on
+                            a PersistentVolumeClaim.
                           maxLength: 2048
                           pattern: ^[a-z][a-z0-9+.-]*://.+
                           type: string
                         format:
-                          description: ONNX, TorchExport, TorchScript or a plug-in's name; in `prepare`, ONNX or Tokenizer.
+                          description: ONNX, TorchExport, TorchScript, Python or a plug-in; in `prepare`, ONNX, Python or
+                            Tokenizer.
                           maxLength: 63
                           pattern: ^[A-Za-z][A-Za-z0-9]*$
                           type: string
@@ -383,6 +416,15 @@ spec:
                           maxLength: 253
                           pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                           type: string
+                        className:
+                          description: For format Python, the class with the methods `load` and `predict`.
+                          maxLength: 128
+                          pattern: ^[A-Za-z_][A-Za-z0-9_]*$
+                          type: string
+                        allowCode:
+                          description: Permit format Python, which runs the file's code. A cluster also needs the Helm value
+                            `allowCustomCode`.
+                          type: boolean
                       required:
                       - uri
                       - format
@@ -890,6 +932,14 @@ spec:
                     description: 'For Stacking: the model that combines the members'' outputs.'
                     type: object
                     x-kubernetes-validations:
+                    - rule: self.format != 'Python' || (has(self.allowCode) && self.allowCode)
+                      message: format Python runs the file's code; if you trust it, set it to true
+                      reason: FieldValueInvalid
+                      fieldPath: .allowCode
+                    - rule: self.format != 'Python' || (has(self.className) && has(self.sha256))
+                      message: in a cluster, format Python needs `className` and `sha256`
+                      reason: FieldValueInvalid
+                      fieldPath: .format
                     - rule: '!self.uri.startsWith(''file://.'')'
                       message: file://. is relative to a manifest on a disk; a cluster needs file:///path (in the image),
                         pvc://CLAIM/path, https://... or s3://...
@@ -905,13 +955,13 @@ spec:
                       fieldPath: .secretName
                     properties:
                       uri:
-                        description: file://, http(s)://, or with the matching extra s3://, gs://, hf://; locally relative
-                          to the manifest as file://./name; in a cluster pvc://CLAIM/path for a file on a PersistentVolumeClaim.
+                        description: file://, http(s)://, oci://, or with the matching extra s3://, gs://, az://, hf://; locally
+                          relative to the manifest as file://./name; in a cluster pvc://CLAIM/path for a file on a PersistentVolumeClaim.
                         maxLength: 2048
                         pattern: ^[a-z][a-z0-9+.-]*://.+
                         type: string
                       format:
-                        description: ONNX, TorchExport, TorchScript or a plug-in's name; in `prepare`, ONNX or Tokenizer.
+                        description: ONNX, TorchExport, TorchScript, Python or a plug-in; in `prepare`, ONNX, Python or Tokenizer.
                         maxLength: 63
                         pattern: ^[A-Za-z][A-Za-z0-9]*$
                         type: string
@@ -928,6 +978,15 @@ spec:
                         maxLength: 253
                         pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                         type: string
+                      className:
+                        description: For format Python, the class with the methods `load` and `predict`.
+                        maxLength: 128
+                        pattern: ^[A-Za-z_][A-Za-z0-9_]*$
+                        type: string
+                      allowCode:
+                        description: Permit format Python, which runs the file's code. A cluster also needs the Helm value
+                          `allowCustomCode`.
+                        type: boolean
                     required:
                     - uri
                     - format
@@ -1041,7 +1100,7 @@ spec:
                   message: this goal does not use it; remove it, or choose another goal
                   reason: FieldValueInvalid
                   fieldPath: .rate
-                - rule: '!has(self.p99Ms) || !(self.goal in [''Throughput'', ''Latency''])'
+                - rule: '!has(self.p99Ms) || !(self.goal in [''Latency''])'
                   message: this goal does not use it; remove it, or choose another goal
                   reason: FieldValueInvalid
                   fieldPath: .p99Ms
@@ -1066,7 +1125,7 @@ spec:
                     minimum: 0
                     type: number
                   p99Ms:
-                    description: Upper bound on p99 latency. Required by Goodput.
+                    description: Upper bound on p99 latency. Required by Goodput. It turns the default goal into Goodput.
                     exclusiveMinimum: true
                     maximum: 3600000
                     minimum: 0
@@ -1304,6 +1363,12 @@ spec:
                     maximum: 65536
                     minimum: 1
                     type: integer
+                  sharing:
+                    description: 'Namespace: in a cluster, a replica that needs only part of a GPU shares it with other ensembles
+                      of this namespace that opt in. The isolation is cooperative. Default: every replica has its own devices.'
+                    enum:
+                    - Namespace
+                    type: string
                   cpuCoresPerDevice:
                     default: 1
                     description: Number of cores in one CPU device.
@@ -1343,10 +1408,56 @@ spec:
                       - memoryMib
               replicas:
                 default: 1
-                description: Number of replicas in a cluster, each with its own devices.
+                description: Number of replicas in a cluster, each with its own devices. `autoscaling` overrides it.
                 maximum: 1000
                 minimum: 0
                 type: integer
+              autoscaling:
+                description: In a cluster, size and count the replicas so that the traffic meets `objective.p99Ms`.
+                type: object
+                x-kubernetes-validations:
+                - rule: self.maxDevices >= self.minReplicas
+                  message: expected at least minReplicas
+                  reason: FieldValueInvalid
+                  fieldPath: .maxDevices
+                properties:
+                  minReplicas:
+                    default: 1
+                    description: Minimum number of replicas.
+                    maximum: 1000
+                    minimum: 1
+                    type: integer
+                  maxDevices:
+                    description: Maximum devices of all replicas together. Replicas that are being replaced do not count.
+                    maximum: 65536
+                    minimum: 1
+                    type: integer
+                  scaleDownSeconds:
+                    default: 300
+                    description: 'Stabilization window: capacity is released once the load has not needed it for this long.'
+                    maximum: 3600
+                    minimum: 0
+                    type: integer
+                  idle:
+                    description: Serve from CPU replicas while idle, and free the GPUs. `{}` enables it with the defaults.
+                    type: object
+                    properties:
+                      afterSeconds:
+                        default: 600
+                        description: Time without traffic above `belowRate` after which it moves to CPU.
+                        maximum: 86400
+                        minimum: 0
+                        type: integer
+                      belowRate:
+                        default: 1
+                        description: Rows per second, averaged over about a minute, above which it returns to GPUs. At most
+                          half of the CPU replicas' throughput is used.
+                        exclusiveMinimum: true
+                        maximum: 1000000000.0
+                        minimum: 0
+                        type: number
+                required:
+                - maxDevices
               mode:
                 default: Serve
                 description: Serve applies the plan. PlanOnly reports it in the status and creates nothing.
@@ -1536,6 +1647,12 @@ spec:
                     maxLength: 253
                     pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                     type: string
+                  image:
+                    description: 'Image of the serving and profiling pods, derived from a runtime image of the operator''s
+                      version. It needs the Helm value `allowCustomCode`. Default: the smallest runtime image that fits.'
+                    maxLength: 512
+                    pattern: ^[A-Za-z0-9][-A-Za-z0-9._:/@]*$
+                    type: string
                   imagePullSecrets:
                     default: []
                     description: Image pull Secrets of the pods.
@@ -1664,6 +1781,55 @@ spec:
                 description: Replicas that are ready.
                 minimum: 0
                 type: integer
+              autoscaling:
+                description: State of the built-in autoscaler.
+                type: object
+                properties:
+                  replicas:
+                    description: Desired replicas.
+                    minimum: 0
+                    type: integer
+                  devicesPerReplica:
+                    description: Devices of each desired replica.
+                    minimum: 1
+                    type: integer
+                  idle:
+                    description: Whether the desired replicas run on CPU because the ensemble is idle.
+                    type: boolean
+                  capacity:
+                    description: Predicted rows per second of the desired replicas within `p99Ms`.
+                    minimum: 0
+                    type: number
+                  decisions:
+                    default: []
+                    description: The latest decisions, oldest first.
+                    maxItems: 5
+                    type: array
+                    items:
+                      description: A change that the autoscaler made.
+                      type: object
+                      properties:
+                        time:
+                          description: When it was made.
+                          format: date-time
+                          type: string
+                        reason:
+                          description: ScaledUp, ScaledDown, Resized, MovedToCpu or MovedToGpu.
+                          maxLength: 1024
+                          type: string
+                        message:
+                          description: The new scale, and the load that it was chosen for.
+                          maxLength: 1024
+                          type: string
+                      required:
+                      - time
+                      - reason
+                      - message
+                required:
+                - replicas
+                - devicesPerReplica
+                - idle
+                - capacity
               selector:
                 description: Label selector of the pods, for autoscalers.
                 maxLength: 2048
@@ -1764,6 +1930,14 @@ spec:
                         required:
                         - member
                         - batchSize
+                    memoryMib:
+                      description: 'For a share of a GPU: its memory, in MiB.'
+                      minimum: 0
+                      type: integer
+                    gpuTime:
+                      description: 'For a share of a GPU: the fraction of time that the ensemble''s rate needs.'
+                      minimum: 0
+                      type: number
                   required:
                   - node
                   - device

@@ -102,6 +102,10 @@ spec:
                 description: Hash shared by models that differ only in their weights, and can be fused.
                 pattern: ^[0-9a-f]{16}$
                 type: string
+              engine:
+                description: Engines that computed the batches, separated by commas. For information only.
+                maxLength: 256
+                type: string
               points:
                 description: Measurements, one for each batch size.
                 maxItems: 32
