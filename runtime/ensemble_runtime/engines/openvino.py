@@ -9,6 +9,7 @@ such as an unknown token. The reference model computes such batches, so that cli
 
 from __future__ import annotations
 
+import contextlib
 import math
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -83,11 +84,15 @@ class OpenVinoEngine(Engine[ModelTarget, Model]):
     def applies(self, target: ModelTarget) -> bool:
         """See `Engine.applies`."""
         member = target.member
-        if not getattr(target.model, "runs_file", False) or member.precision not in self.precisions or member.dropout:
+        if not self.supports(target.model) or member.precision not in self.precisions or member.dropout:
             return False
-        is_worth_trying = target.file_bytes >= SMALL_MODEL_BYTES or not member.precision.full
+        is_worth_trying = target.file_bytes >= SMALL_MODEL_BYTES or getattr(target.model, "ignores_precision", False)
         has_text = any(spec.text for spec in (*target.inputs, *target.outputs))
         return (is_worth_trying or member.is_engine_pinned(self.name)) and not has_text and is_installed()
+
+    def supports(self, model: Model) -> bool:
+        """Return whether `build` can get an ONNX graph of a reference model."""
+        return bool(getattr(model, "runs_file", False))
 
     def bind(self, target: ModelTarget) -> Candidate[Model]:
         """See `Engine.bind`."""
@@ -151,7 +156,8 @@ def compile_session(
         # Mapped weights are shared by all cells of the member. Older releases only read streams.
         can_map = int(ov.__version__[:4]) >= 2026
         content = ov.Tensor(np.frombuffer(blob, np.uint8), shared_memory=True) if can_map else bytes(blob)
-        return OpenVinoSession(_core().import_model(content, "CPU", settings), (blob, content if can_map else None))
+        with contextlib.suppress(RuntimeError):  # OpenVINO rejects the entry, which the new compilation replaces
+            return OpenVinoSession(_core().import_model(content, "CPU", settings), content if can_map else blob)
     target.require_memory(2)
     if (source := read_source()) is None:
         return None
@@ -207,13 +213,15 @@ class OpenVinoSession:
         Raises:
             UnsupportedBatchError: The batch has values that ONNX Runtime treats differently.
         """
-        request = self._request
+        request, tensors = self._request, []  # the request does not keep their memory alive
         for name, values in inputs.items():
             if not _has_ordinary_values(values):
                 raise UnsupportedBatchError(f"input '{name}' has NaN, infinity or an integer beyond 32 bits")
-            tensor = self._wrap(np.require(values, requirements=("C", "W")), shared_memory=True)
-            request.set_input_tensor(self._inputs[name], tensor)
-        request.infer(share_outputs=True)
+            tensors.append(self._wrap(np.require(values, requirements=("C", "W")), shared_memory=True))
+            request.set_input_tensor(self._inputs[name], tensors[-1])
+        # With one thread, `infer` of release 2026.5 drops errors and returns stale outputs, and sometimes crashes.
+        request.start_async()
+        request.wait()
         if _BAD_INDEX in self._outputs and request.get_output_tensor(self._outputs[_BAD_INDEX]).data.any():
             raise UnsupportedBatchError("an index is out of range")
         return [request.get_output_tensor(self._outputs[name]).data.copy() for name in names]
@@ -221,7 +229,7 @@ class OpenVinoSession:
     def store(self, target: ModelTarget, engine: str) -> None:
         """Write the compiled model to the cache, unless it came from there."""
         if self._blob is None:
-            target.require_memory(2)
+            target.require_memory(1)
             target.artifacts.write(engine, self._compiled.export_model().getbuffer())
 
 

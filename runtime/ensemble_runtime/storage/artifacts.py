@@ -16,12 +16,13 @@ import os
 import secrets
 import shutil
 import zlib
-from functools import cache, cached_property
+from collections.abc import Hashable
+from functools import cache, cached_property, lru_cache
 from importlib import metadata
 from pathlib import Path
 
 from ensemble_runtime.storage.cache import ARTIFACT_FOLDER, trim_cache
-from ensemble_runtime.storage.external_data import external_data_files, external_data_folder
+from ensemble_runtime.storage.external_data import external_data_files, external_data_folder, identify_content
 
 logger = logging.getLogger(__name__)
 
@@ -100,11 +101,14 @@ class ArtifactCache:
     @cached_property
     def _digest(self) -> str:
         assert self._model is not None
-        hasher = hashlib.sha256()
-        for path in (self._model, *(external_data_folder(self._model) / x for x in external_data_files(self._model))):
-            with path.open("rb") as file:
-                hashlib.file_digest(file, lambda: hasher)
-        return hasher.hexdigest()
+        paths = self._model, *(external_data_folder(self._model) / x for x in external_data_files(self._model))
+        return " ".join(_hash_file(path, identify_content(path)) for path in paths)
+
+
+@lru_cache(maxsize=256)
+def _hash_file(path: Path, _content: Hashable) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _checksum(content: bytes | memoryview, path: Path) -> bytes:

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import mmap
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
+from functools import lru_cache
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -16,6 +17,7 @@ from ensemble_runtime.errors import ModelInvalidError
 EXTERNAL_DATA_SUFFIX = ".files"
 """Suffix of the folder that holds a cache entry's external data."""
 _MAX_FILES = 4096
+_MIN_REMEMBERED_BYTES = 2**25
 _LOCATION_MARKER = b"\x0a\x08location\x12"
 """The bytes that start an external data reference in a serialized model."""
 
@@ -28,11 +30,24 @@ def external_data_folder(path: Path) -> Path:
 
 def has_bytes(path: Path, *markers: bytes) -> bool:
     """Return whether a file contains one of the markers, such as the name of an operator, without parsing it."""
+    return any(_find_bytes(path, identify_content(path), marker) for marker in markers)
+
+
+def identify_content(path: Path) -> Hashable:
+    """Return a key under which this process may remember the result of reading a large file."""
+    status = path.stat()
+    if status.st_size < _MIN_REMEMBERED_BYTES:  # it could be rewritten within one tick of the file system's clock
+        return object()
+    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+@lru_cache(maxsize=256)
+def _find_bytes(path: Path, _content: Hashable, marker: bytes) -> bool:
     with path.open("rb") as file:
         if file.seek(0, 2) == 0:
             return False
         with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-            return any(content.find(marker) >= 0 for marker in markers)
+            return content.find(marker) >= 0
 
 
 def external_data_files(path: Path) -> tuple[str, ...]:
