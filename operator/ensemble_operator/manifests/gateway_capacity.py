@@ -12,6 +12,11 @@ def count_required_gateways(spec: EnsembleSpec, rate: float) -> int:
     return gateways_needed(rate, *_get_request_size(spec))
 
 
+def compute_gateway_rate(spec: EnsembleSpec) -> float:
+    """Return the rows per second that the gateways of one replica can read in a cluster."""
+    return spec.serving.gateway_count * carried(*_get_request_size(spec))
+
+
 def describe_gateway_bottleneck(spec: EnsembleSpec, rate: float, gateways: int | None = None) -> str | None:
     """Describe the bottleneck if the gateways cannot sustain a rate, or return None.
 

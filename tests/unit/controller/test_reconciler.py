@@ -2,75 +2,22 @@
 
 import asyncio
 import time
-from collections import Counter
 
 import pytest
 
 from ensemble_operator.controller.kube.cache import ObjectCache
-from ensemble_operator.controller.kube.client import KubeError, Listing
 from ensemble_operator.controller.kube.resources import ENSEMBLES, NODES, PODS, PROFILES
 from ensemble_operator.controller.metrics import Metrics
 from ensemble_operator.controller.reconciler import Reconciler
-from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.controller.status.conditions import RuntimeStats
 from ensemble_runtime.util.termination_message import pack
+from support.memory_cluster import Cluster, InProcessScheduler
 
 A100 = "NVIDIA-A100-SXM4-40GB"
 DIGEST = "a" * 64
 READY = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
 SOURCES = dict.fromkeys((ENSEMBLES, NODES, PODS, PROFILES), "")
-
-
-class Cluster:
-    """Stores applied objects, and fails each verb and kind in `refuses` with its status."""
-
-    def __init__(self, *bodies):
-        self.version, self.refuses, self.requests, self.objects = 0, {}, Counter(), {}
-        for body in bodies:
-            self.store(body)
-
-    def store(self, body):
-        self.version += 1
-        meta = body["metadata"] | {"resourceVersion": str(self.version)}
-        meta = {"uid": meta["name"], "generation": 1, "creationTimestamp": "2026-01-01T00:00:00Z"} | meta
-        key = body["kind"], meta["name"]
-        self.objects[key] = {"spec": {}} | self.objects.get(key, {}) | body | {"metadata": meta}
-        return self.objects[key]
-
-    def record_request(self, verb, kind):
-        self.requests[verb, kind] += 1
-        if (verb, kind) in self.refuses:
-            raise KubeError(f"{verb} {kind}: refused", self.refuses[verb, kind])
-
-    async def list(self, resource, **_):
-        self.record_request("list", resource.kind)
-        return Listing(tuple(b for (kind, _), b in self.objects.items() if kind == resource.kind), self.version)
-
-    async def find_by_name(self, *_):
-        return None
-
-    async def apply(self, body):
-        self.record_request("apply", body["kind"])
-        return self.store(body)
-
-    async def apply_status(self, body):
-        self.record_request("status", body["kind"])
-        return self.store(body)
-
-    async def delete(self, resource, namespace, name, uid, **_):
-        self.record_request("delete", resource.kind)
-        self.objects.pop((resource.kind, name), None)
-
-
-class InProcessScheduler:
-    """Runs the scheduler in this process."""
-
-    def __init__(self):
-        self.scheduler = Scheduler(600 * 2**20, {})
-
-    async def decide(self, state, seconds):
-        return self.scheduler(state, time.monotonic() + seconds)
 
 
 def member(digest=DIGEST):
