@@ -20,6 +20,10 @@
 - apiGroups: [""]
   resources: [limitranges, resourcequotas]
   verbs: [list, watch]
+# The built-in autoscaler yields to a HorizontalPodAutoscaler.
+- apiGroups: [autoscaling]
+  resources: [horizontalpodautoscalers]
+  verbs: [list, watch]
 - apiGroups: [apps]
   resources: [controllerrevisions]
   verbs: [list, watch, create, patch, delete]

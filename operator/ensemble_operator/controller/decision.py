@@ -28,6 +28,7 @@ from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
 from ensemble_operator.manifests.profiling import RowSize
 from ensemble_operator.manifests.resource_limits import ResourceLimits
 from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner.scaling import Scale, ScalingOptions
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import Partition
 from ensemble_runtime.errors import EnsembleError
@@ -71,6 +72,10 @@ class ClusterState:
     """By ensemble UID and victim ensemble, the error of a preemption that is in backoff."""
     reached: Mapping[str, StageRatios] = field(default_factory=dict)
     """The observed stage ratios of cascades, by ensemble UID."""
+    scale_targets: Mapping[str, Scale] = field(default_factory=dict)
+    """The autoscaler's desired scale, by ensemble UID. An absent ensemble keeps its scale."""
+    traffic: Mapping[str, float] = field(default_factory=dict)
+    """For ensembles that share GPUs, by UID: the rows per second to provision all replicas together for."""
     stuck_pods: frozenset[str] = frozenset()
     """UIDs of the pods that are still terminating after their deadline."""
     pool_shapes: str = ""
@@ -210,6 +215,12 @@ class Decision:
     """Fusion costs to profile in the background. Planning does not wait for them."""
     plans: Mapping[int, Plan] = field(default_factory=dict)
     """Plan by replica index."""
+    replicas: int | None = None
+    """With autoscaling, the number that replaces `spec.replicas`. It includes replicas that are about to retire."""
+    scaling: ScalingOptions | None = None
+    """With autoscaling, the current scale and its alternatives."""
+    is_sizing: bool = False
+    """Whether the replica sizes are still being solved, which needs another cycle."""
     frozen: bool = False
     """Whether running pods must stay unchanged because nothing can replace them yet."""
     waiting: str | None = None

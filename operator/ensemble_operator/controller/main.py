@@ -1,4 +1,4 @@
-"""Starts the operator's tasks: watches, reconciler, pod observer, CRD check and Lease renewal."""
+"""Starts the operator's tasks: watches, reconciler, pod observer, autoscaler, CRD check and Lease renewal."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from typing import Any
 import kopf
 
 from ensemble_operator.api.crd import crds
+from ensemble_operator.controller.autoscaler import Autoscaler
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import KubeClient, KubeError, connect, retry_until_available
 from ensemble_operator.controller.kube.leader_election import DEFAULT_LEASE_NAMESPACE, LeaderElection
@@ -25,6 +26,7 @@ from ensemble_operator.controller.kube.resources import (
     CLAIMS,
     CONFIG_MAPS,
     ENSEMBLES,
+    HPAS,
     LIMIT_RANGES,
     NODES,
     PODS,
@@ -116,6 +118,7 @@ async def run(settings: Settings) -> None:
                 ),
                 loop.run(),
                 PodObserver(cache, loop.update_stats, is_managed=loop.is_managed).run(),
+                Autoscaler(cache, loop).run(),
                 monitor_crds(kube, metrics),
                 _monitor_namespaces(kube, settings, namespaces),
                 *map(_await_task, renewals),
@@ -187,7 +190,7 @@ async def discover_resources(kube: KubeClient, settings: Settings, namespaces: S
     """Return the resources to watch, each with its label selector."""
     sources = dict.fromkeys((PROFILES, PODS, ENSEMBLES), "")
     sources |= dict.fromkeys((CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, REVISIONS), PART_OF_SELECTOR)
-    for resource in (LIMIT_RANGES, QUOTAS):
+    for resource in (LIMIT_RANGES, QUOTAS, HPAS):
         if await kube.can_list(resource, namespaces[0]):
             sources[resource] = ""
     if not settings.namespace:

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
 
-from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import (
     ClusterState,
@@ -67,7 +67,7 @@ from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, 
 from ensemble_operator.controller.rollout.strategy import DeletionBudget, select_removals
 from ensemble_operator.controller.scheduler.rejections import NodeRejections
 from ensemble_operator.controller.settings import Settings
-from ensemble_operator.controller.status.conditions import RuntimeStats, StatusInput
+from ensemble_operator.controller.status.conditions import RuntimeStats, ScalingReport, StatusInput
 from ensemble_operator.controller.status.events import StatusReporter
 from ensemble_operator.inventory.slices import DRIVERS
 from ensemble_operator.inventory.static import NODES_KEY
@@ -85,6 +85,7 @@ _APPLY_SECONDS = 2.0
 """Time limit per cycle for starting to reconcile further ensembles."""
 _QUOTA_ERROR = "exceeded quota"
 """Substring of the API server's ResourceQuota error."""
+_NO_SCALING = ScalingReport()
 
 
 async def _run_bounded(limit: int, jobs: Iterable[Awaitable[None]]) -> None:
@@ -118,6 +119,7 @@ class EnsembleSnapshot:
     observed: RuntimeStats
     contested: str | None = None
     """Names a second operator that would manage the ensemble."""
+    scaling: ScalingReport = _NO_SCALING
 
 
 def take_snapshots(
@@ -127,6 +129,7 @@ def take_snapshots(
     is_edited: Callable[[ResourceKey, ChildRecord], bool],
     observed: Mapping[str, RuntimeStats],
     contested: str | None,
+    scaling: Mapping[str, ScalingReport],
 ) -> list[EnsembleSnapshot]:
     """Return one snapshot per ensemble, sorted by name. Ensembles edited since scheduling wait for the next cycle.
 
@@ -137,6 +140,7 @@ def take_snapshots(
         is_edited: Whether an object was edited since it was applied.
         observed: Runtime statistics by ensemble UID.
         contested: Names a second operator for these ensembles.
+        scaling: The autoscaler's reports by ensemble UID.
     """
     # A pod that disappeared during scheduling still counts: the decision could not use its devices yet.
     terminating = {key: pod for key, pod in scheduled.pods.items() if pod.own is not None and pod.own.deleting}
@@ -168,7 +172,8 @@ def take_snapshots(
                 decision = replace(decision, replaceable=False)
             own = pods.get((record.namespace, uid), {}), children.get(uid, {}), frozenset(edited.get(uid, ()))
             existing = ObservedObjects(*own, tuple(spec_revisions.get(uid, ())))
-            snapshots.append(EnsembleSnapshot(record, decision, existing, observed.get(uid, RuntimeStats()), contested))
+            stats, report = observed.get(uid, RuntimeStats()), scaling.get(uid, _NO_SCALING)
+            snapshots.append(EnsembleSnapshot(record, decision, existing, stats, contested, report))
     return snapshots
 
 
@@ -256,10 +261,12 @@ class Reconciler:
         """By ensemble, the UIDs of its pods that are still terminating after their deadline."""
         self._writer = ObjectWriter(kube, cache, self.trigger)
         self._pool_store = PoolStore(settings, cache, self._writer)
-        self._reporter = StatusReporter(kube, cache)
+        self.reporter = StatusReporter(kube, cache)
         self._parsed, self._profiling = EnsembleParser(), ProfilingManager()
         self._backoff, self._rejections = Backoff(), NodeRejections(settings.node_patience_seconds)
         self._observed: dict[str, RuntimeStats] = {}
+        self._scaling: Mapping[str, ScalingReport] = {}
+        self._snapshots: dict[str, EnsembleSnapshot] = {}
         self._preemptor = Preemptor(kube, cache)
         self._timers = (self._backoff, self._profiling.backoff, self._rejections, self._preemptor.backoff)
 
@@ -277,6 +284,25 @@ class Reconciler:
         if self._observed.get(uid) != observed:
             self._observed[uid] = observed
             self.trigger()
+
+    def update_scaling(self, reports: Mapping[str, ScalingReport]) -> None:
+        """Store the autoscaler's reports by ensemble UID, and trigger a cycle if they changed."""
+        if reports != self._scaling:
+            self._scaling = reports
+            self.trigger()
+
+    def get_observed_rate(self, uid: str) -> float | None:
+        """Return the rows per second that an ensemble served in the last minute, if known."""
+        return self._observed[uid].rate if uid in self._observed else None
+
+    def list_ensembles(self) -> list[tuple[EnsembleRecord, EnsembleSpec, Decision]]:
+        """Return the valid ensembles of the last cycle that should serve, with their effective specs and decisions."""
+        return [
+            (one.record, ensemble.spec, one.decision)
+            for one in self._snapshots.values()
+            if one.decision.spec_error is None and not (one.decision.suspended or one.decision.plan_only)
+            if not isinstance(ensemble := self._parsed.parse(one.record, one.decision.effective_spec), str)
+        ]
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -354,7 +380,10 @@ class Reconciler:
         self._beat()
         decisions = with_api_errors(result.ensembles, lambda pod_key: self._backoff.last_error(("profiling", *pod_key)))
         contested = next(filter(None, (election.contested for election in self._elections)), None)
-        snapshots = take_snapshots(self._cache, decisions, state, self._writer.is_edited, self._observed, contested)
+        snapshots = take_snapshots(
+            self._cache, decisions, state, self._writer.is_edited, self._observed, contested, self._scaling
+        )
+        self._snapshots |= {snapshot.record.uid: snapshot for snapshot in snapshots}
         budget = DeletionBudget(0 if self._is_first_cycle else self._settings.max_pod_changes)
         waiting = [snapshot for snapshot in snapshots if self._needs_reconcile(snapshot)]
         waiting.sort(key=lambda snapshot: self._reconciled_at.get(snapshot.record.uid, 0.0))
@@ -367,13 +396,13 @@ class Reconciler:
             self._metrics.errors.labels("unexpected").inc()
             self._backoff.record_failure("measuring", repr(error), time.monotonic())
             logger.exception("unexpected error while profiling")
-        if self._is_first_cycle or budget.exhausted:
+        if self._is_first_cycle or budget.exhausted or any(decision.is_sizing for decision in decisions.values()):
             self.trigger()
         self._is_first_cycle = False
         self._prune()
         await self._pool_store.store(result.overview.pool_shapes)
         self._metrics.show_devices(result.overview.devices)
-        self._metrics.show_ensembles(self._reporter.states.values())
+        self._metrics.show_ensembles(self.reporter.states.values())
         self._metrics.cycles.observe(time.monotonic() - started)
         self._metrics.last_cycle.set_to_current_time()
 
@@ -446,6 +475,8 @@ class Reconciler:
             rejections=self._rejections.update(owned, now),
             stuck_pods=frozenset().union(*self._stuck.values()),
             reached={uid: stats.reached for uid, stats in self._observed.items() if stats.reached},
+            scale_targets={uid: one.target for uid, one in self._scaling.items() if one.target is not None},
+            traffic={uid: one.rate for uid, one in self._scaling.items() if one.rate is not None},
             pool_shapes=self._pool_store.stored,
         )
 
@@ -517,7 +548,7 @@ class Reconciler:
             self._backoff.record_failure(uid, problem, time.monotonic())
             logger.warning("cannot apply changes: %s", problem, extra=_log_fields(record, snapshot.decision))
         try:
-            await self._reporter.report(
+            await self.reporter.report(
                 StatusInput(
                     record,
                     ensemble,
@@ -528,6 +559,7 @@ class Reconciler:
                     snapshot.observed,
                     snapshot.contested,
                     self._parsed.unknown_fields(uid),
+                    snapshot.scaling,
                 )
             )
         except KubeError as error:
@@ -614,17 +646,20 @@ class Reconciler:
         """Return the ensemble to apply: the desired one, or the last good one during a rollback."""
         ensemble = self._parsed.parse(record, decision.effective_spec)
         assert not isinstance(ensemble, str), "the scheduler has validated this spec"
+        if ensemble.spec.autoscaling is not None:
+            replicas = ensemble.spec.autoscaling.min_replicas if decision.replicas is None else decision.replicas
+            return ensemble.model_copy(update={"spec": ensemble.spec.model_copy(update={"replicas": replicas})})
         return ensemble
 
     def _prune(self) -> None:
         """Drop the state of deleted ensembles."""
         alive = {record.uid for record in self._cache.all(ENSEMBLES).values()}
         tables: tuple[dict[str, Any], ...] = self._done, self._reconciled_at, self._due, self._observed, self._stuck
-        for table in tables:
+        for table in (*tables, self._snapshots):
             for uid in table.keys() - alive:
                 del table[uid]
         self._parsed.retain(alive)
-        self._reporter.retain(alive)
+        self.reporter.retain(alive)
         self._writer.retain({(r, *key) for r in _OWNED_RESOURCES for key in self._cache.all(r)})
 
 

@@ -28,6 +28,7 @@ from ensemble_operator.planner.given import given_plan
 from ensemble_operator.planner.pairs import with_pairs
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import Problem
+from ensemble_operator.planner.scaling import Scale
 from ensemble_operator.profiles.table import parse_model_profiles
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError, ManifestError
@@ -65,6 +66,8 @@ def show_explanation(cluster: Cluster, name: str, output: OutputFormat) -> None:
     remedies = [*dict.fromkeys(REMEDIES[c["reason"]] for c in _unhealthy_conditions(body) if c["reason"] in REMEDIES)]
     replicas = [{"copy": c, **explanation_document(p)} for c, p in plans.items()]
     document = {"name": name, "reasons": reasons, "copies": replicas, "toDo": remedies}
+    if scaling := (body.get("status") or {}).get("autoscaling"):
+        document["autoscaling"] = scaling
     emit(output, document, lambda: _render(body, reasons, plans, remedies))
 
 
@@ -173,6 +176,10 @@ def _render(body: KubeObject, reasons: list[str], plans: Mapping[int, Plan], rem
 
     name = body["metadata"]["name"]
     parts: list[RenderableType] = [Text(reason) for reason in reasons]
+    if scaling := (body.get("status") or {}).get("autoscaling"):
+        scale = Scale(scaling["replicas"], scaling["devicesPerReplica"], scaling["idle"])
+        parts += ["", Text(f"Autoscaling: {scale}, for {scaling['capacity']:,.0f} rows/s", style="bold")]
+        parts += [Text(f"- {x['time']} {x['reason']} {x['message']}") for x in scaling.get("decisions", ())]
     for replica, plan in plans.items():
         title = f"Plan {plan.digest} of {name}" + (f", replica {replica}" if len(plans) > 1 else "")
         parts += [

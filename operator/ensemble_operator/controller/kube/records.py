@@ -18,6 +18,7 @@ from ensemble_operator.controller.kube.resources import (
     CHILDREN,
     CLAIMS,
     ENSEMBLES,
+    HPAS,
     LIMIT_RANGES,
     NODES,
     PODS,
@@ -424,6 +425,12 @@ def _parse_revision(body: Body) -> SpecRevisionRecord | None:
     return parse_spec_revision(body, _owner_uid(body["metadata"]))
 
 
+def _parse_hpa(body: Body) -> str | None:
+    """Return the name of the ensemble that a HorizontalPodAutoscaler scales, if any."""
+    target = body["spec"]["scaleTargetRef"]
+    return str(target["name"]) if target["kind"] == ENSEMBLES.kind else None
+
+
 _PARSERS: dict[Resource, Callable[[Body], object | None]] = {
     **dict.fromkeys(CHILDREN, _parse_child),
     ENSEMBLES: _parse_ensemble,
@@ -438,6 +445,7 @@ _PARSERS: dict[Resource, Callable[[Body], object | None]] = {
     PRIORITY_CLASSES: parse_priority_class,
     LIMIT_RANGES: parse_limit_range,
     QUOTAS: parse_quota,
+    HPAS: _parse_hpa,
 }
 
 

@@ -49,6 +49,7 @@ SECRETS = Resource("", "v1", "secrets", "Secret")
 REVISIONS = Resource("apps", "v1", "controllerrevisions", "ControllerRevision")
 LIMIT_RANGES = Resource("", "v1", "limitranges", "LimitRange")
 QUOTAS = Resource("", "v1", "resourcequotas", "ResourceQuota")
+HPAS = Resource("autoscaling", "v2", "horizontalpodautoscalers", "HorizontalPodAutoscaler")
 LEASES = Resource("coordination.k8s.io", "v1", "leases", "Lease")
 EVENTS = Resource("", "v1", "events", "Event")
 

@@ -267,7 +267,7 @@ class _Allocator:
     def _explain_waiting(self, request: DeviceRequest, index: int, error: EnsembleError) -> str:
         request = self._limit_to_quota(restrict_to_gpus(request, index))
         text = explain_shortfall(request, self._free, self._capacity, error)
-        text += _NO_CPU_FALLBACK if index in request.accelerated else ""
+        text += _NO_CPU_FALLBACK if index in request.accelerated and not request.is_autoscaled else ""
         return "; ".join([text, *sorted(set(request.spared.values()))])
 
     def _place(

@@ -309,6 +309,10 @@ class SchedulerCache:
             known = self._replica_indices[uid] = choose_replica_indices(replicas, known, pods)
         return known
 
+    def store_replica_indices(self, uid: str, indices: frozenset[int]) -> None:
+        """Store the replicas of an autoscaled ensemble, from which it continues if autoscaling is turned off."""
+        self._replica_indices[uid] = indices
+
     def get_granted(self, uid: str) -> tuple[str, dict[int, Replica]] | None:
         """Return the spec revision and the replicas of the last allocation."""
         return self._granted.get(uid)

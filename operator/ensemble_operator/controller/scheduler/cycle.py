@@ -59,6 +59,7 @@ from ensemble_operator.controller.scheduler.profiles import (
     profiles_for_scale_up,
 )
 from ensemble_operator.controller.scheduler.rejections import NO_SURGE, QUEUED
+from ensemble_operator.controller.scheduler.scaling import ReplicaScaler
 from ensemble_operator.controller.scheduler.shortfall import explain_no_devices
 from ensemble_operator.inventory.builder import LINUX
 from ensemble_operator.inventory.constraints import NodeConstraints, is_draining, restrict_to_nodes
@@ -93,11 +94,17 @@ class _SchedulingCycle:
     """The working state of one scheduling cycle."""
 
     def __init__(
-        self, cache: SchedulerCache, cluster: ClusterIndex, *, trust_spec_priority: bool, allow_custom_code: bool
+        self,
+        cache: SchedulerCache,
+        scaler: ReplicaScaler,
+        cluster: ClusterIndex,
+        *,
+        trust_spec_priority: bool,
+        allow_custom_code: bool,
     ) -> None:
         """Index the cluster state. `cache` holds the results of earlier cycles."""
         self._trust_spec_priority, self._allow_custom_code = trust_spec_priority, allow_custom_code
-        self._cache, self._cluster = cache, cluster
+        self._cache, self._scaler, self._cluster = cache, scaler, cluster
         self._names = {"/".join(key) for key, record in cluster.state.ensembles.items() if not record.deleting}
         self._decisions: dict[ObjectKey, Decision] = {}
         pods = {key: pod.own for key, pod in cluster.state.pods.items() if pod.own is not None}
@@ -137,6 +144,7 @@ class _SchedulingCycle:
         }
         self._rows = RowSizes(cluster, cache.parse_spec)
         self._offers = DeviceCatalog(self._inventory, self._capacity, self._held_devices)
+        scaler.begin_cycle(self._capacity, _list_autoscaled(cluster, cache))
         cache.retain({r.uid for r in cluster.state.ensembles.values()}, {pod.uid for pod in pods.values()})
 
     def run(self) -> Decisions:
@@ -157,6 +165,9 @@ class _SchedulingCycle:
         for key, (demand, request) in requests.items():
             grant = allocated.allocation.grants.get(request.key)
             self._finalize(demand, request, grant, frozen=key in allocated.frozen)
+            if demand.spec.autoscaling is not None and grant is not None and key not in allocated.frozen:
+                options = self._scaler.list_options(demand, grant.plans, request, allocated.allocation.left)
+                self._decisions[key] = replace(self._decisions[key], scaling=options)
             if (nomination := allocated.frozen.get(key)) is not None:
                 self._decisions[key] = replace(self._decisions[key], nomination=nomination)
         self._assign_profiling_devices(allocated.allocation.left)
@@ -233,11 +244,38 @@ class _SchedulingCycle:
             problem = self._cache.get_problem(demand, kinds, table)
         except EnsembleError as error:
             return replace(draft, frozen=True, waiting=str(error)), None
+        if spec.autoscaling is not None:
+            return self._prepare_autoscaled(draft, demand, problem, offer)
         if spec.devices.simulated:
             return self._plan_simulated(draft, demand, problem), None
         return draft, (demand, self._build_request(demand, problem))
 
-    def _build_request(self, demand: Demand, problem: Problem) -> DeviceRequest:
+    def _prepare_autoscaled(
+        self, draft: Decision, demand: Demand, problem: Problem, offer: AvailableDevices
+    ) -> tuple[Decision, tuple[Demand, DeviceRequest] | None]:
+        """Finish `_prepare` with the size and the number of replicas that the autoscaler chose."""
+        uid, target = demand.record.uid, self._cluster.state.scale_targets.get(demand.record.uid)
+
+        def build(one: Demand, max_devices: int | None) -> DeviceRequest:
+            return self._build_request(one, problem, max_devices)
+
+        if not self._scaler.size_replicas(demand, build, offer):
+            draft = replace(draft, is_sizing=True)
+            if (
+                not demand.replica_indices
+                or demand.replica_indices - demand.up_to_date
+                or demand.spec.devices.simulated
+            ):
+                return replace(draft, frozen=True, waiting="solving the replica sizes"), None
+        demand, request = self._scaler.apply_target(demand, build, self._pods_by_owner[uid], target)
+        self._cache.store_replica_indices(uid, demand.replica_indices)
+        draft = replace(draft, replicas=len(demand.replica_indices))
+        if not demand.spec.devices.simulated:
+            return draft, (demand, request)
+        draft = self._plan_simulated(draft, demand, problem)
+        return replace(draft, scaling=self._scaler.list_options(demand, draft.plans)), None
+
+    def _build_request(self, demand: Demand, problem: Problem, max_devices: int | None = None) -> DeviceRequest:
         """Build an ensemble's request, with its rank among tenants and the state of its pods."""
         uid, trusted = demand.record.uid, self._trust_spec_priority
         pods = self._pods_by_owner[uid]
@@ -245,7 +283,7 @@ class _SchedulingCycle:
         queued = QUEUED in self._cluster.rejections.get(uid, ())
         admitted = {pod.replica for pod in serving if not pod.gated}
         return replace(
-            build_request(demand, problem),
+            build_request(demand, problem, max_devices),
             tenant="" if trusted else demand.key[0],
             priority_class=PriorityClass() if trusted else self._get_priority_class(demand.spec),
             spared=self._cluster.preemption_failures.get(uid, {}),
@@ -336,7 +374,10 @@ class _SchedulingCycle:
         no_surge = NO_SURGE in rejected
         granted = self._cache.get_granted(record.uid)
         last = granted[1] if granted is not None and granted[0] == spec_revision and not (no_surge and pods) else None
-        replica_indices = self._cache.get_replica_indices(record.uid, spec.replicas, pods)
+        if spec.autoscaling is None:
+            replica_indices = self._cache.get_replica_indices(record.uid, spec.replicas, pods)
+        else:
+            replica_indices = self._scaler.get_indices(record.uid, pods)
         lost = () if measuring else replica_indices  # running pods are not replaced while profiling
         holding = find_held_devices(
             pods,
@@ -550,6 +591,12 @@ class _SchedulingCycle:
         )
 
 
+def _list_autoscaled(cluster: ClusterIndex, cache: SchedulerCache) -> set[str]:
+    """Return the UIDs of the ensembles whose scaling state is kept. An invalid edit does not discard it."""
+    specs = ((record.uid, cache.parse_spec(record)) for record in cluster.state.ensembles.values())
+    return {uid for uid, spec in specs if isinstance(spec, str) or (spec.autoscaling is not None and not spec.suspend)}
+
+
 def _compute_quota_left(cluster: ClusterIndex) -> dict[str, dict[str, int]]:
     """Return the remaining quota by namespace. A ResourceQuota's status may not count the newest pods yet."""
     quotas: dict[str, list[ResourceLimits]] = defaultdict(list)
@@ -620,9 +667,10 @@ class Scheduler:
         """
         self._policy = {"trust_spec_priority": trust_spec_priority, "allow_custom_code": allow_custom_code}
         self._cache = SchedulerCache(gpu_reserve_bytes, dra_drivers, platforms, cache_claim, gpu_images)
+        self._scaler = ReplicaScaler(self._cache.solve)
 
     def __call__(self, state: ClusterState, deadline: float) -> Decisions:
         """Run one cycle. Planning stops at `deadline`, on the monotonic clock."""
         self._cache.set_deadline(deadline)
         cluster = ClusterIndex(_distrust_foreign_pods(state))
-        return _SchedulingCycle(self._cache, cluster, **self._policy).run()
+        return _SchedulingCycle(self._cache, self._scaler, cluster, **self._policy).run()

@@ -159,12 +159,13 @@ def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()
     )
 
 
-def build_request(demand: Demand, problem: Problem) -> DeviceRequest:
-    """Build the device request for a demand."""
+def build_request(demand: Demand, problem: Problem, max_devices: int | None = None) -> DeviceRequest:
+    """Build the device request for a demand. `max_devices` overrides the spec's limit per replica."""
     spec = demand.spec
     gpus_only = DeviceKind.CPU not in demand.constraints.kinds
     # The CPU device of a partitioned member counts as a device of the replica.
-    max_devices = spec.devices.max or len(spec.members) + sum(bool(member.pairs) for member in problem.members)
+    default = len(spec.members) + sum(bool(member.pairs) for member in problem.members)
+    max_devices = max_devices or spec.devices.max or default
     return DeviceRequest(
         key="/".join(demand.key),
         problem=problem,

@@ -93,6 +93,11 @@ class DeviceRequest:
     """Replicas that consolidation may move."""
     host_memory: Callable[[ReplicaPlacement], Mapping[str, int]] = field(default=lambda _: {}, compare=False)
     """Returns the bytes that a placement's GPU pods request, by node."""
+    is_autoscaled: bool = False
+    min_devices: int = 1
+    """Minimum devices of a new replica. Autoscaled replicas get equal traffic, so a smaller one would be overloaded."""
+    on_cpu: bool = False
+    """Whether new replicas run on CPU only and ignore the latency target, because the ensemble is idle."""
     plan_only: bool = False
     """Whether it is planned on the remaining devices without allocating them (mode PlanOnly)."""
     pod_millis: int = 0

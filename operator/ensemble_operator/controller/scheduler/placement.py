@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from ensemble_operator.api.objective import Goal
+from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.controller.scheduler.ledger import (
     DeviceClass,
     DeviceRequest,
@@ -79,6 +79,8 @@ def plan_on_devices(
     existing = tuple(sorted(devices, key=lambda d: (d.node, d.name)))
     if not existing:
         raise OutOfMemoryError("no device is free")
+    if len(existing) < request.min_devices and not fixed:
+        raise OutOfMemoryError(f"a replica needs {request.min_devices} devices, but only {len(existing)} are free")
     plan = solve(dataclasses.replace(request.problem, devices=existing, running=running, fixed=fixed))
     return ReplicaPlacement(plan, tuple(sorted(plan.devices, key=lambda d: (d.node, d.name))))
 
@@ -101,7 +103,13 @@ def plan_as_running(request: DeviceRequest, held: Replica, solve: Solve) -> Repl
 
 
 def restrict_to_gpus(request: DeviceRequest, index: int) -> DeviceRequest:
-    """Return the request without CPU profiles for the replica's members that must stay on GPUs."""
+    """Return the request without CPU profiles for the replica's members that must stay on GPUs.
+
+    For an idle ensemble, it has only CPU profiles instead.
+    """
+    if request.on_cpu:
+        request = _with_members(request, tuple(map(_with_cpu_profiles, request.members)))
+        return dataclasses.replace(request, problem=dataclasses.replace(request.problem, objective=Objective()))
     names = request.accelerated.get(index)
     if not names:
         return request
@@ -112,6 +120,11 @@ def _with_members(request: DeviceRequest, members: tuple[PlanMember, ...]) -> De
     alike = ([member for member in members if member.name in fold.members] for fold in request.problem.folds)
     folds = tuple(filter(None, map(as_one, alike)))
     return dataclasses.replace(request, problem=dataclasses.replace(request.problem, members=members, folds=folds))
+
+
+def _with_cpu_profiles(member: PlanMember) -> PlanMember:
+    profiles = {type_: profile for type_, profile in member.profiles.items() if type_.startswith(_CPU_TYPE_PREFIX)}
+    return dataclasses.replace(member, profiles=profiles, pairs={})
 
 
 def _without_cpu_profiles(member: PlanMember) -> PlanMember:

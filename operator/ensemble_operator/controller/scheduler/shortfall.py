@@ -47,7 +47,7 @@ def explain_shortfall(request: DeviceRequest, free: Ledger, capacity: Ledger, er
         permitted = _format_devices(request.max_devices)
         limit = f"spec.devices.max permits {permitted}; the members need {count} of {_format_gib(size)}"
         return f"{limit}: raise it, or permit smaller batch sizes"
-    left = _usable_offers(request, free)
+    count, left = max(count, request.min_devices), _usable_offers(request, free)
     enough, _, best = max((_describe_offer(kinds, size) for kinds in left), default=(0, 0, "no free device"))
     held = _count_offered(usable) - _count_offered(left)
     others = f"; {_format_devices(held)} that it may use {'is' if held == 1 else 'are'} taken" if held > 0 else ""

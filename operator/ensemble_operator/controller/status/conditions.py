@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, TypeVar
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.api.status import ConditionType
+from ensemble_operator.api.remedies import unadvised
+from ensemble_operator.api.status import MAX_SCALING_DECISIONS, ConditionType
 from ensemble_operator.controller.decision import Decision, MissingProfile
 from ensemble_operator.controller.kube.records import (
     GATED,
@@ -25,6 +26,7 @@ from ensemble_operator.manifests.gateway_capacity import describe_gateway_bottle
 from ensemble_operator.manifests.objects import Owner, hash_json
 from ensemble_operator.manifests.services import make_endpoint_url
 from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner.scaling import Scale
 
 ConditionStatus = Literal["True", "False", "Unknown"]
 
@@ -148,6 +150,20 @@ class RuntimeStats:
 
 
 @dataclass(frozen=True, slots=True)
+class ScalingReport:
+    """The autoscaler's results for an ensemble. They change only when the scheduler or the status must follow."""
+
+    target: Scale | None = None
+    rate: float | None = None
+    """See `ClusterState.traffic`."""
+    reason: str = ""
+    """The reason of the ScalingActive condition. Empty until the autoscaler has evaluated the ensemble."""
+    message: str = ""
+    decisions: tuple[tuple[str, str, str], ...] = ()
+    """Time, reason and message of the latest decisions."""
+
+
+@dataclass(frozen=True, slots=True)
 class StatusInput:
     """The inputs of an ensemble's status."""
 
@@ -164,6 +180,7 @@ class StatusInput:
     """Names a second operator that would manage the ensemble."""
     unknown_fields: tuple[str, ...] = ()
     """Paths of the spec's fields that this version of the operator ignores."""
+    scaling: ScalingReport = ScalingReport()
 
 
 def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> dict[str, Any]:
@@ -180,6 +197,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         conditions.append(Condition(ConditionType.CONTESTED, "True", "AnotherOperator", view.contested))
     if view.observed.drifted:
         conditions.append(Condition(ConditionType.DRIFTED, "True", "AgreementLost", _DRIFT_MESSAGE))
+    conditions += _scaling_condition(view, before)
     ensemble, decision = view.ensemble, view.decision
     plans = decision.plans
     written = {
@@ -193,6 +211,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         ),
         "replicas": len({pod.labels.get(labels.COPY) for pod in view.existing.pods.values() if not pod.deleting}),
         "readyReplicas": view.changes.steps.ready_replicas,
+        "autoscaling": _scaling_status(view, before.get("autoscaling")),
         "selector": labels.format_selector(labels.select_heads(view.record.name)),
         "reason": _summary_reason(conditions),
         "plan": _plan_hash(plans),
@@ -216,6 +235,37 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         kept = ("plan", "rate", "bottleneck", "devices", "nodes", "matrix", "members", "preemptedBy")
         written |= {name: before.get(name) for name in kept}
     return {name: value for name, value in written.items() if value is not None and value != []}
+
+
+def _is_autoscaled(view: StatusInput) -> bool:
+    """Return whether autoscaling is on, or may be while the spec is invalid."""
+    spec = view.ensemble.spec if view.ensemble else None
+    return spec is None or (spec.autoscaling is not None and not spec.suspend)
+
+
+def _scaling_condition(view: StatusInput, before: Mapping[str, Any]) -> list[Condition]:
+    """Return the ScalingActive condition. After a restart, the stored one stays until the autoscaler has run."""
+    kind, reason, message = ConditionType.SCALING_ACTIVE, view.scaling.reason, view.scaling.message
+    for stored in () if reason else before.get("conditions") or ():
+        if stored["type"] == kind:
+            reason, message = stored["reason"], unadvised(stored["reason"], stored["message"])
+    status: ConditionStatus = "True" if reason == "Active" else "False"
+    return [Condition(kind, status, reason, message)] if reason and _is_autoscaled(view) else []
+
+
+def _scaling_status(view: StatusInput, before: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
+    if (options := view.decision.scaling) is None:
+        return before if _is_autoscaled(view) else None
+    decisions = list((before or {}).get("decisions", ()))
+    latest = [dict(zip(("time", "reason", "message"), one, strict=True)) for one in view.scaling.decisions]
+    decisions = [*(one for one in decisions if one not in latest), *latest][-MAX_SCALING_DECISIONS:]
+    return {
+        "replicas": options.scale.replicas,
+        "devicesPerReplica": options.scale.devices,
+        "idle": options.scale.idle,
+        "capacity": _round_significant(options.get_capacity(options.scale)),
+        **({"decisions": decisions} if decisions else {}),
+    }
 
 
 def condition_statuses(written: Mapping[str, Any]) -> dict[str, str]:
@@ -281,7 +331,7 @@ def _planned_condition(view: StatusInput) -> Condition:
     if decision.preempted_by is not None and decision.waiting is None:
         return Condition(kind, "False", "Preempted", f"preempted by {decision.preempted_by}")
     if decision.waiting is not None:
-        if decision.frozen and (decision.missing or decision.revision is None):
+        if decision.frozen and (decision.missing or decision.revision is None or decision.is_sizing):
             return Condition(kind, "Unknown", "Waiting", decision.waiting)
         if decision.frozen and decision.revision is not None:
             return Condition(kind, "False", "UpgradeBlocked", decision.waiting)

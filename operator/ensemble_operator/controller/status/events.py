@@ -31,6 +31,7 @@ _HEALTHY_STATUS: Mapping[ConditionType, str] = {
     ConditionType.DEGRADED: "False",
     ConditionType.SUSPENDED: "False",
     ConditionType.DRIFTED: "False",
+    ConditionType.SCALING_ACTIVE: "True",
 }
 """The conditions that produce Events, with their healthy status.
 
@@ -54,6 +55,11 @@ class Event:
     type: Literal["Normal", "Warning"]
     reason: str
     message: str
+
+
+def format_now() -> str:
+    """Return the current time as a Kubernetes timestamp."""
+    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _build_event_object(ensemble: EnsembleRecord, event: Event, now: str, first: str, count: int) -> dict[str, Any]:
@@ -92,14 +98,16 @@ class EventDeduplicator:
         self._quiet, self._capacity = quiet_seconds, capacity
         self._history: dict[tuple[str, Event], tuple[float, str, int]] = {}
 
-    def admit(self, ensemble: EnsembleRecord, event: Event, seconds: float, now: str) -> dict[str, Any] | None:
-        """Return the Event object to write, or None if it was written recently.
+    def admit(
+        self, ensemble: EnsembleRecord, event: Event, seconds: float, now: str, *, always: bool = False
+    ) -> dict[str, Any] | None:
+        """Return the Event object to write, or None if it was written recently and `always` is not set.
 
         `seconds` is the time on a monotonic clock, and `now` the same time as a Kubernetes timestamp.
         """
         key = (ensemble.uid, event)
         last, first, count = self._history.pop(key, (None, now, 0))
-        if last is not None and seconds - last < self._quiet:
+        if last is not None and seconds - last < self._quiet and not always:
             self._history[key] = (last, first, count)
             return None
         self._history[key] = (seconds, first, count + 1)
@@ -171,8 +179,7 @@ class StatusReporter:
         seen = self._cache.get(ENSEMBLES, record.namespace, record.name)
         written = seen.record.status if seen is not None and isinstance(seen.record, EnsembleRecord) else record.status
         before: dict[str, Any] = json.loads(written)
-        now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        after = compute_status(view, before, now)
+        after = compute_status(view, before, format_now())
         text = after["conditions"]
         after["conditions"] = [c | {"message": advised(c["reason"], c["message"])} for c in text]
         is_idle = view.decision.suspended or view.decision.plan_only
@@ -192,16 +199,17 @@ class StatusReporter:
             result = await self._kube.apply_status(body)
         except KubeError as error:
             if not error.is_transient:  # the user would not see the error otherwise
-                await self._emit(record, Event("Warning", "StatusRefused", str(error)), now)
+                await self.emit(record, Event("Warning", "StatusRefused", str(error)))
             raise
         if result is None:
             return
         self._cache.observe(ENSEMBLES, result)
         for event in events_for_transitions(before, after):
-            await self._emit(record, event, now)
+            await self.emit(record, event)
 
-    async def _emit(self, record: EnsembleRecord, event: Event, now: str) -> None:
-        body = self._deduplicator.admit(record, event, time.monotonic(), now)
+    async def emit(self, record: EnsembleRecord, event: Event, *, always: bool = False) -> None:
+        """Write an Event. A recent one is repeated only with `always`."""
+        body = self._deduplicator.admit(record, event, time.monotonic(), format_now(), always=always)
         if body is not None:
             with contextlib.suppress(KubeError):  # Events are best-effort
                 await self._kube.apply(body)

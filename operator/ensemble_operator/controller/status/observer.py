@@ -135,7 +135,7 @@ class PodObserver:
         pods = {
             (namespace, name): record.own
             for (namespace, name), record in self._cache.all(PODS).items()
-            if record.own is not None and _is_serving(record.own) and self._is_managed(namespace)
+            if record.own is not None and is_serving(record.own) and self._is_managed(namespace)
         }
         now = time.monotonic()
         self._backoff.advance(now)
@@ -161,8 +161,7 @@ class PodObserver:
         self._published = set(by_owner)
 
     async def _poll(self, session: aiohttp.ClientSession, name: str, pod: ManagedPod) -> None:
-        host = f"[{pod.address}]" if ":" in pod.address else pod.address
-        root = f"http://{host}:{pod.labels.get(labels.METRICS_PORT, self._port)}/v2"
+        root = make_pod_url(pod, self._port)
         before = self._samples.get(pod.uid)
         try:
             if before is None:
@@ -211,7 +210,14 @@ def _read_engines(cell: dict[str, Any]) -> dict[str, list[str]]:
     return {key: [str(name)[:_MAX_NAME_LENGTH] for name in x[:MAX_ENGINES]] for key, x in fields.items() if x}
 
 
-def _is_serving(pod: ManagedPod) -> bool:
+def make_pod_url(pod: ManagedPod, port: int) -> str:
+    """Return the root URL of a pod's statistics. They are on `port`, unless the pod has a metrics port."""
+    host = f"[{pod.address}]" if ":" in pod.address else pod.address
+    return f"http://{host}:{pod.labels.get(labels.METRICS_PORT, port)}/v2"
+
+
+def is_serving(pod: ManagedPod) -> bool:
+    """Return whether a pod is ready for requests."""
     return pod.ready and not pod.deleting and bool(pod.address) and pod.labels.get(COMPONENT) == labels.SERVING
 
 

@@ -1,0 +1,340 @@
+"""Polls the load of pods every few seconds, and applies the autoscaling policy to it.
+
+Its state is only in memory. After a restart the scheduler recovers the scale from the pods, and no capacity is released
+until a full stabilization window has been observed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import math
+import resource
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from statistics import median
+from typing import NamedTuple
+
+import aiohttp
+
+from ensemble_operator.api.autoscaling import Autoscaling
+from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.status import MAX_SCALING_DECISIONS
+from ensemble_operator.controller.backoff import Backoff
+from ensemble_operator.controller.decision import Decision, ObjectKey
+from ensemble_operator.controller.kube.cache import ObjectCache
+from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
+from ensemble_operator.controller.kube.resources import HPAS, PODS
+from ensemble_operator.controller.reconciler import Reconciler
+from ensemble_operator.controller.status.conditions import ScalingReport
+from ensemble_operator.controller.status.events import Event, format_now
+from ensemble_operator.controller.status.observer import is_serving, make_pod_url
+from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.runtime_config import PORT
+from ensemble_operator.planner.scaling import (
+    POLL_SECONDS,
+    LoadHistory,
+    LoadSample,
+    Scale,
+    ScalingOptions,
+    choose_scale,
+    estimate_gpus,
+    limit_replicas,
+    observe,
+)
+from ensemble_runtime.config import DeviceKind
+
+_TIMEOUT_SECONDS = 2.0
+_MAX_CONCURRENT = 128
+_MAX_BACKOFF_SECONDS = 60.0
+_MAX_RESPONSE_BYTES = 4096
+_MAX_COUNTER = 2.0**63
+_MIN_STARTUP_SECONDS, _MAX_STARTUP_SECONDS = 10.0, 600.0
+_FAILURES_TO_REPORT = 3
+_RATE_STEP = 1.1
+"""Factor by which the rate of an ensemble on a shared GPU must change before it is scheduled again."""
+_USAGE_SECONDS = 6 * 3600.0
+"""Period over which an ensemble of fixed size must stay far below its capacity to be reported."""
+_LOW_UTILIZATION = 0.25
+_SHARING_SETTINGS = Autoscaling(max_devices=1)
+_NO_OPTIONS = ScalingOptions(Scale(0, 1), {})
+logger = logging.getLogger(__name__)
+
+
+class PodCounters(NamedTuple):
+    """The response of a pod's load endpoint, and the time of the poll."""
+
+    time: float
+    requests: float
+    rows: float
+    seconds: float
+    dropped: float
+    pending: float
+
+
+def compute_sample(pods: Sequence[tuple[PodCounters, PodCounters]], spec: EnsembleSpec, now: float) -> LoadSample:
+    """Return an ensemble's load from the previous and the latest counters of each replica."""
+    target = (spec.objective.p99_ms or math.inf) / 1000
+    rate = backlog = requests = seconds = 0.0
+    for before, after in pods:
+        served, spent, elapsed = (
+            after.requests - before.requests,
+            after.seconds - before.seconds,
+            after.time - before.time,
+        )
+        rows = (after.rows - before.rows) / served if served else spec.objective.request_rows
+        # Without a queue, requests were dropped for another reason, such as a client's concurrency limit.
+        is_queueing = spent > served * target or (not served and after.pending > 0)
+        arrived = served + (after.dropped - before.dropped + after.pending - before.pending if is_queueing else 0)
+        rate += rows * max(served, arrived) / elapsed
+        backlog += rows * max(0.0, after.pending - served / elapsed * target) if is_queueing and served else 0.0
+        requests, seconds = requests + served, seconds + spent
+    return LoadSample(now, rate, backlog, is_slow=seconds > requests * target)
+
+
+def measure_startup(pods: Sequence[ManagedPod]) -> float | None:
+    """Return the median seconds from a pod's creation to its readiness, with any wait for a node."""
+    seconds = [
+        (datetime.fromisoformat(pod.ready_since) - datetime.fromisoformat(pod.created)).total_seconds()
+        for pod in pods
+        if pod.ready_since
+    ]
+    return min(max(median(seconds), _MIN_STARTUP_SECONDS), _MAX_STARTUP_SECONDS) if seconds else None
+
+
+def describe_decision(options: ScalingOptions, scale: Scale, cause: str) -> Event:
+    """Return the Event for a change from the current scale."""
+    before = options.scale
+    if scale.idle != before.idle:
+        reason = "MovedToCpu" if scale.idle else "MovedToGpu"
+    elif scale.devices != before.devices:
+        reason = "Resized"
+    else:
+        reason = "ScaledUp" if scale.replicas > before.replicas else "ScaledDown"
+    return Event("Normal", reason, f"from {before} to {scale}, for {options.get_capacity(scale):,.0f} rows/s: {cause}")
+
+
+def _describe_load(history: LoadHistory, startup: float) -> str:
+    slow = f"; replicas were slow and count at {history.efficiency:.0%}" if history.efficiency < 1 / _RATE_STEP else ""
+    return (
+        f"{history.rate or 0:,.1f} rows/s arrive, and the demand is {history.demand:,.1f} with the recent peak, "
+        f"queues, and bursts during a start-up of {startup:.0f} s{slow}"
+    )
+
+
+@dataclass
+class _EnsembleState:
+    """The autoscaler's state for one ensemble."""
+
+    history: LoadHistory
+    report: ScalingReport = field(default_factory=ScalingReport)
+    startup: float = _MIN_STARTUP_SECONDS
+    failures: int = 0
+    """Consecutive rounds in which a ready pod did not respond."""
+    hpa_since: float | None = None
+
+
+class Autoscaler:
+    """Sets the scale of ensembles with `autoscaling`, and reports those of fixed size that are mostly unused."""
+
+    def __init__(
+        self, cache: ObjectCache, reconciler: Reconciler, port: int = PORT, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        """Poll the pods in `cache` on `port`, and pass the results to the reconciler."""
+        self._cache, self._reconciler, self._port, self._clock = cache, reconciler, port, clock
+        self._backoff = Backoff(POLL_SECONDS / 2, _MAX_BACKOFF_SECONDS)
+        self._counters: dict[str, PodCounters] = {}
+        self._states: dict[str, _EnsembleState] = {}
+        self._usage: dict[str, tuple[float, float]] = {}
+        """By ensemble of fixed size, since when it is far below its capacity, and its peak rate since then."""
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        with suppress(ValueError, OSError):  # each polled pod keeps a connection
+            resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+        async with aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0),
+            timeout=aiohttp.ClientTimeout(total=_TIMEOUT_SECONDS),
+            cookie_jar=aiohttp.DummyCookieJar(),
+        ) as session:
+            while True:
+                await asyncio.gather(self.step(session), asyncio.sleep(POLL_SECONDS))
+
+    async def step(self, session: aiohttp.ClientSession) -> None:
+        """Poll each pod once, and update every ensemble."""
+        heads: dict[tuple[str, str | None], list[ManagedPod]] = defaultdict(list)
+        for (namespace, _), found in self._cache.all(PODS).items():
+            if (pod := found.own) is not None and is_serving(pod) and pod.labels.get(labels.ROLE) == labels.HEAD:
+                heads[namespace, pod.owner].append(pod)
+        polled = [r for r, spec, _ in self._reconciler.list_ensembles() if _is_polled(spec)]
+        pods = [pod for record in polled for pod in heads[record.namespace, record.uid]]
+        before, free = self._counters, asyncio.Semaphore(_MAX_CONCURRENT)
+        self._backoff.advance(self._clock())
+        results = await asyncio.gather(*(self._poll(session, pod, free) for pod in pods))
+        latest = {pod.uid: counters for pod, counters in zip(pods, results, strict=True) if counters is not None}
+        self._counters = {pod.uid: before[pod.uid] for pod in pods if pod.uid in before} | latest
+        hpas = {(namespace, target): name for (namespace, name), target in self._cache.all(HPAS).items()}
+        events, ensembles = [], self._reconciler.list_ensembles()  # decisions may have changed during the polls
+        for record, spec, decision in ensembles:
+            try:
+                if _is_polled(spec):
+                    event = self._update(
+                        record, spec, decision, heads[record.namespace, record.uid], before, latest, hpas
+                    )
+                else:
+                    event = self._check_usage(record, decision)
+            except Exception:  # an error in one ensemble must not affect the others
+                logger.exception("cannot autoscale", extra={"ensemble": f"{record.namespace}/{record.name}"})
+            else:
+                events += [(record, event)] if event is not None else []
+        is_polled = {record.uid: _is_polled(spec) for record, spec, _ in ensembles}
+        self._states = {uid: state for uid, state in self._states.items() if is_polled.get(uid)}
+        self._usage = {uid: usage for uid, usage in self._usage.items() if is_polled.get(uid) is False}
+        self._reconciler.update_scaling({uid: state.report for uid, state in self._states.items()})
+        for record, event in events:
+            logger.info("%s: %s", event.reason, event.message, extra={"ensemble": f"{record.namespace}/{record.name}"})
+            await self._reconciler.reporter.emit(record, event, always=True)
+
+    async def _poll(
+        self, session: aiohttp.ClientSession, pod: ManagedPod, free: asyncio.Semaphore
+    ) -> PodCounters | None:
+        if self._backoff.is_waiting(pod.uid, self._clock()):
+            return None
+        try:
+            async with (
+                free,
+                session.get(f"{make_pod_url(pod, self._port)}/ensemble/load", allow_redirects=False) as reply,
+            ):
+                reply.raise_for_status()
+                document = json.loads(await reply.content.read(_MAX_RESPONSE_BYTES))
+            values = [float(document[name]) for name in PodCounters._fields[1:]]
+            if not all(0 <= value < _MAX_COUNTER for value in values):
+                raise ValueError(f"invalid counters: {values}")
+        except (
+            aiohttp.ClientError,
+            TimeoutError,
+            ValueError,
+            LookupError,
+            TypeError,
+            OverflowError,
+            RecursionError,
+        ) as error:
+            self._backoff.record_failure(pod.uid, repr(error), self._clock())
+            logger.debug("load request to %s failed: %r", pod.address, error)
+            return None
+        self._backoff.reset(pod.uid)
+        return PodCounters(self._clock(), *values)
+
+    def _update(
+        self,
+        record: EnsembleRecord,
+        spec: EnsembleSpec,
+        decision: Decision,
+        pods: Sequence[ManagedPod],
+        before: Mapping[str, PodCounters],
+        latest: Mapping[str, PodCounters],
+        hpas: Mapping[ObjectKey, str],
+    ) -> Event | None:
+        """Add the polled counters to an ensemble's history, and update its report."""
+        now, settings, options = self._clock(), spec.autoscaling or _SHARING_SETTINGS, decision.scaling
+        if record.uid not in self._states:
+            self._states[record.uid] = _EnsembleState(LoadHistory.start(now, settings))
+        state = self._states[record.uid]
+        state.startup = measure_startup(pods) or state.startup
+        pairs = [(before[pod.uid], latest[pod.uid]) for pod in pods if pod.uid in before and pod.uid in latest]
+        pairs = [
+            (old, new) for old, new in pairs if all(a <= b for a, b in zip(old[:-1], new, strict=False))
+        ]  # no restart
+        missing = sum(pod.uid not in latest for pod in pods)
+        state.failures = state.failures + 1 if missing else 0
+        if pairs:
+            sample = compute_sample(pairs, spec, now)
+            state.history = observe(state.history, sample, options or _NO_OPTIONS, settings, state.startup)
+        if missing or not pairs:
+            state.history = state.history.hold(now, settings)
+        known, demand = state.report.rate, state.history.demand
+        if (
+            spec.devices.sharing
+            and pairs
+            and (known is None or not known / _RATE_STEP <= demand <= known * _RATE_STEP + 0.1)
+        ):
+            state.report = replace(state.report, rate=demand if known is None or not missing else max(known, demand))
+        if spec.autoscaling is None:
+            state.report = ScalingReport(rate=state.report.rate)
+            return None
+        if options is None:
+            if decision.replicas is not None and not (decision.is_sizing or decision.frozen):
+                message = "no replica on the available devices meets spec.objective.p99Ms, so the scale stays as it is"
+                state.report = replace(state.report, reason="TargetUnreachable", message=message)
+            return None
+        hpa = hpas.get((record.namespace, record.name))
+        scale, cause, reason, message = self._decide(state, spec, options, hpa, has_sample=bool(pairs))
+        is_new = scale not in (options.scale, state.report.target)
+        event = describe_decision(options, scale, cause) if is_new else None
+        decisions = state.report.decisions
+        if event is not None:
+            decisions = (*decisions, (format_now(), event.reason, event.message))[-MAX_SCALING_DECISIONS:]
+        target = scale if is_new or state.report.target is not None else None
+        state.report = ScalingReport(target, state.report.rate, reason, message, decisions)
+        return event
+
+    def _decide(
+        self, state: _EnsembleState, spec: EnsembleSpec, options: ScalingOptions, hpa: str | None, *, has_sample: bool
+    ) -> tuple[Scale, str, str, str]:
+        """Return the desired scale and its cause, and the reason and the message of the ScalingActive condition."""
+        now, settings, current = self._clock(), spec.autoscaling, options.scale
+        assert settings is not None
+        state.hpa_since = None if hpa is None else now if state.hpa_since is None else state.hpa_since
+        if state.hpa_since is not None:
+            # `replicas` has been ignored so far, so give the HPA time to set it.
+            is_held = now < state.hpa_since + settings.scale_down_seconds
+            replicas = max(spec.replicas, current.replicas if is_held else 0)
+            message = f"HorizontalPodAutoscaler {hpa} also scales this ensemble, so spec.replicas applies"
+            return (
+                Scale(replicas, min(options.goodput) if current.idle else current.devices),
+                message,
+                "HpaConflict",
+                message,
+            )
+        if has_sample:
+            scale, cause = choose_scale(state.history, options, settings), _describe_load(state.history, state.startup)
+        else:
+            scale, cause = limit_replicas(current, settings), "the limits in spec.autoscaling apply"
+        if state.failures >= _FAILURES_TO_REPORT:
+            return scale, cause, "NoLoadData", "a ready pod does not report its load, so no capacity is released"
+        if has_sample and not scale.idle and state.history.demand > options.get_capacity(scale):
+            message = f"the demand exceeds the {options.get_capacity(scale):,.0f} rows/s of {scale}"
+            return scale, cause, "ScalingLimited", message
+        if settings.idle is not None and not options.idle_devices:
+            return scale, cause, "Active", "`idle` has no effect: the ensemble does not have both GPU and CPU plans"
+        return scale, cause, "Active", ""
+
+    def _check_usage(self, record: EnsembleRecord, decision: Decision) -> Event | None:
+        """Return an Event if an ensemble of fixed size has stayed far below its capacity, and could free GPUs."""
+        rate, plans, now = self._reconciler.get_observed_rate(record.uid), list(decision.plans.values()), self._clock()
+        since, peak = self._usage.pop(record.uid, (now, 0.0))
+        capacity = sum(plan.goodput or plan.rate for plan in plans)
+        if rate is None or not rate < _LOW_UTILIZATION * capacity:
+            return None
+        peak = max(peak, rate)
+        if now - since < _USAGE_SECONDS:
+            self._usage[record.uid] = since, peak
+            return None
+        gpus = sum(device.kind is DeviceKind.GPU for plan in plans for device in plan.devices)
+        if (needed := estimate_gpus(plans[0], peak)) >= gpus:
+            return None
+        message = (
+            f"at most {peak:,.0f} of {capacity:,.0f} rows/s were used in the last {_USAGE_SECONDS / 3600:.0f} hours; "
+            f"about {gpus - needed} of {gpus} GPUs could be freed, depending on the latency target. Set "
+            "spec.objective.p99Ms and spec.autoscaling"
+        )
+        return Event("Normal", "Overprovisioned", message)
+
+
+def _is_polled(spec: EnsembleSpec) -> bool:
+    return spec.autoscaling is not None or spec.devices.sharing is not None

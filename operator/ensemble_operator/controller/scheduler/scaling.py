@@ -1,0 +1,277 @@
+"""Sizes the replicas of autoscaled ensembles, and turns the autoscaler's target into replica indices.
+
+A replica never changes its size. Replicas of another size are kept beside the desired ones until those can take over,
+so resizing and moving between GPUs and CPU interrupt no request.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Container, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from itertools import count, islice
+
+from ensemble_operator.api.autoscaling import Autoscaling
+from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.objective import Objective
+from ensemble_operator.controller.scheduler.demand import AdoptedPod, Demand
+from ensemble_operator.controller.scheduler.ledger import DeviceRequest, Ledger
+from ensemble_operator.controller.scheduler.placement import Solve, place_replica, restrict_to_gpus
+from ensemble_operator.controller.scheduler.profiles import AvailableDevices
+from ensemble_operator.inventory.cpu import MILLIS
+from ensemble_operator.manifests.gateway_capacity import compute_gateway_rate
+from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner.scaling import Scale, ScalingOptions, limit_replicas, list_replica_sizes
+from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.errors import EnsembleError
+
+_SIZING_SECONDS = 2.0
+"""Time per cycle after which no further replica size is solved. Each takes up to several seconds of simulation."""
+_MIN_GOODPUT_RATIO = 0.1
+
+Shape = tuple[int, bool]
+"""Devices of a replica, and whether it is an idle ensemble's CPU replica."""
+BuildRequest = Callable[[Demand, int | None], DeviceRequest]
+"""Builds the request for a demand, with a limit of devices per replica other than the spec's."""
+
+
+@dataclass
+class _Sizes:
+    """The replica sizes that meet an ensemble's latency target."""
+
+    goodput: dict[int, float] = field(default_factory=dict)
+    gpu_members: frozenset[str] = frozenset()
+    """The members that these sizes run on GPUs."""
+    idle_devices: int = 0
+    idle_rate: float = 0.0
+
+    def get_rate(self, shape: Shape) -> float | None:
+        """Return the capacity of one replica, or None if no replica may have this shape."""
+        devices, idle = shape
+        return (self.idle_rate if devices == self.idle_devices else None) if idle else self.goodput.get(devices)
+
+
+@dataclass
+class _EnsembleState:
+    """The scaling state of one ensemble."""
+
+    inputs: object = None
+    sizes: _Sizes = field(default_factory=_Sizes)
+    steps: Iterator[None] | None = None
+    """The remaining work for `sizes`."""
+    shapes: dict[int, Shape] | None = None
+    """The desired and the retiring replicas. None until they are recovered from the pods."""
+    scale: Scale | None = None
+    is_settled: bool = False
+
+
+class ReplicaScaler:
+    """Keeps the replica sizes and the replicas of each autoscaled ensemble between cycles."""
+
+    def __init__(self, solve: Solve) -> None:
+        """Create a scaler that plans with `solve`."""
+        self._solve = solve
+        self._states: dict[str, _EnsembleState] = {}
+        self._capacity: Ledger
+        self._seconds_left = 0.0
+        self._spare: dict[object, int] = {}
+
+    def begin_cycle(self, capacity: Ledger, uids: Container[str]) -> None:
+        """Start a cycle on a ledger with nothing allocated, and drop the state of all but the ensembles `uids`."""
+        self._capacity, self._seconds_left, self._spare = capacity, _SIZING_SECONDS, {}
+        self._states = {uid: state for uid, state in self._states.items() if uid in uids}
+
+    def get_indices(self, uid: str, pods: Collection[AdoptedPod]) -> frozenset[int]:
+        """Return the replicas of the last cycle, or else those that have pods."""
+        shapes = self._states.setdefault(uid, _EnsembleState()).shapes
+        return frozenset(shapes if shapes is not None else (pod.replica for pod in pods if pod.serving))
+
+    def size_replicas(self, demand: Demand, build: BuildRequest, offer: AvailableDevices) -> bool:
+        """Continue to solve the ensemble's replica sizes, and return whether they are complete."""
+        state, spec, request = self._states[demand.record.uid], demand.spec, build(demand, None)
+        assert spec.autoscaling is not None
+        limit = min(request.max_devices, spec.autoscaling.max_devices // spec.autoscaling.min_replicas)
+        types = frozenset(device.type for device in (*offer.kinds, *offer.ahead))
+        supply = min(offer.supply.devices, spec.autoscaling.max_devices)
+        inputs = demand.spec_revision, request.members, types, limit, supply, spec.autoscaling.idle is None
+        if inputs != state.inputs or (state.steps is None and not state.sizes.goodput):
+            state.sizes = _Sizes()
+            state.steps = self._solve_sizes(state.sizes, demand, build, limit)
+        state.inputs = inputs
+        while state.steps is not None and self._seconds_left > 0:
+            started, steps, state.steps = time.monotonic(), state.steps, None
+            with suppress(StopIteration):
+                next(steps)
+                state.steps = steps
+            self._seconds_left -= time.monotonic() - started
+        return state.steps is None
+
+    def _solve_sizes(self, sizes: _Sizes, demand: Demand, build: BuildRequest, limit: int) -> Iterator[None]:
+        """Fill `sizes`, yielding after each plan. GPUs are preferred; an ensemble that has run on them stays there."""
+        spec, request = demand.spec, build(demand, None)
+        assert spec.autoscaling is not None
+        candidates = sorted({*list_replica_sizes(limit), *(min(len(r.devices), limit) for r in demand.held.values())})
+        can_use_gpus = DeviceKind.GPU in demand.constraints.kinds
+        on_gpus = frozenset(m.name for m in spec.members if can_use_gpus and DeviceKind.GPU in m.device_kinds)
+        for members in dict.fromkeys((on_gpus, on_gpus if request.accelerated else frozenset())):
+            for devices in filter(None, candidates[-1:] if spec.devices.simulated else candidates):
+                if sizes.goodput and (sizes.gpu_members != members or demand.spec.devices.sharing):
+                    break  # a replica on a shared GPU is as small as possible
+                plan = self._plan(spec, replace(build(demand, devices), accelerated={0: members}))
+                if plan is not None and (goodput := _get_goodput(spec, plan)) > sizes.goodput.get(len(plan.devices), 0):
+                    sizes.goodput[len(plan.devices)], sizes.gpu_members = goodput, members
+                yield
+        for devices in list_replica_sizes(limit) if spec.autoscaling.idle and sizes.gpu_members else ():
+            if (plan := self._plan(spec, replace(build(demand, devices), on_cpu=True))) is not None:
+                sizes.idle_devices, sizes.idle_rate = len(plan.devices), plan.rate
+                return
+            yield
+
+    def _plan(self, spec: EnsembleSpec, request: DeviceRequest) -> Plan | None:
+        """Plan one replica as if no ensemble held a device or any quota. Return None if that is infeasible."""
+        request = replace(
+            request,
+            constraints=replace(request.constraints, gpus=None, millis=None),
+            avoid=frozenset(),
+            host_memory=lambda _: {},
+        )
+        try:
+            if spec.devices.simulated:
+                return self._solve(request.problem)
+            return place_replica(restrict_to_gpus(request, 0), self._capacity, {}, {}, self._solve).plan
+        except EnsembleError:
+            return None
+
+    def apply_target(
+        self, demand: Demand, build: BuildRequest, pods: Collection[AdoptedPod], target: Scale | None
+    ) -> tuple[Demand, DeviceRequest]:
+        """Return the demand and the request for the autoscaler's target. Without one, the scale stays as it is."""
+        state, settings = self._states[demand.record.uid], demand.spec.autoscaling
+        assert settings is not None
+        sizes = state.sizes
+        if state.steps is not None or not sizes.goodput:
+            return _keep_replicas(demand, build, settings, is_sizing=state.steps is not None)
+        serving = [pod for pod in pods if pod.serving]
+        ready = {pod.replica for pod in serving} - {pod.replica for pod in serving if not pod.ready}
+        if state.shapes is None:
+            state.shapes = _recover_shapes(demand, sizes)
+        scale = _make_feasible(target or state.scale or _recover_scale(state.shapes, ready, settings), sizes, settings)
+        shape = scale.devices, scale.idle
+        # A replica that needs new pods anyway gets the desired size.
+        shapes = {i: old if i in demand.held and i not in demand.outdated else shape for i, old in state.shapes.items()}
+        if demand.spec.devices.simulated or demand.spec.devices.sharing:  # their device count does not tell their size
+            shapes = {i: shape if old[1] == scale.idle else old for i, old in shapes.items()}
+        kept = sorted(
+            (i for i in shapes if shapes[i] == shape), key=lambda i: (i not in ready, i not in demand.held, i)
+        )
+        used = shapes.keys() | {pod.replica for pod in pods}
+        desired = list(islice((*kept, *islice((i for i in count() if i not in used), scale.replicas)), scale.replicas))
+        retiring = {i: old for i, old in shapes.items() if old != shape and i in ready}
+        taken_over = len(ready.intersection(desired))
+        old_rate = sum(sizes.get_rate(old) or math.inf for old in retiring.values())
+        if taken_over == scale.replicas or taken_over * (sizes.get_rate(shape) or 0.0) >= old_rate:
+            retiring = {}
+        state.scale, state.shapes = scale, retiring | dict.fromkeys(desired, shape)
+        state.is_settled = taken_over == scale.replicas == len({pod.replica for pod in serving})
+        demand = _with_indices(demand, frozenset(state.shapes))
+        if retiring:  # they keep their plans
+            demand = replace(demand, up_to_date=demand.up_to_date.union(retiring))
+        request = build(demand, scale.devices)
+        return demand, replace(
+            request,
+            is_autoscaled=True,
+            min_devices=1 if demand.spec.devices.sharing else scale.devices,
+            on_cpu=scale.idle,
+            accelerated=dict.fromkeys(state.shapes, sizes.gpu_members) if sizes.gpu_members else request.accelerated,
+            replans=request.replans and not retiring and not scale.idle,
+            movable=frozenset() if retiring else request.movable,
+        )
+
+    def list_options(
+        self,
+        demand: Demand,
+        plans: Mapping[int, Plan],
+        request: DeviceRequest | None = None,
+        free: Ledger | None = None,
+    ) -> ScalingOptions | None:
+        """Return the autoscaler's input after the allocation that left `free`, or None if no size is known."""
+        state, settings = self._states.get(demand.record.uid), demand.spec.autoscaling
+        if settings is None or state is None or state.steps is not None or not state.sizes.goodput:
+            return None
+        assert state.scale is not None and state.shapes is not None
+        sizes, scale, shapes = state.sizes, state.scale, state.shapes
+        # The Service balances evenly, so the slowest replica limits all. It may be on slower devices than predicted.
+        actual = [_get_goodput(demand.spec, plans[i]) for i in plans if shapes.get(i) == (scale.devices, False)]
+        ratio = max(_MIN_GOODPUT_RATIO, min(actual) / sizes.goodput[scale.devices]) if actual and not scale.idle else 1
+        obtainable = {}
+        if request is not None and free is not None and not (request.preempts or demand.spec.devices.sharing):
+            spare = min(self._count_spare(request, free, gpus=bool(sizes.gpu_members)), settings.max_devices)
+            existing = Counter(shapes.get(index) for index in plans)
+            obtainable = {devices: existing[devices, False] + spare // devices for devices in sizes.goodput}
+        goodput = {devices: ratio * rate for devices, rate in sizes.goodput.items()}
+        return ScalingOptions(scale, goodput, obtainable, sizes.idle_devices, sizes.idle_rate, state.is_settled)
+
+    def _count_spare(self, request: DeviceRequest, free: Ledger, *, gpus: bool) -> int:
+        """Count the free GPUs or CPU devices within the quota, including those that node pools can add."""
+        constraints = request.preempting_constraints
+        key = constraints.key, request.pod_millis, request.pod_bytes, request.gpu_millis, gpus
+        if key not in self._spare:
+            offers = free.offers(constraints, request.pod_millis, request.pod_bytes, request.gpu_millis)
+            total = sum(n for offer in offers.values() for kind, n in offer if (kind.kind is DeviceKind.GPU) == gpus)
+            cpu_quota = (
+                None if constraints.millis is None else constraints.millis // (constraints.cores_per_device * MILLIS)
+            )
+            quota = constraints.gpus if gpus else cpu_quota
+            self._spare[key] = total if quota is None else min(total, quota)
+        return self._spare[key]
+
+
+def _get_goodput(spec: EnsembleSpec, plan: Plan) -> float:
+    return min(plan.goodput or 0.0, compute_gateway_rate(spec))
+
+
+def _with_indices(demand: Demand, indices: frozenset[int]) -> Demand:
+    spec = demand.spec.model_copy(update={"replicas": len(indices)})
+    return replace(demand, spec=spec, replica_indices=indices, outdated=demand.outdated & indices)
+
+
+def _keep_replicas(
+    demand: Demand, build: BuildRequest, settings: Autoscaling, *, is_sizing: bool
+) -> tuple[Demand, DeviceRequest]:
+    """Keep the present replicas while no size is known. If none meets the target, the planner reports the reason."""
+    demand = _with_indices(demand, demand.replica_indices or frozenset(range(settings.min_replicas)))
+    request = build(demand, None)
+    # Simulating the goodput of every running plan at once would block the first cycle after a restart.
+    problem = replace(request.problem, objective=Objective()) if is_sizing else request.problem
+    limit = min(request.max_devices, max(1, settings.max_devices // len(demand.replica_indices)))
+    return demand, replace(request, problem=problem, max_devices=limit, replans=False, movable=frozenset())
+
+
+def _recover_shapes(demand: Demand, sizes: _Sizes) -> dict[int, Shape]:
+    return {
+        index: (len(held.devices), bool(sizes.gpu_members) and all(d.kind is DeviceKind.CPU for d in held.devices))
+        for index, held in demand.held.items()
+        if index in demand.replica_indices
+    }
+
+
+def _recover_scale(shapes: Mapping[int, Shape], ready: Container[int], settings: Autoscaling) -> Scale:
+    """Return the scale of the replicas that serve most, or the smallest scale if there are none."""
+    replicas, serving = Counter(shapes.values()), Counter(shape for i, shape in shapes.items() if i in ready)
+    shape = max(replicas, key=lambda s: (serving[s] > 0, not s[1], serving[s] * s[0], s), default=None)
+    return Scale(settings.min_replicas, 0) if shape is None else Scale(replicas[shape], *shape)
+
+
+def _make_feasible(scale: Scale, sizes: _Sizes, settings: Autoscaling) -> Scale:
+    """Return the scale or, if its size is no longer possible, about as many devices in the nearest size."""
+    if sizes.get_rate((scale.devices, scale.idle)) is not None:
+        return scale
+    if scale.idle and sizes.idle_devices:
+        return replace(scale, devices=sizes.idle_devices)
+    wanted = 0 if scale.idle else scale.devices
+    devices = min(sizes.goodput, key=lambda size: (abs(size - wanted), size))
+    replicas = scale.replicas if devices >= wanted else math.ceil(scale.replicas * wanted / devices)
+    return limit_replicas(Scale(replicas, devices), settings)
