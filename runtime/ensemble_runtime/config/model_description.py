@@ -139,11 +139,24 @@ class DescribedModel(Schema):
     refused: str | None = None
 
 
+class ResolvedModel(Schema):
+    """A model file of a Triton repository, MLflow model or OCI artifact, with the facts that its source declares."""
+
+    file: str | None = Field(None, description="A local path or a model URI. None if the model is left out.")
+    name: str = Field("", description="The name in the source, from which the member's name is derived.")
+    is_optional: bool = Field(False, description="Whether the file is skipped if it is not a usable model.")
+    inputs: tuple[TensorSignature, ...] = Field((), description="Used where the file records no shapes.")
+    metadata: dict[str, str] = Field({}, description="Defaults for the entries of `ModelEvidence.metadata`.")
+    notes: tuple[str, ...] = ()
+    guesses: tuple[str, ...] = ()
+
+
 class DescriptionRequest(Schema):
     """The files to describe."""
 
     files: tuple[str, ...] = Field(min_length=1, description="Local paths or model URIs.")
     digests: dict[str, str] = Field({}, description="Digests of already fetched files, by URI.")
+    resolved: dict[str, ResolvedModel] = Field({}, description="The facts that sources declare, by file.")
     allow_code: bool = Field(False, description="Run files that are programs, instead of rejecting them.")
     tokenizers: bool = Field(False, description="Search for a tokenizer next to every model, for any URI scheme.")
     shapes: dict[str, tuple[int, ...]] = Field(

@@ -6,6 +6,7 @@ import base64
 import contextlib
 import errno
 import logging
+import os
 import time
 import urllib.parse
 import urllib.request
@@ -32,7 +33,8 @@ _BLOCK = 2**20
 _PRIVATE_REPOSITORY = "the repository is private, or does not exist"
 """Hugging Face does not distinguish the two cases for unauthorised clients."""
 _PRIVATE_ERROR_CODES = frozenset({"RepoNotFound", "GatedRepo"})
-_EXTRAS = {"s3": "s3", "gs": "gcs", "gcs": "gcs", "hf": "hf"}
+_EXTRAS = {"s3": "s3", "gs": "gcs", "gcs": "gcs", "hf": "hf", "az": "azure", "abfs": "azure", "abfss": "azure"}
+_MAX_DOCUMENT_BYTES = 2**22
 _MODEL_SUFFIXES = (".onnx", ".pt2", ".pt")
 _STORE_ERRORS: dict[type, str] = {
     PermissionError: "access denied by the object store",
@@ -52,6 +54,30 @@ class Readable(Protocol):
         """Return up to `size` bytes, or none at the end."""
 
 
+class HttpStatusError(ModelUnavailableError):
+    """A server rejected a request."""
+
+    status = 0
+    """The server's status code."""
+    challenge = ""
+    """The WWW-Authenticate header."""
+
+
+def read_document(file: Readable, where: str) -> bytes:
+    """Read all of a small file, such as a manifest.
+
+    Raises:
+        ModelUnavailableError: The file is too large.
+    """
+    content = b""
+    while block := file.read(_BLOCK):
+        if len(content := content + block) > _MAX_DOCUMENT_BYTES:
+            raise ModelUnavailableError(
+                f"{where}: more than {_MAX_DOCUMENT_BYTES >> 20} MiB; expected a small document"
+            )
+    return content
+
+
 @contextlib.contextmanager
 def open_remote(uri: str) -> Iterator[tuple[Readable, int | None]]:
     """Open a remote file, and yield it with its size in bytes, if that is known.
@@ -62,7 +88,7 @@ def open_remote(uri: str) -> Iterator[tuple[Readable, int | None]]:
     """
     scheme = uri.partition("://")[0]
     if scheme in ("http", "https"):
-        with _open_http(uri) as file:
+        with open_http(uri) as file:
             yield file, file.size
         return
     try:
@@ -71,13 +97,18 @@ def open_remote(uri: str) -> Iterator[tuple[Readable, int | None]]:
     except (ModelUnavailableError, DigestMismatchError, OSError):
         raise
     except Exception as error:  # each file system raises the errors of its own client library
-        raise ModelUnavailableError(f"model {redact_uri(uri)}: {type(error).__name__}: {error}") from error
+        if getattr(error, "status_code", None) in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):  # set by Azure's SDK
+            raise PermissionError from None
+        cause = str(error).strip().partition("\n")[0]
+        raise ModelUnavailableError(f"model {redact_uri(uri)}: {type(error).__name__}: {cause}") from error
 
 
 def redact_uri(uri: str) -> str:
     """Remove the user, password, query and fragment, which may hold secrets and must not be logged."""
     parts = urllib.parse.urlsplit(uri)
-    return urllib.parse.urlunsplit((parts.scheme, parts.netloc.rpartition("@")[2], parts.path, "", ""))
+    user, _, host = parts.netloc.rpartition("@")
+    is_container = parts.scheme in ("abfs", "abfss") and ":" not in user  # abfs://CONTAINER@ACCOUNT...
+    return urllib.parse.urlunsplit((parts.scheme, parts.netloc if is_container else host, parts.path, "", ""))
 
 
 def describe_io_error(error: OSError) -> str:
@@ -157,15 +188,18 @@ def _back_off(where: str, reason: str, seconds: float) -> None:
 class HttpFile:
     """A file that is read once from start to end, resuming with range requests when the connection breaks."""
 
-    def __init__(self, uri: str) -> None:
-        """Send the first request.
+    def __init__(self, uri: str, authorization: str | None, headers: Mapping[str, str], where: str) -> None:
+        """Send the first request; see `open_http`.
 
         Raises:
             ModelUnavailableError: The server rejects the request.
             urllib3.exceptions.HTTPError: The server is unreachable, or does not respond.
         """
-        self._where = redact_uri(uri)
-        self._url, self._credentials = _split_credentials(uri)
+        self._where, self._headers = where, headers
+        self._url, own = _split_credentials(uri)
+        self._credentials = (
+            (own or _find_mlflow_credentials(self._url)) if authorization is None else authorization or None
+        )
         self._offset = 0
         self._response = self._request({})
         length = self._response.headers.get("Content-Length")
@@ -237,7 +271,7 @@ class HttpFile:
         response = _Router(self._url, self._credentials).request(
             "GET",
             self._url,
-            headers=headers,
+            headers={**self._headers, **headers},
             retries=retries,
             timeout=READ_TIMEOUT_SECONDS,
             preload_content=False,
@@ -252,7 +286,9 @@ class HttpFile:
             text += ": the response has no file"
         if response.headers.get("X-Error-Code") in _PRIVATE_ERROR_CODES:
             text += f"; {_PRIVATE_REPOSITORY}; use hf:// with a token in HF_TOKEN"
-        raise ModelUnavailableError(text)
+        error = HttpStatusError(text)
+        error.status, error.challenge = response.status, response.headers.get("WWW-Authenticate", "")
+        raise error
 
 
 class _Router(urllib3.PoolManager):
@@ -297,6 +333,17 @@ def _split_credentials(uri: str) -> tuple[str, str | None]:
     return url, f"Basic {token}" if credentials else None
 
 
+def _find_mlflow_credentials(url: str) -> str | None:
+    """Return the Authorization header from MLflow's environment variables, if a URL belongs to the tracking server."""
+    server, credentials = _split_credentials(os.environ.get("MLFLOW_TRACKING_URI", ""))
+    if not url.startswith(f"{server.rstrip('/')}/api/2.0/mlflow"):
+        return None
+    user, password, token = (os.environ.get(f"MLFLOW_TRACKING_{key}") for key in ("USERNAME", "PASSWORD", "TOKEN"))
+    if user and password:
+        return f"Basic {base64.b64encode(f'{user}:{password}'.encode()).decode()}"
+    return f"Bearer {token.strip()}" if token else credentials
+
+
 def _get_validator(headers: Mapping[str, str]) -> str | None:
     """Return the value for `If-Range`: a strong ETag, or else the modification time."""
     tag = headers.get("ETag")
@@ -304,10 +351,21 @@ def _get_validator(headers: Mapping[str, str]) -> str | None:
 
 
 @contextlib.contextmanager
-def _open_http(uri: str) -> Iterator[HttpFile]:
-    """Open an HTTP(S) URL, and translate urllib3's errors, whose messages contain the query."""
+def open_http(
+    uri: str, authorization: str | None = None, headers: Mapping[str, str] | None = None, where: str = ""
+) -> Iterator[HttpFile]:
+    """Open an HTTP(S) URL, and translate urllib3's errors, whose messages contain the query.
+
+    Args:
+        uri: The URL.
+        authorization: The Authorization header, which follows no redirect to another host; empty for none. By default
+            it comes from the URL, or from MLflow's environment variables.
+        headers: Other request headers.
+        where: The name in error messages; by default the redacted URL.
+    """
+    where = where or redact_uri(uri)
     try:
-        with contextlib.closing(HttpFile(uri)) as file:
+        with contextlib.closing(HttpFile(uri, authorization, headers or {}, where)) as file:
             yield file
     except (HTTPError, ValueError) as error:
         cause: BaseException = (error.reason or error) if isinstance(error, MaxRetryError) else error
@@ -318,7 +376,7 @@ def _open_http(uri: str) -> Iterator[HttpFile]:
         if isinstance(cause, OSError):
             raise OSError(cause.errno, " ".join(str(cause).split())) from None
         detail = type(cause).__name__ if isinstance(cause, HTTPError | ValueError) else repr(cause)
-        raise ModelUnavailableError(f"model {redact_uri(uri)}: invalid HTTP response: {detail}") from None
+        raise ModelUnavailableError(f"model {where}: invalid HTTP response: {detail}") from None
 
 
 def _wrapped_error(error: BaseException) -> BaseException | None:
@@ -353,9 +411,14 @@ def _open_fsspec(uri: str, scheme: str, **options: bool) -> Any:
             f"model {redact_uri(uri)}: reading {scheme}:// needs an additional package: {hint}"
         ) from error
     except ValueError as error:
+        if _EXTRAS.get(scheme) == "azure":  # its message may quote the connection string
+            raise ModelUnavailableError(
+                f"model {redact_uri(uri)}: the Azure settings are missing or invalid; set "
+                "AZURE_STORAGE_CONNECTION_STRING, or AZURE_STORAGE_ACCOUNT_NAME and its credentials"
+            ) from None
         raise ModelUnavailableError(
             f"model {redact_uri(uri)}: {scheme}:// is not supported; "
-            "expected file://, http://, https://, s3://, gs:// or hf://"
+            "expected file://, http://, https://, oci://, s3://, gs://, az:// or hf://"
         ) from error
     try:
         file = filesystem.open(path, "rb")

@@ -26,6 +26,7 @@ from ensemble_runtime.config.model_description import (
     DescribedModel,
     DescriptionRequest,
     ModelEvidence,
+    ResolvedModel,
     Sample,
     SampleOutput,
     Signature,
@@ -72,10 +73,12 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
             digest = request.digests.get(file)
             if digest is None:
                 digest = fetch(make_trusted_source(path, signature), cache).sha256
-            complete = _complete_signature(signature, known, request)
+            resolved = request.resolved.get(file, ResolvedModel())
+            declared = signature.model_copy(update={"inputs": resolved.inputs})
+            complete = _complete_signature(signature, [declared, *known], request)
             address = file if file in request.digests else path.as_uri()
             evidence = _read_evidence(path, signature.format)
-            metadata = read_hub_metadata(address, cache, evidence.metadata)
+            metadata = read_hub_metadata(address, cache, resolved.metadata | evidence.metadata)
             observed = with_audio_length(sample_model(path, complete), complete, metadata.sampling_rate)
             observed = _with_operators(observed, evidence)
             if any(x.datatype is Datatype.FP64 for x in observed.outputs):

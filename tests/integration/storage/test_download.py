@@ -128,7 +128,7 @@ def test_download_fails_after_last_retry_or_long_retry_after(
 def test_download_resumes_after_any_disconnect(server: ScriptedServer, cuts: list[int], ranges: bool) -> None:
     server.script, server.ranges, server.requests = list(cuts), ranges, []
     found = hashlib.sha256()
-    with download._open_http(server.url) as file:
+    with download.open_http(server.url) as file:
         assert file.size == len(CONTENT)
         try:
             while block := file.read(100_000):

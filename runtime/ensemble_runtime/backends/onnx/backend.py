@@ -12,6 +12,7 @@ from ensemble_runtime.backends.onnx.batch_axis import BatchLayout, batch_first_s
 from ensemble_runtime.config import Datatype, Device, Member, TensorSpec
 from ensemble_runtime.config.model_description import ModelEvidence, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.storage.external_data import attach_external_data
 
 _FLOAT = 1  # onnx.TensorProto.DataType
 
@@ -92,7 +93,8 @@ class OnnxBackend(ModelBackend):
         options.log_severity_level = 4
         graph = with_portable_locale(path) if any(x.datatype is Datatype.BYTES for x in inputs) else None
         model = str(path) if graph is None else graph.SerializeToString()
-        session = retry_with_extensions(options, lambda: create_cpu_session(model, options))
+        with attach_external_data(path, options):  # in the cache, the weights are not beside the model
+            session = retry_with_extensions(options, lambda: create_cpu_session(model, options))
         names = [output.name for output in session.get_outputs()]
         shapes = {tensor.name: tensor.shape for tensor in session.get_inputs()}
         layout = BatchLayout(

@@ -1,0 +1,212 @@
+"""Reads files from OCI artifacts, as `oras push` writes them: ``oci://HOST/REPOSITORY:TAG/FILE``.
+
+A pinned manifest and every layer are verified against their digests. Credentials come from a Docker configuration, in
+which each entry names its host, and are sent to no other host.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import hashlib
+import json
+import os
+import re
+import urllib.parse
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from http import HTTPStatus
+from pathlib import Path
+
+from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
+from ensemble_runtime.storage.download import HttpFile, HttpStatusError, Readable, open_http, read_document, redact_uri
+
+_DIGEST = r"sha256:[0-9a-f]{64}"
+_URI = re.compile(
+    rf"oci://(?P<host>[A-Za-z0-9.-]+(:\d+)?)/(?P<repository>[a-z0-9]+(([._/]|__|-+)[a-z0-9]+)*)"
+    rf"(?=[:@])(:(?P<tag>\w[\w.-]{{0,127}}))?(@(?P<digest>{_DIGEST}))?(/(?P<file>.+))?"
+)
+_MANIFEST_TYPES = (
+    "application/vnd.oci.image.manifest.v1+json",
+    "application/vnd.oci.image.index.v1+json",
+    "application/vnd.docker.distribution.manifest.v2+json",
+)
+_NAME_ANNOTATIONS = ("org.opencontainers.image.title", "org.cncf.model.filepath")
+_DOCKER_HUB = "registry-1.docker.io"
+_ALIASES = dict.fromkeys(("docker.io", "index.docker.io", "auth.docker.io"), _DOCKER_HUB)
+"""The hosts that share Docker Hub's credentials."""
+_CONFIG_VARIABLES = ("DOCKER_AUTH_CONFIG", ".dockerconfigjson")
+"""Environment variables that hold a Docker configuration. The second is the key of an image pull Secret."""
+
+
+@dataclass(frozen=True, slots=True)
+class Layer:
+    """A file of an artifact."""
+
+    name: str
+    """Empty if the manifest does not name it."""
+    digest: str
+    size: int
+
+
+class Artifact:
+    """The manifest of an artifact, and a session with its registry."""
+
+    def __init__(self, uri: str) -> None:
+        """Download the manifest.
+
+        Raises:
+            ModelUnavailableError: The URI or the manifest is invalid, or the registry rejects the request.
+            DigestMismatchError: The manifest does not have the digest in the URI.
+            OSError: A network error.
+        """
+        self._where = redact_uri(uri)
+        if (parts := _URI.fullmatch(uri)) is None:
+            raise self._error("expected oci://HOST/REPOSITORY:TAG/FILE or oci://HOST/REPOSITORY@sha256:DIGEST/FILE")
+        self._host, repository = _ALIASES.get(parts["host"], parts["host"]), parts["repository"]
+        self._origin = f"{'http' if _is_plain_http(self._host) else 'https'}://{self._host}"
+        self._repository, self._authorization = repository, ""
+        self._login_remedy = f"check the repository, and the entry for {parts['host']} in the Docker configuration"
+        self.file: str | None = parts["file"]
+        """The file that the URI names, if any."""
+        with self._open(f"manifests/{parts['digest'] or parts['tag']}", Accept=", ".join(_MANIFEST_TYPES)) as file:
+            manifest = read_document(file, self._where)
+        digest = f"sha256:{hashlib.sha256(manifest).hexdigest()}"
+        if parts["digest"] not in (None, digest):
+            raise DigestMismatchError(f"model {self._where}: the registry returned the manifest {digest} instead")
+        self.pinned_uri = f"oci://{parts['host']}/{repository}@{digest}"
+        """The URI of this version of the artifact, without a file."""
+        self.layers = self._parse_layers(manifest)
+
+    def _parse_layers(self, manifest: bytes) -> list[Layer]:
+        layers = []
+        try:
+            document = json.loads(manifest)
+            for layer in document.get("layers", ()):
+                annotations = layer.get("annotations") or {}
+                name = str(next((annotations[key] for key in _NAME_ANNOTATIONS if key in annotations), ""))
+                # ORAS gives every file a tar media type, so only an unnamed layer or a folder is really an archive.
+                is_archive = "tar" in layer["mediaType"] and (not name or "cncf.model" in layer["mediaType"])
+                if not re.fullmatch(_DIGEST, layer["digest"]):
+                    raise ValueError
+                if not is_archive and "io.deis.oras.content.unpack" not in annotations:
+                    layers.append(Layer(name, layer["digest"], int(layer["size"])))
+        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+            raise self._error("the response is not an OCI manifest with SHA-256 digests; check the host") from None
+        if not layers:
+            raise self._error("an image, index or archive; expected one layer per file, as `oras push` writes them")
+        return layers
+
+    def select_layer(self) -> Layer:
+        """Return the layer that the URI names, or the only one.
+
+        Raises:
+            ModelUnavailableError: There is no such layer, or there are several.
+        """
+        found = [layer for layer in self.layers if self.file in (None, layer.name)]
+        if len(found) == 1:
+            return found[0]
+        names = ", ".join(repr(layer.name[:100]) for layer in self.layers[:12])
+        raise self._error(f"the artifact holds {names}; end the URI with /FILE") from FileNotFoundError()
+
+    @contextlib.contextmanager
+    def open_layer(self) -> Iterator[tuple[Readable, int]]:
+        """Yield the selected file and its size. Reading its end raises `DigestMismatchError` if it is damaged."""
+        layer = self.select_layer()
+        with self._open(f"blobs/{layer.digest}") as file:
+            yield _VerifiedReader(file, layer, self._where), layer.size
+
+    @contextlib.contextmanager
+    def _open(self, path: str, **headers: str) -> Iterator[HttpFile]:
+        """Request a path of the repository, and authenticate if the registry demands it."""
+        url = f"{self._origin}/v2/{self._repository}/{path}"
+        with contextlib.ExitStack() as stack:
+            try:
+                try:
+                    file = stack.enter_context(open_http(url, self._authorization, headers, self._where))
+                except HttpStatusError as error:
+                    if error.status != HTTPStatus.UNAUTHORIZED:
+                        raise
+                    self._authorization = self._authenticate(error.challenge)
+                    file = stack.enter_context(open_http(url, self._authorization, headers, self._where))
+            except HttpStatusError as error:
+                is_denied = error.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+                remedy = self._login_remedy if is_denied else "check the repository and the tag"
+                raise ModelUnavailableError(f"{error}; {remedy}") from None
+            yield file
+
+    def _authenticate(self, challenge: str) -> str:
+        """Return the Authorization header that answers a Basic or Bearer challenge."""
+        scheme, _, rest = challenge.partition(" ")
+        credentials = _find_credentials(self._host)
+        if scheme.lower() != "bearer":
+            return credentials
+        parameters = dict(re.findall(r'(\w+)="([^"]*)"', rest))
+        realm = urllib.parse.urlsplit(parameters.get("realm", ""))
+        allows_http = _is_plain_http(self._host) and _is_plain_http(realm.netloc)
+        if realm.scheme != "https" and not (realm.scheme == "http" and allows_http):
+            raise self._error("the registry names no HTTPS token service; check the host")
+        # The registry chooses the token service, and receives the token. So the service gets credentials only if the
+        # user has stored the same ones for both hosts.
+        if credentials and credentials != _find_credentials(realm.netloc):
+            credentials = ""
+            self._login_remedy = f"tokens come from {realm.netloc[:100]}; store the same credentials for that host"
+        query = {"service": parameters.get("service", ""), "scope": f"repository:{self._repository}:pull"}
+        url = realm._replace(query="&".join(filter(None, (realm.query, urllib.parse.urlencode(query))))).geturl()
+        with open_http(url, credentials, where=self._where) as file:
+            response = read_document(file, self._where)
+        with contextlib.suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
+            document = json.loads(response)
+            if re.fullmatch(r"[!-~]+", token := document.get("token") or document["access_token"]):
+                return f"Bearer {token}"
+        raise self._error("the registry's token service returned no token; check the host")
+
+    def _error(self, message: str) -> ModelUnavailableError:
+        return ModelUnavailableError(f"model {self._where}: {message}")
+
+
+class _VerifiedReader:
+    def __init__(self, file: Readable, layer: Layer, where: str) -> None:
+        self._file, self._layer, self._where = file, layer, where
+        self._hasher, self._left = hashlib.sha256(), layer.size
+
+    def read(self, size: int, /) -> bytes:
+        """See `Readable.read`. The caller reports a file that is too short."""
+        block = self._file.read(size)
+        self._hasher.update(block)
+        self._left -= len(block)
+        if self._left < 0 or (self._left == 0 and f"sha256:{self._hasher.hexdigest()}" != self._layer.digest):
+            raise DigestMismatchError(
+                f"model {self._where}: the layer does not match its digest {self._layer.digest}; push it again"
+            )
+        return block
+
+
+def _is_plain_http(host: str) -> bool:
+    """Return whether a registry is reached without TLS: on this machine, or by the user's choice."""
+    listed = os.environ.get("OCI_INSECURE_REGISTRIES", "").replace(",", " ").split()
+    return re.fullmatch(r"(localhost|127\.0\.0\.1)(:\d+)?", host) is not None or host in listed
+
+
+def _find_credentials(host: str) -> str:
+    """Return the Basic authorization header that the Docker configuration holds for a host, or an empty string."""
+    file = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker", "config.json")
+    texts = {name: os.environ[name] for name in _CONFIG_VARIABLES if os.environ.get(name)}
+    with contextlib.suppress(FileNotFoundError):
+        texts[str(file)] = file.read_text(errors="replace")
+    for source, text in texts.items():
+        try:
+            for key, entry in json.loads(text).get("auths", {}).items():
+                own = key.split("://")[-1].partition("/")[0]
+                if _ALIASES.get(own, own) == _ALIASES.get(host, host) and (pair := _read_entry(entry)):
+                    return f"Basic {base64.b64encode(pair).decode()}"
+        except (ValueError, TypeError, AttributeError):
+            raise ModelUnavailableError(f'{source}: invalid; expected {{"auths": {{HOST: {{"auth": ...}}}}}}') from None
+    return ""
+
+
+def _read_entry(entry: Mapping[str, str]) -> bytes:
+    """Return ``user:password``, or nothing if a credential helper holds them."""
+    if entry.get("password"):
+        return f"{entry.get('username', '')}:{entry['password']}".encode()
+    return base64.b64decode(entry.get("auth", ""))
