@@ -81,6 +81,12 @@ def _build_parser() -> argparse.ArgumentParser:
     describe.add_argument("document", metavar="REQUEST.json", type=Path)
     describe.set_defaults(command=_describe)
 
+    resolve = commands.add_parser(
+        "resolve", help="find the files of Triton, MLflow and OCI models; prints one JSON list per source"
+    )
+    resolve.add_argument("sources", metavar="SOURCE", nargs="+")
+    resolve.set_defaults(command=_resolve)
+
     export = commands.add_parser("export", help="export a Hugging Face model to ONNX; prints one JSON record")
     export.add_argument("document", metavar="REQUEST.json", type=Path)
     export.set_defaults(command=_export)
@@ -211,6 +217,14 @@ def _describe(options: argparse.Namespace) -> int:
 
     for described in describe(_read_document(options.document, DescriptionRequest), options.cache):
         _emit(described.model_dump(mode="json", by_alias=True, exclude_none=True))
+    return 0
+
+
+def _resolve(options: argparse.Namespace) -> int:
+    from ensemble_runtime.tools.sources.resolve import resolve_source
+
+    for source in options.sources:
+        _emit([model.model_dump(mode="json", by_alias=True) for model in resolve_source(source)])
     return 0
 
 

@@ -84,7 +84,7 @@ def init(
         list[str],
         typer.Argument(
             metavar="FILES...",
-            help="Model files, folders, globs, or URIs such as hf://. Each model becomes a member.",
+            help="Model files, folders, globs, or URIs such as hf://, oci:// or models:/. Each model becomes a member.",
         ),
     ],
     name: Annotated[

@@ -31,6 +31,7 @@ from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, ModelNotCachedError, ModelUnavailableError
 from ensemble_runtime.storage.download import Readable, describe_io_error, io_error_hint, open_remote, redact_uri
 from ensemble_runtime.storage.external_data import EXTERNAL_DATA_SUFFIX, external_data_files, external_data_folder
+from ensemble_runtime.storage.oci import Artifact
 
 _PARTIAL_PREFIX = "fetch-"
 """The prefix of downloads that are in progress, or whose process died."""
@@ -244,7 +245,7 @@ def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | No
 
 
 def _download(uri: str, target: IO[bytes], hashing: _Hasher) -> None:
-    with open_remote(uri) as (remote, total):
+    with Artifact(uri).open_layer() if uri.startswith("oci://") else open_remote(uri) as (remote, total):
         hashing.copy(remote, target, total)
     target.flush()
     os.fsync(target.fileno())
