@@ -125,7 +125,7 @@ bench-real: $(DEV_READY) ## Published image and text models and tree folds, besi
 bench-trees: $(DEV_READY) ## Only the LightGBM and XGBoost folds (needs wrk)
 	$(BIN)/python benchmarks/trees.py $(ARGS)
 
-bench-autoscale: $(DEV_READY) ## GPU-hours and requests within the target, in simulation, beside HPAs and the optimum
+bench-autoscale: $(DEV_READY) ## The autoscaling policy beside HPAs, in simulation (ENSEMBLES_TRACES=FOLDER adds traces)
 	$(BIN)/python benchmarks/autoscale.py $(ARGS)
 
 bench-plumbing: $(DEV_READY) ## Requests/s of tiny members against a bare server and mosec (needs wrk)
