@@ -45,6 +45,7 @@ nav:
           - how-to/tasks/embeddings.md
       - how-to/load-models.md
       - how-to/python-members.md
+      - how-to/export.md
       - how-to/text.md
       - how-to/send-requests.md
       - how-to/evaluate.md

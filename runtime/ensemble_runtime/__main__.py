@@ -87,7 +87,7 @@ def _build_parser() -> argparse.ArgumentParser:
     resolve.add_argument("sources", metavar="SOURCE", nargs="+")
     resolve.set_defaults(command=_resolve)
 
-    export = commands.add_parser("export", help="export a Hugging Face model to ONNX; prints one JSON record")
+    export = commands.add_parser("export", help="export a model to ONNX; prints one JSON record")
     export.add_argument("document", metavar="REQUEST.json", type=Path)
     export.set_defaults(command=_export)
 

@@ -25,6 +25,7 @@ MODULES = {
     "protobuf": "google",
     "pyyaml": "yaml",
     "ruamel.yaml": "ruamel",
+    "sentence-transformers": "sentence_transformers",
 }
 """The import names of packages, where they differ from the distribution names."""
 

@@ -215,18 +215,44 @@ def export(
     repositories: Annotated[
         list[str],
         typer.Argument(
-            metavar="REPOSITORIES...", help="Hugging Face repositories as OWNER/NAME[@REVISION], or local folders."
+            metavar="MODELS...",
+            help="Checkpoints (.safetensors, .pth, .ckpt), .keras files, folders of them, and Hugging Face models or "
+            "PEFT adapters as folders or OWNER/NAME[@REVISION].",
         ),
     ],
     to: Annotated[
         Path, typer.Option(metavar="FOLDER", help="Destination; each model is written to a subfolder.")
     ] = Path(),
+    arch: Annotated[
+        str | None,
+        typer.Option(
+            metavar="LIBRARY:NAME",
+            help="The architecture of the checkpoints: timm:NAME, torchvision:NAME, or MODULE:FUNCTION, which is "
+            "imported and called. Default: the timm model that the file identifies.",
+        ),
+    ] = None,
+    shape: Annotated[
+        list[str] | None,
+        typer.Option(metavar="INPUT=N,N", help="An input's shape without the batch axis; -1 is variable. Repeatable."),
+    ] = None,
+    prefix: Annotated[
+        str | None, typer.Option(metavar="KEY", help="Use only a checkpoint's weights below this key, e.g. model_ema.")
+    ] = None,
+    base: Annotated[
+        str | None,
+        typer.Option(metavar="MODEL", help="The base model of PEFT adapters. Default: from adapter_config.json."),
+    ] = None,
 ) -> None:
-    """Export Hugging Face text models and image classifiers to ONNX, with the metadata that `init` reads.
+    """Convert checkpoints, Keras files and Hugging Face models to ONNX, with the metadata that `init` reads.
 
-    Takes about a minute per model. Repository code is never run, and weights are never unpickled.
+    Takes up to a minute per model. Each export is validated against the original model. Code in a file or a repository
+    is never run.
 
     [bold]Examples[/]
+
+        ensemblectl export fold*.ckpt --arch timm:resnet50 --to models
+
+        ensemblectl export fold*.pth --arch my_module:build --shape x=20 --to models
 
         ensemblectl export distilbert/distilbert-base-uncased-finetuned-sst-2-english --to models
 
@@ -236,9 +262,10 @@ def export(
 
         ensemblectl init photos --image any > ensemble.yaml
     """
-    from ensemble_operator.cli.commands.export import export_repositories
+    from ensemble_operator.cli.commands.export import export_models
 
-    export_repositories(repositories, to)
+    options = {"arch": arch, "shapes": parse_shapes(shape or []), "prefix": prefix, "base": base}
+    export_models(repositories, to, options)
 
 
 @app.command()

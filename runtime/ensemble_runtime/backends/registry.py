@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import zipfile
 from functools import cache
 from pathlib import Path
 
 from ensemble_runtime.backends.base import NOT_A_MODEL, ModelBackend
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.backends.torch.archive import list_archive
 from ensemble_runtime.config import ModelFormat, ModelSource
 from ensemble_runtime.config.formats import BACKENDS_GROUP, canonical_format, format_info
 from ensemble_runtime.config.model_description import Signature
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.util.model_files import identify_unsupported
 from ensemble_runtime.util.optional_dependencies import install_hint
 from ensemble_runtime.util.registry import PluginError, Registry
 
@@ -22,12 +21,6 @@ logger = logging.getLogger(__name__)
 
 ARCHITECTURE_DIGITS = 16
 """Hex digits of an architecture hash."""
-
-_UNSUPPORTED_MAGIC = (
-    (b"\x89HDF", "a Keras model; convert it with tf2onnx"),
-    (b"\x80", "pickled; export the model to ONNX (scikit-learn: skl2onnx), or with torch.export"),
-    (b"version https://git-lfs", "a Git LFS pointer; run `git lfs pull`"),
-)
 
 BACKENDS: Registry[type[ModelBackend]] = Registry(BACKENDS_GROUP)
 
@@ -57,8 +50,7 @@ def detect_format(path: Path) -> str:
         ModelInvalidError: The file is unreadable, or is in a recognized format that no backend supports.
     """
     try:
-        with path.open("rb") as file:
-            header = file.read(32)
+        path.open("rb").close()
     except OSError as error:
         raise ModelInvalidError(error.strerror or str(error)) from error
     for name in BACKENDS.list_names():
@@ -67,21 +59,9 @@ def detect_format(path: Path) -> str:
                 return canonical_format(name)
         except Exception as error:  # one broken plug-in must not hide the other formats
             logger.warning("skipping backend '%s' in format detection: %s", name, summarize_error(error))
-    _reject_unsupported(path, header)
+    if message := identify_unsupported(path):
+        raise ModelInvalidError(message)
     return ModelFormat.ONNX
-
-
-def _reject_unsupported(path: Path, header: bytes) -> None:
-    """Raise an error with conversion advice if a file that no backend detects cannot be ONNX either."""
-    if zipfile.is_zipfile(path):
-        if any(name.partition("/")[2] == "data.pkl" for name in list_archive(path)):
-            raise ModelInvalidError("pickled by torch.save; expected a file from torch.export.save, or ONNX")
-        raise ModelInvalidError("a zip archive, but not a torch model; expected ONNX, torch.export or TorchScript")
-    for magic, message in _UNSUPPORTED_MAGIC:
-        if header.startswith(magic):
-            raise ModelInvalidError(message)
-    if header[8:10] == b'{"':
-        raise ModelInvalidError("safetensors: weights without a graph; run `ensemblectl export` on their folder")
 
 
 def explain_format_mismatch(path: Path, declared: str) -> str | None:

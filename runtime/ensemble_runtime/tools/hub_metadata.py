@@ -50,11 +50,13 @@ _TASKS = (
     (_OBJECTIVE, r"(reg|count|rank):.*|regression.*|(multi)?rmse|mae|huber|poisson|gamma|tweedie", "regression"),
     (("task",), "detect", "detection"),
     (("task",), "classify", "multiclass"),
+    (("task",), "segmentation", "segmentation"),
     (_ACTIVATION, r".*\.Identity", "regression"),
     (("architectures",), r"(Detr|Yolos|TableTransformer)ForObjectDetection", "detection:DETR"),
     (("architectures",), r".*(Detr(V2)?|Deta|DFine)ForObjectDetection", "detection:DeformableDETR"),
     (("architectures",), r".*ForSemanticSegmentation", "segmentation"),
-    (("architectures",), r".*For(Sequence|Token|Image|Audio|Video)Classification", "classification"),
+    (("architectures",), r".*ForQuestionAnswering(Simple)?", "regression"),  # spans are decoded from mean logits
+    (("architectures",), r".*For(Sequence|Token|Image|Audio|AudioFrame|Video)Classification", "classification"),
 )
 """Metadata keys, a pattern of their value, and the task that it declares, in order of precedence."""
 

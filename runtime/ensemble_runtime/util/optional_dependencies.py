@@ -26,7 +26,8 @@ EXTRAS = {
         "urllib3",
         "uvloop",
     ),
-    "export": ("onnxscript", "timm", "transformers"),
+    "export": ("onnxscript", "peft", "sentence_transformers", "timm", "transformers"),
+    "keras": ("keras",),
     "torch": ("torch",),
 }
 """Top-level modules, by the extra that installs them."""

@@ -70,10 +70,11 @@ def test_embedding_model_returns_one_vector_per_text(repository: Callable[..., P
 
     folder = repository("BertModel")
     kinds = {"": "Transformer", "1_Pooling": "Pooling", "2_Normalize": "Normalize"}
-    modules = [{"path": path, "type": f"sentence_transformers.models.{kind}"} for path, kind in kinds.items()]
+    modules = [{"name": x, "path": path, "type": f"sentence_transformers.models.{x}"} for path, x in kinds.items()]
     (folder / "modules.json").write_text(json.dumps(modules))
     (folder / "1_Pooling").mkdir()
-    (folder / "1_Pooling" / "config.json").write_text(json.dumps({"pooling_mode_mean_tokens": True}))
+    pooling = {"word_embedding_dimension": 16, "pooling_mode_mean_tokens": True}
+    (folder / "1_Pooling" / "config.json").write_text(json.dumps(pooling))
     written = exported(folder)
     assert written["output"] == "sentence_embedding"
     tokens = np.array([[2, 4, 3, 0, 0], [2, 5, 6, 7, 3]])

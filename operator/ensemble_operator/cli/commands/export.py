@@ -1,29 +1,57 @@
-"""`ensemblectl export`: runs the export in a runtime subprocess, which imports torch."""
+"""`ensemblectl export`: runs each export in a runtime subprocess, which imports torch."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from ensemble_operator.cli.commands.init import derive_member_names
 from ensemble_operator.cli.output import note, progress
 from ensemble_operator.inventory.runtime_command import run_runtime_command
-from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.errors import ManifestError, ModelUnavailableError
+from ensemble_runtime.util.model_files import CHECKPOINT_SUFFIXES, HUB_CONFIGS, HUB_WEIGHTS
 
 
-def export_repositories(repositories: Sequence[str], to: Path) -> None:
-    """Export each repository into a subfolder named after it.
+def export_models(arguments: Sequence[str], to: Path, options: Mapping[str, object]) -> None:
+    """Export each model into a subfolder named after it; `options` are further fields of the runtime's request.
 
     Raises:
-        EnsembleError: An export failed, or two repositories have the same name.
+        EnsembleError: An export failed, or two models have the same name.
     """
-    names = [repository.removeprefix("hf://").rstrip("/") for repository in repositories]
-    folders = [to / Path(name.partition("@")[0]).name for name in names]
+    sources = [x for text in arguments for x in _find_sources(text, has_arch=bool(options.get("arch")))]
+    folders = [to / name for name in _name_folders(sources)]
     if len(set(folders)) < len(folders):
         raise ManifestError("two repositories have the same name; export them separately, with different --to folders")
     with progress() as bar:
-        task = bar.add_task("exporting", total=len(names), detail="")
-        for name, folder in zip(names, folders, strict=True):
-            bar.update(task, detail=name)
-            (written,) = run_runtime_command("export", document={"repository": name, "folder": str(folder)})
+        task = bar.add_task("exporting", total=len(sources), detail="")
+        for source, folder in zip(sources, folders, strict=True):
+            bar.update(task, detail=source)
+            (written,) = run_runtime_command(
+                "export", document={"repository": source, "folder": str(folder), **options}
+            )
+            for line in written["notes"]:
+                note(f"{source}: {line}")
             note(f"wrote {written['file']} with the output {written['output']}")
             bar.update(task, advance=1)
+
+
+def _find_sources(text: str, *, has_arch: bool) -> list[str]:
+    """Return the checkpoints in a folder, the folder of a Hugging Face weights file, or the argument itself."""
+    path = Path(text)
+    if not path.exists():
+        if text.endswith(CHECKPOINT_SUFFIXES):
+            raise ModelUnavailableError(f"{text}: No such file or folder")
+        return [text.removeprefix("hf://").rstrip("/")]
+    folder = path if path.is_dir() else path.parent
+    files = sorted(x for x in path.iterdir() if x.name.endswith(CHECKPOINT_SUFFIXES)) if path.is_dir() else [path]
+    is_hub_model = any((folder / x).is_file() for x in HUB_CONFIGS) and any(
+        HUB_WEIGHTS.fullmatch(x.name) for x in files
+    )
+    return [str(folder)] if not files or (is_hub_model and not has_arch) else list(map(str, files))
+
+
+def _name_folders(sources: Sequence[str]) -> Sequence[str]:
+    """Name each model after its repository or file. Local models with one name are told apart by their folders."""
+    paths = [Path(x).absolute() if Path(x).exists() else Path(x.partition("@")[0]) for x in sources]
+    names = [path.stem.removesuffix(".pth") if path.is_file() else path.name for path in paths]
+    return derive_member_names(paths) if len(set(names)) < len(names) and all(map(Path.exists, paths)) else names

@@ -41,6 +41,7 @@ from ensemble_runtime.config.model_description import DescribedModel, Descriptio
 from ensemble_runtime.config.rules import installed_rules, rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.util.columns import is_text_column, match_columns
+from ensemble_runtime.util.model_files import identify_unsupported
 from ensemble_runtime.util.tables import DataError
 
 _METADATA_FILES = ("config.json", "preprocessor_config.json", "tokenizer.json")
@@ -128,12 +129,15 @@ def _search_folder(folder: Path, skipped: dict[str, list[Path]]) -> list[ModelFi
         and not _is_external_data(path, models)
         and path.resolve() != output
     ]
-    if not models and any(path.suffix == ".safetensors" for path in others):
-        raise ModelUnavailableError(f"{folder}: contains weights but no graph; convert them with `ensemblectl export`")
+    kinds = {path: identify_unsupported(path) for path in others[:_MAX_SKIPPED_NAMES] if path.is_file()}
+    convertible = sorted(filter(kinds.get, kinds), key=lambda path: "convert" not in str(kinds[path]))
+    if not models and convertible:
+        raise ModelUnavailableError(f"{folder}: no model found; {convertible[0]}: {kinds[convertible[0]]}")
     if not models:
         listed = format_names(str(path.relative_to(folder)) for path in others) or "no files"
         raise ModelUnavailableError(f"{folder}: no model found; expected {', '.join(suffixes)} files, got {listed}")
-    skipped[f"not a supported model file: {', '.join(suffixes)}"] += others
+    for path in others:
+        skipped[kinds.get(path) or f"not a supported model file: {', '.join(suffixes)}"].append(path)
     return [ModelFile(path, is_from_folder=True) for path in models]
 
 

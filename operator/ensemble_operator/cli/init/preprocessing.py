@@ -304,7 +304,8 @@ def infer_text_signature(
         ModelInvalidError: A model has no token inputs or no tokenizer, or the models are incompatible.
     """
     inferred = infer_signature([_with_text_input(model) for model in models], hints)
-    longest = min((model.sample.max_length for model in models if model.sample.max_length), default=None)
+    # Each member also truncates to its own limit.
+    longest = max((model.sample.max_length for model in models if model.sample.max_length), default=None)
     shape = tuple(shapes.get("text", (2 if any(model.pairs for model in models) else 1,)))
     if shape not in _TEXT_COMMENTS:
         got = ",".join(map(str, shape))

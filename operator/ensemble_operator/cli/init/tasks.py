@@ -126,6 +126,7 @@ def infer_task(
     Raises:
         ModelInvalidError: The members contradict each other.
     """
+    is_primary = is_primary or name == "end_logits"  # question answering has two equal outputs
     declared = [_from_metadata(model, x) if is_primary else None for model, x in zip(models, column, strict=True)]
     by_operator = [_from_operator(output) for output in column]
     observed = [task or _from_values(output) for task, output in zip(by_operator, column, strict=True)]

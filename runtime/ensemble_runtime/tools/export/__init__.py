@@ -1,0 +1,72 @@
+"""`ensemblectl export`: converts checkpoints, Keras files and Hugging Face models to ONNX.
+
+No code from a model file or a repository is run. Only `--arch MODULE:FUNCTION` imports code, which the user names.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+import warnings
+from contextlib import redirect_stdout
+from pathlib import Path
+from typing import Any
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.errors import EnsembleError, ModelInvalidError, ModelUnavailableError
+from ensemble_runtime.tools.export.job import ExportJob, ExportRequest
+from ensemble_runtime.util.optional_dependencies import install_hint
+
+__all__ = ["ExportRequest", "export"]
+
+
+def export(request: ExportRequest) -> dict[str, Any]:
+    """Write ``model.onnx`` into a folder, with the metadata that `init` reads. A failed export writes nothing.
+
+    Returns:
+        The model file, the names of its outputs, and the decisions to report to the user.
+
+    Raises:
+        ModelUnavailableError: The source does not exist, or the folder is not empty or not writable.
+        ModelInvalidError: The model is damaged, does not fit its architecture, or cannot be exported.
+    """
+    folder, source = Path(request.folder), request.repository
+    if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
+        raise ModelUnavailableError(f"{folder}: the folder is not empty; empty it, or choose another with --to")
+    with redirect_stdout(sys.stderr), warnings.catch_warnings():  # exporters print progress
+        warnings.simplefilter("ignore")
+        try:
+            folder.parent.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(prefix=".export-", dir=folder.parent) as temporary:
+                job = ExportJob(request, Path(temporary, "model"))
+                job.folder.mkdir()
+                _run(job)
+                job.folder.rename(folder)
+        except EnsembleError as error:
+            raise type(error)(f"{source}: {error}") from error
+        except OSError as error:
+            raise ModelUnavailableError(f"{source}: {summarize_error(error)}") from error
+        except ImportError as error:  # the install instructions of transformers span several lines
+            raise ModelInvalidError(f"{source}: {install_hint(error) or ' '.join(str(error).split())[:300]}") from error
+        except Exception as error:  # model libraries raise arbitrary exceptions
+            is_wrapper = type(error).__module__.startswith("torch.onnx")  # its message is only general advice
+            cause = summarize_error((is_wrapper and error.__cause__) or error)[:300]
+            raise ModelInvalidError(f"{source}: cannot be exported: {cause}") from error
+    return {"file": str(folder / "model.onnx"), "output": ", ".join(job.outputs), "notes": job.notes}
+
+
+def _run(job: ExportJob) -> None:
+    """Run the exporter for the source. Each imports only its own libraries, which takes seconds."""
+    path = Path(job.request.repository)
+    if not path.is_file():
+        from ensemble_runtime.tools.export.hugging_face import export_repository
+
+        export_repository(job)
+    elif path.suffix == ".keras":
+        from ensemble_runtime.tools.export.keras_file import export_keras
+
+        export_keras(job, path)
+    else:
+        from ensemble_runtime.tools.export.checkpoint import export_checkpoint
+
+        export_checkpoint(job, path)

@@ -1,0 +1,223 @@
+"""Exports a state_dict with an architecture of timm, torchvision or the user's own module."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import itertools
+import re
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.backends.tokenizer import TOKEN_TENSORS
+from ensemble_runtime.errors import ManifestError, ModelInvalidError
+from ensemble_runtime.tools.export.job import ExportJob, Tensors, format_keys, make_examples, name_outputs
+from ensemble_runtime.tools.export.state_dict import find_tensor, match_weights, read_checkpoint
+
+_ARCH_FORMS = "timm:NAME, torchvision:NAME or MODULE:FUNCTION"
+_MAX_CHANNELS = 16
+"""A first convolution with more input channels follows a space-to-depth layer."""
+_MAX_SPARE_PARAMETERS = 8
+"""Some constructors create a layer and discard it."""
+_PREPROCESSING = ("input_size", "crop_pct", "crop_mode", "interpolation", "mean", "std")
+"""The entries of timm's `pretrained_cfg` that `init --image` reads."""
+
+
+def export_checkpoint(job: ExportJob, path: Path) -> None:
+    """Export the state_dict in a file."""
+    request = job.request
+    job.reject_options("a checkpoint", base=request.base)
+    checkpoint = read_checkpoint(path)
+    tensors = checkpoint.tensors
+    if request.prefix:
+        tensors = {key: x for key, x in tensors.items() if key.startswith(request.prefix.rstrip(".") + ".")}
+        if not tensors:
+            raise ManifestError(f"--prefix: got {request.prefix}, but the keys are {format_keys(checkpoint.tensors)}")
+        if others := checkpoint.tensors.keys() - tensors.keys():
+            job.notes.append(f"left out {format_keys(others)}, which are not below --prefix")
+    shape = next(iter(request.shapes.values()), None)
+    arch = request.arch or _infer_timm(job, path, tensors, checkpoint.names, shape)
+    library, _, name = arch.rpartition(":")
+    if not library or not name:
+        raise ManifestError(f"--arch: got '{arch}', expected {_ARCH_FORMS}")
+    if library == "timm":
+        model = _build_timm(name, tensors, shape)
+        config = {"pretrained_cfg": {key: model.pretrained_cfg.get(key) for key in _PREPROCESSING}}
+    elif library == "torchvision":
+        model, config = _build_torchvision(name, tensors)
+    else:
+        model, config = _build_custom(library, name), {}
+    model.load_state_dict(match_weights(model, tensors), strict=False)
+    model.float().eval()
+    if config:
+        _export_image_model(job, model, arch, config)
+    else:
+        job.write_model(model, lambda x: name_outputs(_call(model, x)), _make_custom_examples(job, model))
+    job.write_config({"architecture": arch, **config})
+
+
+def _export_image_model(job: ExportJob, model: Any, arch: str, config: dict[str, Any]) -> None:
+    images = config["pretrained_cfg"]
+    default = {"pixel_values": images["input_size"]}
+    (input_name, shape), *others = (job.request.shapes or default).items()
+    if others or len(shape) != 3:
+        raise ManifestError(f"--shape: expected one input with channels, height and width, e.g. {input_name}=3,224,224")
+    images["input_size"] = shape if -1 not in shape else default["pixel_values"]
+
+    def run(inputs: Tensors) -> Tensors:
+        result = model(inputs[input_name])
+        return {"logits": result["out"] if isinstance(result, dict) else result}
+
+    job.write_model(model, run, make_examples({input_name: shape}))
+    job.warn(
+        f"the file does not record its preprocessing or loss. Assuming the input {list(shape)} (--shape), the mean "
+        f"{list(images['mean'])} and std {list(images['std'])} of {arch} (init --normalize), and class logits "
+        "(init --task)"
+    )
+
+
+def _build_timm(name: str, tensors: Tensors, shape: Sequence[int] | None) -> Any:
+    """Build a timm model with the classes and input channels of the checkpoint."""
+    import timm
+
+    if not timm.is_model(name):
+        similar = format_keys(timm.list_models(f"*{name[:6]}*"), 5)
+        raise ManifestError(f"--arch: timm has no model '{name}'" + (f"; similar names: {similar}" if similar else ""))
+    config = timm.models.get_pretrained_cfg(name)
+    options: dict[str, Any] = {}
+    if config is not None:
+        head, stem = (x if isinstance(x, str | None) else x[0] for x in (config.classifier, config.first_conv))
+        if (weight := find_tensor(tensors, f"{head}.weight")) is not None:
+            options["num_classes"] = len(weight)
+        if (weight := find_tensor(tensors, f"{stem}.weight")) is not None and weight.ndim == 4:
+            options["in_chans"] = shape[0] if shape else weight.shape[1] if weight.shape[1] <= _MAX_CHANNELS else 3
+        if config.fixed_input_size and shape and tuple(shape[1:]) != config.input_size[1:]:
+            options["img_size"] = tuple(shape[1:])
+    model = timm.create_model(name, pretrained=False, **options)
+    model.pretrained_cfg["input_size"] = (options.get("in_chans", 3), *model.pretrained_cfg["input_size"][1:])
+    return model
+
+
+def _infer_timm(job: ExportJob, path: Path, tensors: Tensors, names: Sequence[str], shape: Sequence[int] | None) -> str:
+    """Return the only timm architecture that the file names and that fits, or else the only one that fits."""
+    import timm
+
+    known = timm.list_models()
+
+    def find_mentions(text: str) -> list[str]:
+        words = f"_{re.sub(r'[^a-z0-9]+', '_', text.lower())}_"
+        found = [name for name in known if f"_{name}_" in words]
+        return [name for name in found if not any(name != other and name in other for other in found)]
+
+    def has_stem(name: str) -> bool:
+        stem = getattr(timm.models.get_pretrained_cfg(name), "first_conv", None)
+        return not isinstance(stem, str) or find_tensor(tensors, f"{stem}.weight") is not None
+
+    evidence = {
+        "the checkpoint's metadata": [
+            x for text in names for x in ([text] if timm.is_model(text) else find_mentions(text))
+        ],
+        "the file name": find_mentions(path.name),
+        "the folder name": find_mentions(path.absolute().parent.name),
+        "the names and shapes of the weights": filter(has_stem, known),
+    }
+    for source, candidates in evidence.items():
+        fitting = [name for name in dict.fromkeys(candidates) if _has_same_weights(name, tensors, shape)]
+        if len(fitting) > 1:
+            raise ModelInvalidError(
+                f"the weights fit several timm architectures: {format_keys(fitting, 8)}; choose with --arch timm:NAME"
+            )
+        if fitting:
+            job.warn(f"inferred timm:{fitting[0]} from {source}; pass --arch if it was trained with another")
+            return f"timm:{fitting[0]}"
+    raise ModelInvalidError(f"no timm architecture has exactly these weights; pass --arch {_ARCH_FORMS}")
+
+
+def _has_same_weights(name: str, tensors: Tensors, shape: Sequence[int] | None) -> bool:
+    """Return whether a timm model fits. Building it stops early if the checkpoint cannot fill its parameters."""
+    sizes, misses = {x.numel() for x in tensors.values()}, itertools.count()
+
+    def check(_module: Any, _name: str, parameter: Any) -> None:
+        if parameter is not None and parameter.numel() not in sizes and next(misses) >= _MAX_SPARE_PARAMETERS:
+            raise ModelInvalidError("another architecture")
+
+    with torch.nn.modules.module.register_module_parameter_registration_hook(check):
+        for device in ("meta", "cpu"):  # a few constructors read the values of tensors
+            try:
+                with torch.device(device):
+                    match_weights(_build_timm(name, tensors, shape), tensors)
+            except (RuntimeError, NotImplementedError):
+                continue
+            except Exception:  # a constructor may reject these classes, channels or sizes
+                return False
+            return True
+    return False
+
+
+def _build_torchvision(name: str, tensors: Tensors) -> tuple[Any, dict[str, Any]]:
+    """Build a classifier or a segmentation model with the classes of the checkpoint, and return its config."""
+    from torchvision import models
+
+    is_segmenter = name in models.list_models(models.segmentation)
+    if name in ("googlenet", "inception_v3"):
+        raise ManifestError(f"--arch: the weights of {name} do not record `transform_input`; use MODULE:FUNCTION")
+    if not is_segmenter and name not in models.list_models(models):
+        raise ManifestError(
+            f"--arch: torchvision has no classifier or segmentation model '{name}'; save a detector with "
+            "`torch.jit.script(model.eval()).save(FILE)`, which needs no export"
+        )
+    options: dict[str, Any] = {"weights_backbone": None} if is_segmenter else {}
+    head = [key for key, x in models.get_model(name, **options).state_dict().items() if x.ndim > 1][-1]
+    if (weight := find_tensor(tensors, head)) is not None:
+        options["num_classes"] = len(weight)
+    if is_segmenter:  # the auxiliary head serves only the training loss, and is not run
+        options["aux_loss"] = any("aux_classifier." in key for key in tensors)
+    model = models.get_model(name, **options)
+    if getattr(model, "aux_classifier", None) and (aux := find_tensor(tensors, "aux_classifier.4.weight")) is not None:
+        model.aux_classifier[4] = torch.nn.Conv2d(aux.shape[1], len(aux), 1)  # fine-tuning often leaves it as it is
+    preset = models.get_model_weights(name).DEFAULT.transforms()
+    size = (preset.resize_size if is_segmenter else preset.crop_size)[0]
+    images = {"input_size": (3, size, size), "crop_pct": size / preset.resize_size[0], "mean": preset.mean}
+    images |= {"std": preset.std, "interpolation": preset.interpolation.value}
+    if is_segmenter:
+        return model, {"pretrained_cfg": images | {"crop_mode": "squash"}, "task": "segmentation"}
+    return model, {"pretrained_cfg": images}
+
+
+def _build_custom(module: str, function: str) -> Any:
+    """Call a function or class of a module in the working directory, on the Python path, or in a ``.py`` file."""
+    folder, module = (Path(module).parent, Path(module).stem) if module.endswith(".py") else (Path(), module)
+    sys.path.insert(0, str(folder.absolute()))  # the model may import more when it runs
+    try:
+        model = getattr(importlib.import_module(module), function)()
+    except Exception as error:  # the user's code
+        raise ManifestError(f"--arch: {module}.{function}() failed: {summarize_error(error)}") from error
+    if not isinstance(model, torch.nn.Module):
+        raise ManifestError(f"--arch: {module}.{function}() returned {type(model).__name__}, expected an nn.Module")
+    return model
+
+
+def _make_custom_examples(job: ExportJob, model: Any) -> list[Tensors]:
+    """Return inputs that follow Lightning's `example_input_array`, and `--shape`."""
+    example = getattr(model, "example_input_array", None)
+    if not isinstance(example, dict):
+        values = [] if example is None else [example] if isinstance(example, torch.Tensor) else example
+        example = dict(zip(inspect.signature(model.forward).parameters, values, strict=False))
+    shapes = {name: x.shape[1:] for name, x in example.items()} | job.request.shapes
+    if not shapes:
+        name = next(iter(inspect.signature(model.forward).parameters), "x")
+        raise ManifestError(
+            f"the input shape is unknown; give it without the batch axis, e.g. --shape {name}=3,224,224"
+        )
+    integers = {name: x.dtype for name, x in example.items() if not x.is_floating_point()}
+    return make_examples(shapes, dict.fromkeys(TOKEN_TENSORS, torch.int64) | integers)
+
+
+def _call(model: Any, inputs: Tensors) -> Any:
+    """Pass a single input by position, so that it can have any name, and several inputs by name."""
+    return model(*inputs.values()) if len(inputs) == 1 else model(**inputs)
