@@ -282,7 +282,7 @@ def write_weights(file: Path, report: Mapping[str, Any]) -> bool:
     if output.rule is not None and not is_weighted:
         raise DataError(f"{file}: set `rule: {fitted['rule']}` on output '{output.name}', and the weights {listed}")
     text = set_weights(old, weights, None if is_weighted else fitted["rule"], report["rows"])
-    spec = _parse_edited(text, file)
+    spec = parse_edited(text, file)
     if spec is None or any(m.weight != weights.get(m.name, m.weight) for m in spec.members):
         raise DataError(f"{file}: cannot edit this YAML automatically; set the weights by hand: {listed}")
     replace_content(file, text.encode(encoding))
@@ -307,7 +307,7 @@ def write_cascade(file: Path, report: Mapping[str, Any], requested: Cascade) -> 
     cascade = _with_tuned_fields(requested, tuned)
     old, encoding = read_text(file)
     text = set_cascade(old, cascade, report["rows"])
-    spec = _parse_edited(text, file)
+    spec = parse_edited(text, file)
     written = spec.combination.cascade if spec else None
     if written is None or written.model_dump() != cascade.model_dump():
         fields = to_flow_yaml(cascade.model_dump(mode="json", by_alias=True, exclude_defaults=True))
@@ -329,7 +329,7 @@ def _with_tuned_fields(requested: Cascade, tuned: Mapping[str, Any]) -> Cascade:
     return requested.model_copy(update=changes)
 
 
-def _parse_edited(text: str, file: Path) -> EnsembleSpec | None:
+def parse_edited(text: str, file: Path) -> EnsembleSpec | None:
     """Return the spec of an edited manifest, or None if the edit broke it, for example by replacing an anchor."""
     try:
         return load_manifest(text, folder=str(file.resolve().parent), to_evaluate=True).ensemble.spec

@@ -79,7 +79,13 @@ def _capitalize(text: str) -> str:
     return text if text.startswith("mAP") else text[0].upper() + text[1:]
 
 
-def _format(name: str, value: float) -> str:
+def get_metric_title(name: str) -> str:
+    """Return the title of a metric."""
+    return _display(name).title
+
+
+def format_score(name: str, value: float) -> str:
+    """Format a value of a metric."""
     shown = _display(name)
     if shown.is_percentage:
         return f"{value:.1%}"
@@ -88,7 +94,7 @@ def _format(name: str, value: float) -> str:
 
 def _format_variant(report: Report, variant: Report | None) -> str:
     """Format the score of a changed ensemble, with a mark if the change is not significant."""
-    return "" if variant is None else _format(report["measure"], variant["score"]) + " ~" * variant["withinChance"]
+    return "" if variant is None else format_score(report["measure"], variant["score"]) + " ~" * variant["withinChance"]
 
 
 def _scores(report: Report, entry: Report) -> dict[str, float]:
@@ -119,10 +125,10 @@ def _describe_result(report: Report) -> str:
     """Compare the ensemble with its best member."""
     name, rows = report["measure"], f"{report['rows']:,} rows of output '{report['output']}'"
     best = (max if _display(name).higher_is_better else min)(report["members"], key=lambda member: member["score"])
-    own = _format(name, best["score"])
+    own = format_score(name, best["score"])
     if not report["labelled"]:
         return f"Member {best['name']} is closest to the ensemble on {rows} ({_title(report)} {own}; no labels)."
-    whole = _format(name, report["ensemble"]["score"])
+    whole = format_score(name, report["ensemble"]["score"])
     return f"The ensemble's {_title(report)} is {whole} on {rows}; the best member, {best['name']}, has {own}."
 
 
@@ -135,7 +141,7 @@ def _conclusions(report: Report) -> Iterator[str]:
         chosen = ", ".join(f"{name} {count}" for name, count in weights["members"].items())
         yield (
             f"The weights {chosen} with rule {weights['rule']} reach a cross-validated {_title(report)} of "
-            f"{_format(report['measure'], weights['score'])}; --write stores them in the manifest."
+            f"{format_score(report['measure'], weights['score'])}; --write stores them in the manifest."
         )
     elif report.get("weights"):
         yield "The fitted weights are not significantly better than the current ones."
@@ -185,7 +191,7 @@ def _members_table(report: Report) -> Table:
     rows = []
     for entry in ({"name": "ensemble"} | report["ensemble"], *report["members"]):
         scores, without = _scores(report, entry), _format_variant(report, entry.get("without"))
-        cells = (_format(name, scores[name]) if name in scores else "" for name in names)
+        cells = (format_score(name, scores[name]) if name in scores else "" for name in names)
         rows.append([entry["name"], *cells, without, format_number(entry["secondsPerRow"] * 1e6)])
     return (
         f"Scores on {report['rows']:,} rows" + ("" if report["labelled"] else ", against the ensemble"),
@@ -222,7 +228,7 @@ def _cascades_table(report: Report) -> Table:
 def render_evaluation_html(name: str, report: Report) -> str:
     """Render an evaluation as HTML."""
     scores = _scores(report, report["ensemble"]) if report["labelled"] else {}
-    summary = figures((_capitalize(_display(key).title), _format(key, value), "") for key, value in scores.items())
+    summary = figures((_capitalize(_display(key).title), format_score(key, value), "") for key, value in scores.items())
     conclusions = "".join(f"<p>{escape(sentence)}</p>" for sentence in _conclusions(report))
     sections = [
         ("Summary", summary + conclusions),
@@ -313,7 +319,7 @@ def _disagreement_matrix(report: Report) -> str:
             escape(name),
             *(
                 f'<div style="padding:0 .4rem;background:rgba(40,90,160,{0.4 * value / most:.2f})">'
-                f"{'' if other == name else _format(measure, value)}</div>"
+                f"{'' if other == name else format_score(measure, value)}</div>"
                 for other, value in zip(names, row, strict=True)
             ),
         ]

@@ -1,0 +1,31 @@
+"""The reduced precisions for which this machine's CPU has instructions, found without importing a model library."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import cache
+from pathlib import Path
+
+_INSTRUCTIONS = {
+    "BF16": {"avx512_bf16", "amx_bf16", "bf16"},
+    "FP16": {"avx512_fp16", "amx_fp16", "asimdhp"},
+    # Without VNNI, x86 adds pairs of 8-bit products in 16 bits, which saturates.
+    "INT8": {"avx512_vnni", "avx_vnni", "amx_int8"},
+}
+
+
+def list_accelerated_precisions(flags: Collection[str] | None = None) -> list[str]:
+    """Return the names of the precisions that a CPU with these flags accelerates; by default, this CPU."""
+    return [
+        name for name, needed in _INSTRUCTIONS.items() if needed & set(read_cpu_flags() if flags is None else flags)
+    ]
+
+
+@cache
+def read_cpu_flags() -> frozenset[str]:
+    """Return the instruction set extensions of the first CPU, or none if they are unknown."""
+    try:
+        lines = Path("/proc/cpuinfo").read_text().partition("\n\n")[0].splitlines()
+    except OSError:
+        return frozenset()
+    return frozenset(flag for line in lines if line.startswith(("flags", "Features")) for flag in line.split()[2:])
