@@ -145,6 +145,11 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             ".prepare",
         ),
         Validation(
+            "(has(self.precision) && self.precision == 'INT8') == has(self.calibration)",
+            "required by precision INT8 and by no other; use `ensemblectl optimize`",
+            ".calibration",
+        ),
+        Validation(
             "!has(self.prepare) || !has(self.partition)",
             "a member with `prepare` cannot be split; remove one of them",
             ".partition",

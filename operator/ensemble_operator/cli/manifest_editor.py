@@ -16,7 +16,7 @@ from typing import Any
 from ruamel.yaml import YAML
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode
 
-from ensemble_runtime.config import Cascade
+from ensemble_runtime.config import Cascade, Member
 
 _LINE_END = re.compile(r"(?=\r?\n|\Z)")
 _PROVENANCE = re.compile(r"(?:[ \t]*#|,) from [\d,]+ held-out rows")
@@ -49,6 +49,22 @@ def set_cascade(text: str, cascade: Cascade, rows: int) -> str:
         editor.annotate(_end(key), comment)
     else:
         editor.set(editor.spec, ["combination", "cascade"], fields, comment)
+    return editor.apply()
+
+
+def set_precisions(text: str, members: Sequence[Member]) -> str:
+    """Return the manifest with the precision and calibration of these members, and the digest for a calibration."""
+    editor, changed = _Editor(text), {member.name: member for member in members}
+    for node in _entries(editor.spec)["members"][1].value:
+        fields = _entries(node)
+        if (member := changed.get(fields["name"][1].value)) is None:
+            continue
+        editor.set(node, ["precision"], str(member.precision), after=fields["name"][1])
+        if member.calibration is not None:
+            editor.set(node, ["calibration"], member.calibration, after=node if not node.flow_style else None)
+            editor.set(node, ["model", "sha256"], member.model.sha256)
+        elif "calibration" in fields:
+            editor.remove(node, "calibration")
     return editor.apply()
 
 
@@ -112,6 +128,17 @@ class _Editor:
         if _parser().constructor.construct_document(old) != value:
             self._edits.append((start, end, written))
         self.annotate(end, comment)
+
+    def remove(self, mapping: MappingNode, name: str) -> None:
+        """Remove a field from a mapping that has others."""
+        index = list(_entries(mapping)).index(name)
+        key, value = mapping.value[index]
+        if not index:
+            self._edits.append((key.start_mark.index, mapping.value[1][0].start_mark.index, ""))
+        elif mapping.flow_style:
+            self._edits.append((_end(mapping.value[index - 1][1]), _end(value), ""))
+        else:
+            self.set(mapping, [name], None)
 
     def annotate(self, index: int, comment: str | None) -> None:
         """Add a comment to the line of a character, after the user's own and in place of a generated one."""

@@ -184,7 +184,17 @@ def hash_profiling_inputs(spec: EnsembleSpec, member: MemberSpec) -> str:
     return hashed([*files, said], 8)
 
 
-_MODEL_FIELDS = {"inputs", "outputs", "classes", "rows_interact", "columns", "detection", "dropout", "engines"}
+_MODEL_FIELDS = {
+    "inputs",
+    "outputs",
+    "classes",
+    "rows_interact",
+    "columns",
+    "detection",
+    "dropout",
+    "engines",
+    "calibration",
+}
 """The member fields that affect how its model is served and profiled."""
 _NODE_SELECTION_FIELDS = {"node_selector", "tolerations", "device_pinning"}
 """The placement fields that only choose among devices of one type."""

@@ -36,6 +36,7 @@ _MEMBER_FIELDS = {"name", "model", "weight", "precision", "shadow", "partition"}
         "detection",
         "dropout",
         "engines",
+        "calibration",
     ),
 }
 _WHOLE = ("restarted_at", "inputs", "outputs", "combination", "serving")

@@ -176,6 +176,7 @@ def to_runtime_member(member: MemberSpec, digest: str) -> Member:
         model=member.model.model_copy(update={"sha256": member.model.sha256 or digest}),
         weight=member.weight,
         precision=member.precision,
+        calibration=member.calibration,
         shadow=member.shadow,
         partition=member.partition,
         inputs=member.inputs,

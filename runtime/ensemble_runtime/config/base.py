@@ -79,12 +79,13 @@ class ModelFormat(Choice):
 
 
 class Precision(Choice):
-    """The floating-point type that a member computes in."""
+    """The number type that a member computes in."""
 
     FP32 = "FP32"
     FP32_STRICT = "FP32Strict"
     FP16 = "FP16"
     BF16 = "BF16"
+    INT8 = "INT8"
 
     @property
     def full(self) -> bool:

@@ -14,6 +14,7 @@ from ensemble_runtime.config.base import (
     BoxFormat,
     Datatype,
     DetectionLayout,
+    ModelFormat,
     Name,
     ObjectName,
     OutputKind,
@@ -27,6 +28,7 @@ from ensemble_runtime.config.base import (
     TensorName,
     optional,
 )
+from ensemble_runtime.config.calibration import MAX_CALIBRATION_LENGTH, Calibration
 from ensemble_runtime.config.formats import FormatName, format_info
 
 ModelTensorName = Annotated[str, StringConstraints(min_length=1, max_length=256)]
@@ -311,7 +313,10 @@ class Member(Schema):
     weight: float = Field(1.0, ge=0, allow_inf_nan=False, description="Weight in weighted rules and votes.")
     precision: Precision = Field(
         Precision.FP32,
-        description="Compute precision; FP32 allows TF32 on a GPU, and FP32Strict does not.",
+        description="Compute precision; FP32 allows TF32 on a GPU, and FP32Strict does not. INT8 needs `calibration`.",
+    )
+    calibration: Annotated[str, StringConstraints(min_length=1, max_length=MAX_CALIBRATION_LENGTH)] | None = optional(
+        "For INT8, the activation ranges of an ONNX model, which `ensemblectl optimize --write` finds."
     )
     shadow: bool = Field(
         False,
@@ -374,23 +379,28 @@ class Member(Schema):
     @property
     def can_fuse(self) -> bool:
         """Whether the member's settings allow it to run in a fused group."""
-        return self.columns is None and not self.dropout
+        return self.columns is None and not self.dropout and self.calibration is None
+
+    @property
+    def can_quantize(self) -> bool:
+        """Whether the member's format and settings allow INT8."""
+        return self.model.format == ModelFormat.ONNX and self.partition is None
 
     @property
     def digest(self) -> str | None:
         """The key of the member's profiles; None if the model is not pinned.
 
         It is the model's digest, or a hash that also covers the other factors of its cost: the `prepare` file,
-        `className`, `rowsInteract` and `engines`.
+        `className`, `rowsInteract`, `engines` and `calibration`.
         """
         independent_rows = self.partition is not None or not self.rows_interact
-        classes = [source.class_name for source in self.sources if source.class_name]
-        if self.model.sha256 is None or (not (self.prepare or self.engines or classes) and independent_rows):
+        others = list(filter(None, (*(source.class_name for source in self.sources), self.calibration)))
+        if self.model.sha256 is None or (not (self.prepare or self.engines or others) and independent_rows):
             return self.model.sha256
         parts = [*(source.sha256 for source in reversed(self.sources)), *([] if independent_rows else ["rowsInteract"])]
         if self.engines is not None:
             parts += ["pin", *sorted(self.engines.pin or ()), "disable", *sorted(self.engines.disable or ())]
-        return hashlib.sha256(" ".join(map(str, [*parts, *classes])).encode()).hexdigest()
+        return hashlib.sha256(" ".join(map(str, [*parts, *others])).encode()).hexdigest()
 
     @model_validator(mode="after")
     def _check_prepare(self) -> Self:
@@ -405,6 +415,19 @@ class Member(Schema):
         if len({source.secret_name for source in self.sources} - {None}) > 1:
             raise ValueError(
                 "`prepare.secretName`: expected the same as `model.secretName`; one Secret can hold the keys of both"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _check_calibration(self) -> Self:
+        if (self.precision is Precision.INT8) is (self.calibration is None):
+            raise ValueError("`calibration` is required by precision INT8 and by no other; use `ensemblectl optimize`")
+        if self.calibration is not None and not self.can_quantize:
+            raise ValueError("`precision`: INT8 requires an ONNX model without `partition`")
+        if self.calibration is not None and Calibration.decode(self.calibration).model != self.model.sha256:
+            raise ValueError(
+                "`calibration` belongs to another `model.sha256`; remove it and `precision`, and run "
+                "`ensemblectl optimize --write` again"
             )
         return self
 

@@ -26,6 +26,7 @@ from ensemble_runtime.config import Precision
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget, UnsupportedBatchError
 from ensemble_runtime.storage.external_data import external_data_files, has_bytes
+from ensemble_runtime.util.cpu_features import list_accelerated_precisions
 
 if TYPE_CHECKING:
     from ensemble_runtime.backends.onnx.model import OnnxModel
@@ -63,7 +64,7 @@ def _core() -> Any:
 def native_precisions() -> set[Precision]:
     """Return the reduced precisions for which this CPU has instructions. The set is empty without OpenVINO."""
     capabilities = _core().get_property("CPU", "OPTIMIZATION_CAPABILITIES") if is_installed() else ()
-    return {precision for precision in Precision if not precision.full and precision.value in capabilities}
+    return {Precision(name) for name in list_accelerated_precisions() if name in capabilities}
 
 
 def explain_fp32_fallback(precision: Precision) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
@@ -51,6 +51,7 @@ def load_member(
     prepare: Path | None = None,
     shared: PreprocessCache | None = None,
     cache: TuningCache | None = None,
+    adapt: Callable[[Model], Model] | None = None,
 ) -> Model:
     """Load a member onto the device that this process is bound to; call `devices.binding.bind` first.
 
@@ -66,6 +67,7 @@ def load_member(
         prepare: The member's preprocessing file, if it has one.
         shared: The cache of preprocessed rows that this member shares with others.
         cache: Results of earlier loads of this member on this device.
+        adapt: Inspects or replaces the model on its engine, before pre- and postprocessing are added.
 
     Raises:
         ModelInvalidError: The file cannot be parsed, needs pickle without `allowPickle`, or does not fit the manifest.
@@ -79,7 +81,7 @@ def load_member(
     read = read_outputs(outputs) if detector is None else detector.model_outputs
     derived = {spec.name for spec in outputs if spec.is_derived}
     member = member.model_copy(update={"outputs": {k: v for k, v in member.outputs.items() if k not in derived}})
-    load_file = partial(_load_file, cache=cache, optimize=member.model if is_batched else None)
+    load_file = partial(_load_file, cache=cache, optimize=member.model if is_batched else None, adapt=adapt)
     try:
         preprocessed = None
         if member.prepare is None:
@@ -112,6 +114,7 @@ def _load_file(
     *,
     cache: TuningCache,
     optimize: ModelSource | None,
+    adapt: Callable[[Model], Model] | None,
 ) -> Model:
     """Load the reference model through its backend, and return it on the fastest engine if it is `optimize`.
 
@@ -130,6 +133,7 @@ def _load_file(
     model = reference
     if member.model == optimize:
         model = optimize_model(reference, member, path, inputs, outputs, device, cache)
+        model = model if adapt is None else adapt(model)
     if getattr(unwrap_engine(model), "ignores_precision", False):
         reason = "only FP16 is converted on a GPU, if it passes verification and is faster"
         if device.kind is not DeviceKind.GPU:

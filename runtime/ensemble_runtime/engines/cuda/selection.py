@@ -37,6 +37,7 @@ from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import EnsembleError
 
 TOLERANCE = {Precision.FP32_STRICT: 1e-3, Precision.FP32: 1e-2, Precision.FP16: 5e-2, Precision.BF16: 5e-2}
+TOLERANCE[Precision.INT8] = TOLERANCE[Precision.FP32]  # a GPU computes such members in FP32
 """Tolerances relative to the largest output value. A padded batch may use another algorithm, or TF32."""
 _SAMPLES = 5
 
