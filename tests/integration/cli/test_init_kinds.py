@@ -21,6 +21,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.commands import init as init_command
 from ensemble_operator.cli.main import app
+from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.backends.base import default_cpu_device
 from ensemble_runtime.combine.outputs import combine_outputs
@@ -64,7 +65,9 @@ Init = Callable[..., Generated]
 def init(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Init:
     """Run `init` in `tmp_path`. The models are described in this process, which saves importing torch for each call."""
 
-    def describe_here(_: str, document: Any) -> Any:
+    def describe_here(command: str, *arguments: str, document: Any = None) -> Any:
+        if command != "describe":
+            return run_runtime_command(command, *arguments)
         return [
             x.model_dump(mode="json")
             for x in describe(DescriptionRequest.model_validate(document), tmp_path / ".cache")
@@ -452,8 +455,9 @@ def test_every_skipped_file_is_named(init: Init) -> None:
         save(f"blend/net/{version}/model.onnx", Net(torch.sigmoid))
     with pytest.raises(EnsembleError, match="versions of one model"):
         init("blend", "--strict")
-    for name in ("xgb.json", "lgb.txt", "broken.onnx", "net/config.pbtxt"):
+    for name in ("xgb.json", "lgb.txt", "broken.onnx"):
         Path("blend", name).write_text("{}")
+    Path("blend/net/config.pbtxt").write_text('backend: "onnxruntime"')
     found = init("blend", "--strict")
     assert [member.model.uri.split("/")[-2] for member in found.spec.members] == ["10"]
     skipped = " ".join(line for line in found.stderr.splitlines() if line.startswith("skipped"))

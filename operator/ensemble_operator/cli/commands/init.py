@@ -37,7 +37,7 @@ from ensemble_operator.cli.output import format_names, note, progress
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource
 from ensemble_runtime.config.formats import model_suffixes
-from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest, TokenizerInfo
+from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest, ResolvedModel, TokenizerInfo
 from ensemble_runtime.config.rules import installed_rules, rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.util.columns import is_text_column, match_columns
@@ -46,6 +46,8 @@ from ensemble_runtime.util.tables import DataError
 
 _METADATA_FILES = ("config.json", "preprocessor_config.json", "tokenizer.json")
 """Files beside a model that `init` reads."""
+_SOURCE_FILES = frozenset({"MLmodel", "config.pbtxt"})
+"""Files that make their folder an MLflow model or a Triton model."""
 _MAX_SKIPPED_NAMES = 200
 _GENERIC_FOLDER = re.compile(
     r"(models?|weights|checkpoints?|ckpts?|exports?|exported|onnx|folds?|build|dist|out|outputs?|artifacts|tmp|src|data)"
@@ -61,6 +63,10 @@ class ModelFile:
     """For a URI, a pseudo-path from which names are derived."""
     uri: str | None = None
     is_from_folder: bool = False
+    source: str | None = None
+    """A Triton or MLflow model or an OCI artifact, which `resolve_sources` replaces with its files."""
+    resolved: ResolvedModel | None = None
+    """The facts that such a source declares about this file."""
 
 
 def find_model_files(arguments: Iterable[str]) -> tuple[list[ModelFile], dict[str, list[Path]]]:
@@ -75,6 +81,9 @@ def find_model_files(arguments: Iterable[str]) -> tuple[list[ModelFile], dict[st
     found: list[ModelFile] = []
     skipped: dict[str, list[Path]] = defaultdict(list)
     for text in arguments:
+        if text.startswith(("models:/", "oci://")):
+            found.append(ModelFile(Path("/"), text, source=text))
+            continue
         if "://" in text:
             address = urlsplit(text)
             found.append(ModelFile(Path("/", address.hostname or "", unquote(address.path).strip("/")), text))
@@ -82,7 +91,7 @@ def find_model_files(arguments: Iterable[str]) -> tuple[list[ModelFile], dict[st
         paths = [Path(text)] if Path(text).exists() else sorted(map(Path, glob(text, recursive=True)), key=_natural_key)  # noqa: PTH207
         if not paths:
             raise ModelUnavailableError(f"{text}: No such file or folder")
-        for path in paths:
+        for path in (path.parent if path.name in _SOURCE_FILES else path for path in paths):
             found += _search_folder(path, skipped) if path.is_dir() else [ModelFile(path)]
     files: dict[str | Path, ModelFile] = {}
     output = _redirected_stdout()
@@ -103,14 +112,18 @@ def _search_folder(folder: Path, skipped: dict[str, list[Path]]) -> list[ModelFi
     """Return the models in a folder and its subfolders, and add its other entries to `skipped`."""
     suffixes, output = model_suffixes(), _redirected_stdout()
     entries: list[Path] = []
+    sources: set[Path] = set()
     for parent, folders, names in os.walk(folder):
         here = Path(parent)
-        versions = [name for name in folders if name.isdecimal()] if "config.pbtxt" in names else []
+        # In a Triton repository, a model needs no configuration of its own.
+        is_versioned = here != folder and any(map(str.isdecimal, folders)) and any(here.parent.glob("*/config.pbtxt"))
+        if is_versioned or _SOURCE_FILES.intersection(names):
+            sources.add(here)
+            folders.clear()
+            continue
         for name in sorted([*folders, *names]):
             if name.startswith("."):
                 skipped["hidden"].append(here / name)
-            elif name in versions and name != max(versions, key=int):
-                skipped["older version in a Triton model repository"].append(here / name)
             elif name in folders and (here / name).is_symlink():
                 skipped["link to a folder; pass it as an argument"].append(here / name)
             elif name not in folders:
@@ -121,6 +134,7 @@ def _search_folder(folder: Path, skipped: dict[str, list[Path]]) -> list[ModelFi
                 folders.remove(name)
     entries.sort(key=_natural_key)
     models = [path for path in entries if path.suffix.lower() in suffixes and path.is_file()]
+    models = sorted([*models, *sources], key=_natural_key)
     others = [
         path
         for path in entries
@@ -138,7 +152,44 @@ def _search_folder(folder: Path, skipped: dict[str, list[Path]]) -> list[ModelFi
         raise ModelUnavailableError(f"{folder}: no model found; expected {', '.join(suffixes)} files, got {listed}")
     for path in others:
         skipped[kinds.get(path) or f"not a supported model file: {', '.join(suffixes)}"].append(path)
-    return [ModelFile(path, is_from_folder=True) for path in models]
+    return [ModelFile(path, None, path != folder, str(path) if path in sources else None) for path in models]
+
+
+def resolve_sources(files: Sequence[ModelFile]) -> tuple[list[ModelFile], list[str]]:
+    """Replace each Triton model, MLflow model and OCI artifact with its files, and print its notes.
+
+    Returns:
+        The files, and the guesses that the resolution made.
+
+    Raises:
+        EnsembleError: A source is unreadable or invalid, or one that an argument names has no usable model.
+    """
+    sources = [file.source for file in files if file.source]
+    records = dict(zip(sources, run_runtime_command("resolve", "--", *sources) if sources else (), strict=True))
+    found: list[ModelFile] = []
+    guesses: list[str] = []
+    for file in files:
+        if file.source is None:
+            found.append(file)
+            continue
+        for model in map(ResolvedModel.model_validate, records[file.source]):
+            for line in model.notes:
+                note(line)
+            if model.guesses and not file.is_from_folder:
+                raise ModelInvalidError(model.guesses[0])
+            guesses += model.guesses
+            if model.file is not None:
+                uri = model.file if "://" in model.file else None
+                path = Path("/", model.name) if uri else Path(model.file)
+                found.append(ModelFile(path, uri, file.is_from_folder or model.is_optional, file.source, model))
+    return found, guesses
+
+
+def _naming_path(file: ModelFile) -> Path:
+    """Return the path from which a member's name is derived. A Triton or MLflow model is named after its folder."""
+    if file.uri or file.source is None or file.resolved is None:
+        return file.path
+    return Path(file.source).resolve().parent / file.resolved.name
 
 
 def _is_external_data(path: Path, models: Iterable[Path]) -> bool:
@@ -260,12 +311,13 @@ def write_manifest(
             rest = len(paths) - _MAX_SKIPPED_NAMES
             listed = ", ".join(map(str, paths[:_MAX_SKIPPED_NAMES])) + (f" and {rest} more" if rest > 0 else "")
             note(f"skipped {listed} ({reason})")
+    files, source_guesses = resolve_sources(files)
     if len(files) > MAX_MEMBERS:
         raise ManifestError(f"got {len(files)} files, expected at most {MAX_MEMBERS} members")
     models = list(_inspect_models(files, shapes, text, hints)) if files else []
     if not models:
-        raise ModelInvalidError("none of these files is a usable model")
-    folder, paths = manifest_folder(), [file.path for file, _, _ in models]
+        raise ModelInvalidError("; ".join(["none of these files is a usable model", *source_guesses]))
+    folder, paths = manifest_folder(), [_naming_path(file) for file, _, _ in models]
     inspected = [
         replace(model, name=own) for (_, model, _), own in zip(models, derive_member_names(paths), strict=True)
     ]
@@ -275,6 +327,7 @@ def write_manifest(
     else:
         signature = infer_text_signature(inspected, shapes, hints) if text else infer_signature(inspected, hints)
     decisions = signature.decisions
+    decisions.guesses += source_guesses
     if images is None and len({model.images for model in inspected if model.images}) > 1:
         decisions.add("the models expect different image preprocessing; pass --image any to apply each model's own")
     if versions := _find_possible_versions([file.path for file, _, _ in models if file.is_from_folder]):
@@ -379,6 +432,7 @@ def _inspect_models(
         files=tuple(file.uri or str(file.path) for file in files),
         digests={member.model.uri: digests[member.name] for member in remote},
         shapes={name: tuple(shape) for name, shape in shapes.items()},
+        resolved={file.uri or str(file.path): file.resolved for file in files if file.resolved},
         tokenizers=text,
         allow_code=hints.allow_code,
     )

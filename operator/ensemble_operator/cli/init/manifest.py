@@ -14,6 +14,7 @@ from ensemble_runtime.config import Precision, Predictions, TensorSpec
 from ensemble_runtime.config.rules import DEFAULT_RULE
 
 _PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_./-]*")
+_WHITESPACE = re.compile(r"\s")
 _RESERVED_WORDS = frozenset({"yes", "no", "on", "off", "true", "false", "null"})
 """Words that some YAML parsers read as booleans or null."""
 
@@ -86,7 +87,7 @@ def _tensor_line(tensor: EnsembleTensor) -> str:
 def _member_lines(member: MemberEntry) -> Iterator[str]:
     yield f"    - name: {_format_string(member.name)}"
     yield "      model:"
-    yield f"        uri: {member.uri}"
+    yield f"        uri: {_format_string(member.uri) if _WHITESPACE.search(member.uri) else member.uri}"
     yield f"        format: {member.format}"
     yield f"        sha256: {_format_digest(member.sha256)}"
     if member.class_name is not None:
