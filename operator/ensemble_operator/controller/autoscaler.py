@@ -80,7 +80,7 @@ class PodCounters(NamedTuple):
 def compute_sample(pods: Sequence[tuple[PodCounters, PodCounters]], spec: EnsembleSpec, now: float) -> LoadSample:
     """Return an ensemble's load from the previous and the latest counters of each replica."""
     target = (spec.objective.p99_ms or math.inf) / 1000
-    rate = backlog = requests = seconds = 0.0
+    rate = backlog = variance = requests = seconds = 0.0
     for before, after in pods:
         served, spent, elapsed = (
             after.requests - before.requests,
@@ -93,8 +93,9 @@ def compute_sample(pods: Sequence[tuple[PodCounters, PodCounters]], spec: Ensemb
         arrived = served + (after.dropped - before.dropped + after.pending - before.pending if is_queueing else 0)
         rate += rows * max(served, arrived) / elapsed
         backlog += rows * max(0.0, after.pending - served / elapsed * target) if is_queueing and served else 0.0
+        variance += served * (rows / elapsed) ** 2
         requests, seconds = requests + served, seconds + spent
-    return LoadSample(now, rate, backlog, is_slow=seconds > requests * target)
+    return LoadSample(now, rate, backlog, seconds > requests * target, math.sqrt(variance))
 
 
 def measure_startup(pods: Sequence[ManagedPod]) -> float | None:

@@ -17,7 +17,8 @@ from ensemble_runtime.config import DeviceKind
 POLL_SECONDS = 5.0
 _LEVEL_SECONDS = 60.0
 _BURST_MEMORY_SECONDS = 900.0
-_BURST_SIGMAS = 3.0
+_TREND_STARTUPS = 5
+"""The trend is averaged over this many start-up times, so that a single burst is not extrapolated."""
 _MAX_HEADROOM = 1.5
 """Limit of the provisioned rate as a multiple of the recent peak. One step in the load is not yet burstiness."""
 _DRAIN_SECONDS = 30.0
@@ -26,11 +27,13 @@ _SLOW_SAMPLES = 3
 _EFFICIENCY_STEP, _MIN_EFFICIENCY, _RECOVERY_SECONDS = 0.85, 0.25, 7200.0
 _REBALANCE_SECONDS = 40.0
 """Time after a change until persistent connections have spread over the replicas."""
-_RESIZE_SAVING = 0.15
-_RESIZE_PAYBACK_SECONDS = 900.0
-"""A resize runs both sets of replicas during one start-up. The saved devices must make up for that within this time."""
+_NOISE_SIGMAS = 2.0
+_SIZE_WINDOWS = 4
+"""The replica size follows the peak demand of this many stabilization windows, because a change replaces all pods."""
+_SIZE_LOADS = tuple(0.5 + step / 16 for step in range(13))
+"""Multiples of that peak over which sizes are compared, so that no size wins by a lucky rounding."""
 _SIZE_TOLERANCE = 1.1
-"""A smaller replica size is preferred if it needs at most this factor more devices, since it scales in finer steps."""
+"""Sizes within this factor of the best count as equally efficient."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +85,8 @@ class LoadSample:
     """Rows in the queues beyond those that can meet the latency target."""
     is_slow: bool = False
     """Whether the mean latency exceeded the target."""
+    noise: float = 0.0
+    """The standard deviation of `rate` under Poisson arrivals. The goodput already allows for that much variation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,11 +104,15 @@ class LoadHistory:
     """The rate, averaged over about a minute."""
     lagged: float = 0.0
     """The rate, averaged over the start-up time. It is the load that replicas which are ready now were ordered for."""
+    trend: float = 0.0
+    """Mean of the amount by which the rate exceeded `lagged`. On a ramp, it is the rise within one start-up."""
     variance: float = 0.0
-    """Mean square of the amount by which the rate exceeded `lagged`."""
+    """Mean square of that amount, where it is positive and more than noise."""
     rates: tuple[tuple[float, float], ...] = ()
     demands: tuple[tuple[float, float], ...] = ()
     """Like `rates`, the times and values that can still become the maximum of the stabilization window."""
+    peaks: tuple[tuple[float, float], ...] = ()
+    """The same for the longer window of the replica size."""
     slow_samples: int = 0
     efficiency: float = 1.0
     """The fraction of their predicted goodput that the replicas achieve."""
@@ -122,6 +131,11 @@ class LoadHistory:
         """The rate to provision for."""
         return self.demands[0][1] / self.efficiency if self.demands else 0.0
 
+    @property
+    def peak_demand(self) -> float:
+        """The rate to choose the replica size for."""
+        return self.peaks[0][1] / self.efficiency if self.peaks else 0.0
+
 
 def observe(
     history: LoadHistory, sample: LoadSample, options: ScalingOptions, settings: Autoscaling, startup_seconds: float
@@ -137,12 +151,14 @@ def observe(
     def average(mean: float, value: float, seconds: float) -> float:
         return value + (mean - value) * math.exp(-elapsed / seconds)
 
-    rise = max(0.0, rate - history.lagged) if history.rate is not None else 0.0
+    certain = rate - _NOISE_SIGMAS * sample.noise
+    rise = max(0.0, certain - history.lagged) if history.rate is not None else 0.0
     variance = average(history.variance, rise**2, _BURST_MEMORY_SECONDS)
     lagged, level = average(history.lagged, rate, startup_seconds), average(history.level, rate, _LEVEL_SECONDS)
+    trend = average(history.trend, rate - lagged, _TREND_STARTUPS * startup_seconds)
     rates = _push_maximum(history.rates, now, rate, window)
-    expected = min(lagged + _BURST_SIGMAS * math.sqrt(variance), _MAX_HEADROOM * rates[0][1])
-    demand = max(expected, rate + sample.backlog / _DRAIN_SECONDS)
+    expected = min(max(level, lagged + math.sqrt(variance)) + max(0.0, trend), _MAX_HEADROOM * rates[0][1])
+    demand = max(expected, certain + sample.backlog / _DRAIN_SECONDS)
 
     # Replicas that stay slow at a rate that they should sustain have optimistic profiles, or uneven traffic.
     unsettled_at = history.unsettled_at if options.is_settled else now
@@ -161,9 +177,11 @@ def observe(
         rate=rate,
         level=level,
         lagged=lagged,
+        trend=trend,
         variance=variance,
         rates=rates,
         demands=_push_maximum(history.demands, now, demand, window),
+        peaks=_push_maximum(history.peaks, now, demand, _SIZE_WINDOWS * window),
         slow_samples=slow_samples,
         efficiency=efficiency,
     )
@@ -186,41 +204,39 @@ def choose_scale(history: LoadHistory, options: ScalingOptions, settings: Autosc
     The number of replicas follows the demand. Their size changes only if that serves more of it, or saves enough
     devices to be worth replacing all pods.
     """
-    current, demand = options.scale, history.demand
+    current, demand, peak = options.scale, history.demand, history.peak_demand
     is_held = history.time < history.hold_until
+    held = limit_replicas(current, settings).replicas if is_held else 0
     if settings.idle is not None and options.idle_devices:
         quiet = history.time - history.busy_at
         is_busy = min(history.rate or 0.0, history.level) > _get_idle_limit(options, settings)
         if not is_busy and (current.idle or (quiet >= settings.idle.after_seconds and not is_held)):
             return Scale(settings.min_replicas, options.idle_devices, idle=True)
 
-    def count_served(scale: Scale) -> float:
-        replicas = min(scale.replicas, options.obtainable.get(scale.devices, scale.replicas))
-        return min(demand, replicas * options.goodput[scale.devices])
+    def fit(rate: float, devices: int) -> Scale:
+        return limit_replicas(Scale(math.ceil(rate / options.goodput[devices]), devices), settings)
 
-    scales = {
-        devices: limit_replicas(Scale(math.ceil(demand / goodput), devices), settings)
-        for devices, goodput in options.goodput.items()
-    }
-    same = None if current.idle else scales.get(current.devices)
-    possible = [s for s in scales.values() if options.obtainable.get(s.devices, MAX_REPLICAS) >= settings.min_replicas]
-    most = max(map(count_served, possible), default=0.0)
-    best = _choose_smallest([s for s in possible if count_served(s) >= most] or list(scales.values()))
-    if same is None:
-        return best
-    if is_held:
-        same = replace(same, replicas=max(same.replicas, current.replicas))
-    if best.devices == same.devices or best not in possible:
-        return same
-    if count_served(same) * _SIZE_TOLERANCE < most:
-        return best
-    saving = 1 - _count_devices(best) / _count_devices(same)
-    is_due = (
-        options.is_settled
-        and (history.time - history.unsettled_at) * saving >= _RESIZE_SAVING * _RESIZE_PAYBACK_SECONDS
-    )
-    is_growing = same.replicas >= 2 * current.replicas  # most pods are new anyway
-    return best if saving >= _RESIZE_SAVING and (is_growing or (is_due and not is_held)) else same
+    def count_served(devices: int) -> float:
+        replicas = min(fit(peak, devices).replicas, options.obtainable.get(devices, MAX_REPLICAS))
+        return min(peak, replicas * options.goodput[devices])
+
+    def count_devices(devices: int) -> int:
+        counts = (math.ceil(load * peak / options.goodput[devices]) for load in _SIZE_LOADS)
+        return devices * sum(max(settings.min_replicas, count) for count in counts)
+
+    size = None if current.idle else current.devices
+    sizes = [
+        s for s in options.goodput if s == size or options.obtainable.get(s, MAX_REPLICAS) >= settings.min_replicas
+    ]
+    served = {devices: count_served(devices) for devices in sizes or options.goodput}
+    costs = {devices: count_devices(devices) for devices in served}
+    most = max(served.values())
+    fewest = min(costs[devices] for devices in served if served[devices] == most)
+    if size in served and served[size] * _SIZE_TOLERANCE >= most:
+        is_growing = fit(demand, size).replicas > current.replicas
+        if costs[size] <= _SIZE_TOLERANCE * fewest or not (is_growing or (options.is_settled and not is_held)):
+            return replace(current, replicas=max(fit(demand, size).replicas, held))
+    return fit(demand, min(s for s in served if served[s] == most and costs[s] <= _SIZE_TOLERANCE * fewest))
 
 
 def limit_replicas(scale: Scale, settings: Autoscaling) -> Scale:
@@ -247,13 +263,3 @@ def estimate_gpus(plan: Plan, rate: float) -> int:
             free.append(gpus[0].memory_bytes)
         free[free.index(max(free))] -= size
     return max(1, len(free), math.ceil(2 * rate / plan.rate * len(gpus)))
-
-
-def _count_devices(scale: Scale) -> int:
-    return scale.replicas * scale.devices
-
-
-def _choose_smallest(scales: list[Scale]) -> Scale:
-    """Return the scale with the smallest replicas among those that need about the fewest devices."""
-    fewest = min(map(_count_devices, scales))
-    return min((s for s in scales if _count_devices(s) <= _SIZE_TOLERANCE * fewest), key=lambda s: s.devices)
