@@ -76,6 +76,10 @@ class PodCounters(NamedTuple):
     dropped: float
     pending: float
 
+    def follows(self, earlier: PodCounters) -> bool:
+        """Return whether no total has decreased since an earlier poll, as they do when the runtime restarts."""
+        return self.time > earlier.time and all(a <= b for a, b in zip(earlier[:-1], self[:-1], strict=True))
+
 
 def compute_sample(pods: Sequence[tuple[PodCounters, PodCounters]], spec: EnsembleSpec, now: float) -> LoadSample:
     """Return an ensemble's load from the previous and the latest counters of each replica."""
@@ -216,15 +220,7 @@ class Autoscaler:
             values = [float(document[name]) for name in PodCounters._fields[1:]]
             if not all(0 <= value < _MAX_COUNTER for value in values):
                 raise ValueError(f"invalid counters: {values}")
-        except (
-            aiohttp.ClientError,
-            TimeoutError,
-            ValueError,
-            LookupError,
-            TypeError,
-            OverflowError,
-            RecursionError,
-        ) as error:
+        except Exception as error:  # whatever a pod responds must not stop the polling
             self._backoff.record_failure(pod.uid, repr(error), self._clock())
             logger.debug("load request to %s failed: %r", pod.address, error)
             return None
@@ -248,9 +244,7 @@ class Autoscaler:
         state = self._states[record.uid]
         state.startup = measure_startup(pods) or state.startup
         pairs = [(before[pod.uid], latest[pod.uid]) for pod in pods if pod.uid in before and pod.uid in latest]
-        pairs = [
-            (old, new) for old, new in pairs if all(a <= b for a, b in zip(old[:-1], new, strict=False))
-        ]  # no restart
+        pairs = [(old, new) for old, new in pairs if new.follows(old)]
         missing = sum(pod.uid not in latest for pod in pods)
         state.failures = state.failures + 1 if missing else 0
         if pairs:
@@ -269,7 +263,7 @@ class Autoscaler:
             state.report = ScalingReport(rate=state.report.rate)
             return None
         if options is None:
-            if decision.replicas is not None and not (decision.is_sizing or decision.frozen):
+            if decision.replicas is not None and not (decision.is_sizing or decision.frozen or decision.waiting):
                 message = "no replica on the available devices meets spec.objective.p99Ms, so the scale stays as it is"
                 state.report = replace(state.report, reason="TargetUnreachable", message=message)
             return None
@@ -296,19 +290,15 @@ class Autoscaler:
             is_held = now < state.hpa_since + settings.scale_down_seconds
             replicas = max(spec.replicas, current.replicas if is_held else 0)
             message = f"HorizontalPodAutoscaler {hpa} also scales this ensemble, so spec.replicas applies"
-            return (
-                Scale(replicas, min(options.goodput) if current.idle else current.devices),
-                message,
-                "HpaConflict",
-                message,
-            )
+            scale = Scale(replicas, min(options.goodput) if current.idle else current.devices)
+            return scale, message, "HpaConflict", message
         if has_sample:
             scale, cause = choose_scale(state.history, options, settings), _describe_load(state.history, state.startup)
         else:
             scale, cause = limit_replicas(current, settings), "the limits in spec.autoscaling apply"
         if state.failures >= _FAILURES_TO_REPORT:
             return scale, cause, "NoLoadData", "a ready pod does not report its load, so no capacity is released"
-        if has_sample and not scale.idle and state.history.demand > options.get_capacity(scale):
+        if not scale.idle and state.history.demand > options.get_capacity(scale):
             message = f"the demand exceeds the {options.get_capacity(scale):,.0f} rows/s of {scale}"
             return scale, cause, "ScalingLimited", message
         if settings.idle is not None and not options.idle_devices:

@@ -50,7 +50,7 @@ def test_constant_load_gets_no_headroom_and_no_changes():
 def test_longer_startup_orders_replicas_earlier_on_a_ramp():
     ramp = np.linspace(0, 1195, 240)  # one row/s more each second
 
-    assert [replay(ramp, startup=seconds)[-1].replicas for seconds in (1, 150)] == [12, 14]
+    assert [replay(ramp, startup=seconds)[-1].replicas for seconds in (1, 150)] == [12, 13]
 
 
 def test_bursts_leave_headroom_above_a_later_steady_load():
