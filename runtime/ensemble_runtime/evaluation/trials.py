@@ -1,0 +1,243 @@
+"""Runs members on rows of a file, each in a process of its own that is bound to a device, as in serving."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import multiprocessing
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from multiprocessing.connection import Connection, wait
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.backends.base import Array, Model
+from ensemble_runtime.backends.checks import check_outputs, classify_error, summarize_error
+from ensemble_runtime.config import Device, DeviceKind, Member, RuntimeConfig
+from ensemble_runtime.config.calibration import TensorRange
+from ensemble_runtime.config.member import Engines
+from ensemble_runtime.devices.binding import bind, thread_count
+from ensemble_runtime.engines.guard import unwrap_engine
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.profiling.processes import (
+    GpuMemoryMeter,
+    import_libraries,
+    process_exit_error,
+    read_process_memory,
+)
+from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
+from ensemble_runtime.util.process import die_with_spawner
+from ensemble_runtime.util.tables import DataError
+
+_BATCH_SIZE, _LARGE_ROW_BATCH_SIZE, _LARGE_ROW_BYTES = 32, 8, 2**16
+"""Larger batches of large rows, such as images, take no less time per row."""
+_PROGRESS_SECONDS = 0.2
+
+
+@dataclass(frozen=True)
+class Trial:
+    """One member, in one precision, on some rows."""
+
+    member: Member
+    model: FetchedModel
+    rows: Array
+    calibrates: bool = False
+    """Whether to record the ranges of activations."""
+
+
+@dataclass(frozen=True)
+class TrialResult:
+    """The outcome of a trial."""
+
+    outputs: list[Array]
+    seconds: float
+    """The device time of all rows."""
+    memory_bytes: int
+    ranges: dict[str, tuple[TensorRange, float]] = field(default_factory=dict)
+    """The quantization of each activation, with its estimated error."""
+
+
+def run_trials(
+    config: RuntimeConfig, folder: Path, trials: Sequence[Trial], on_rows: Callable[[int, int], None]
+) -> list[TrialResult | EnsembleError]:
+    """Run trials in order, each on the next free device on which its member has a cell.
+
+    Args:
+        config: The ensemble.
+        folder: For the i-th input, `i.npy` holds all values in one dimension, and `i.shapes.npy` each row's shape.
+        trials: The trials.
+        on_rows: Called with the index of a trial, and a number of rows that it has finished.
+    """
+    allowed = {(cell.member, cell.device) for cell in config.cells}
+    waiting, results = dict(enumerate(trials)), {}
+    running: dict[Any, tuple[int, Device, Any]] = {}
+    try:
+        while waiting or running:
+            for device in (x for x in config.devices if all(x is not busy for _, busy, _ in running.values())):
+                index = next((i for i, x in waiting.items() if (x.member.name, device.name) in allowed), None)
+                if index is not None:
+                    pipe, process = _start_process(config, folder, waiting.pop(index), device)
+                    running[pipe] = index, device, process
+            ready: list[Any] = wait(list(running))
+            for pipe in ready:
+                index, device, process = running[pipe]
+                try:
+                    message = pipe.recv()
+                except (EOFError, ConnectionResetError):
+                    message = process_exit_error(process, f"member '{trials[index].member.name}' on {device.name}")
+                if isinstance(message, int):
+                    on_rows(index, message)
+                else:
+                    results[index] = message
+                    _stop_process(pipe, running.pop(pipe)[2])
+    finally:
+        for pipe, (_, _, process) in running.items():
+            _stop_process(pipe, process)
+    return [results[i] for i in range(len(trials))]
+
+
+def _start_process(config: RuntimeConfig, folder: Path, trial: Trial, device: Device) -> tuple[Connection, Any]:
+    # CUDA does not survive a fork, and neither do the threads of a stacking model in this process.
+    can_fork = device.kind is DeviceKind.CPU and config.combination.model is None
+    if can_fork:
+        import_libraries(trial.member)
+    context: Any = multiprocessing.get_context("fork" if can_fork else "spawn")
+    ours, theirs = context.Pipe(duplex=False)
+    process = context.Process(target=_run_process, args=(theirs, config, folder, trial, device), daemon=True)
+    process.start()
+    theirs.close()
+    return ours, process
+
+
+def _stop_process(pipe: Connection, process: Any) -> None:
+    process.kill()
+    process.join()
+    pipe.close()
+
+
+def _run_process(pipe: Connection, config: RuntimeConfig, folder: Path, trial: Trial, device: Device) -> None:
+    os.dup2(2, 1)  # keeps library output out of the records on stdout
+    die_with_spawner()
+    try:
+        bind(device)
+        import_libraries(trial.member)
+        pipe.send(_run_trial(config, folder, trial, device, pipe.send))
+    except EnsembleError as error:
+        pipe.send(error)
+    except Exception as error:  # a model may raise anything
+        pipe.send(classify_error(error, f"member '{trial.member.name}' failed on the data: {summarize_error(error)}"))
+
+
+def _run_trial(
+    config: RuntimeConfig, folder: Path, trial: Trial, device: Device, on_rows: Callable[[int], None]
+) -> TrialResult:
+    gpu_meter = GpuMemoryMeter(device).begin() if device.kind is DeviceKind.GPU else None
+    before, member, recorder = _read_resident_bytes(), trial.member, _ActivationRecorder(device)
+    size = _LARGE_ROW_BATCH_SIZE if sum(x.row_bytes for x in config.inputs) >= _LARGE_ROW_BYTES else _BATCH_SIZE
+    size = min(size, next(cell.batch_size for cell in config.cells if cell.member == member.name))
+    if trial.calibrates:  # single rows have no padding
+        member, size = member.model_copy(update={"engines": Engines(disable=("*",))}), 1
+    model = load_member(
+        *(member, verified_path(trial.model), config.inputs, config.outputs, device, config.combination.predictions),
+        prepare=verified_prepare_path(trial.model),
+        adapt=recorder.attach if trial.calibrates else _require_precision,
+    )
+    recorder.is_recording = True
+    # CPU time excludes other programs, but includes the waiting of parallel threads.
+    clock = time.process_time if gpu_meter is None and thread_count(device) == 1 else time.perf_counter
+    parts: list[list[Array]] = []
+    order: list[int] = []
+    seconds, reported, reported_at = 0.0, 0, time.monotonic()
+    for positions, batch in _read_batches(folder, len(config.inputs), trial.rows, size):
+        if not parts and not trial.calibrates:
+            model.predict(batch)  # warm-up
+        start = clock()
+        results = model.predict(batch)
+        seconds += clock() - start
+        check_outputs(member.name, results, config.outputs, len(positions))
+        parts.append([x.astype(spec.numpy) for x, spec in zip(results, config.outputs, strict=True)])
+        order += positions
+        if time.monotonic() - reported_at > _PROGRESS_SECONDS or len(order) == len(trial.rows):
+            on_rows(len(order) - reported)
+            reported, reported_at = len(order), time.monotonic()
+    outputs = [join_rows(own)[np.argsort(order)] for own in zip(*parts, strict=True)]
+    memory = _read_resident_bytes() - before if gpu_meter is None else gpu_meter.peak_bytes()
+    return TrialResult(outputs, seconds, max(0, memory), recorder.fit())
+
+
+def join_rows(parts: Sequence[Array]) -> Array:
+    """Concatenate the batches of an output.
+
+    Raises:
+        DataError: Their rows differ in shape.
+    """
+    if len({part.shape[1:] for part in parts}) > 1:
+        raise DataError("data: the outputs of the rows differ in shape; use inputs of one size, for images --resize")
+    return np.concatenate(parts)
+
+
+def _require_precision(model: Model) -> Model:
+    if getattr(unwrap_engine(model), "ignores_precision", False):
+        raise EnsembleError("no engine runs it in this precision both correctly and faster")
+    return model
+
+
+def _read_resident_bytes() -> int:
+    """Return the resident memory, including mapped weights, without the heap that loading has freed."""
+    with contextlib.suppress(AttributeError):  # only glibc has it
+        ctypes.CDLL(None).malloc_trim(0)
+    return read_process_memory()["VmRSS"]
+
+
+def _read_batches(folder: Path, inputs: int, rows: Array, size: int) -> Iterator[tuple[list[int], list[Array]]]:
+    """Yield batches of rows that have the same shapes, with their positions in `rows`."""
+    shapes = [np.load(folder / f"{i}.shapes.npy") for i in range(inputs)]
+    starts = [np.concatenate(([0], own.prod(axis=1).cumsum())) for own in shapes]
+    groups: dict[bytes, list[int]] = {}
+    for position, row in enumerate(rows):
+        groups.setdefault(b"".join(own[row].tobytes() for own in shapes), []).append(position)
+
+    def read(i: int, chosen: Array) -> Array:
+        values = np.load(folder / f"{i}.npy", mmap_mode="r")  # unmapped again, so that it counts as no memory
+        return np.array([values[starts[i][row] : starts[i][row + 1]].reshape(shapes[i][row]) for row in chosen])
+
+    for positions in (group[i : i + size] for group in groups.values() for i in range(0, len(group), size)):
+        yield positions, [read(i, rows[positions]) for i in range(inputs)]
+
+
+class _ActivationRecorder:
+    """Stands in for the session of an ONNX model, and records the inputs of its layers."""
+
+    def __init__(self, device: Device) -> None:
+        self.is_recording = False
+        """False while loading probes the model with synthetic rows."""
+        self._device = device
+        self._statistics: dict[str, Any] = {}
+
+    def attach(self, model: Any) -> Model:
+        from ensemble_runtime.backends.onnx.model import create_session, session_options
+        from ensemble_runtime.backends.onnx.quantization import ChannelStatistics, find_layers
+
+        if not getattr(model, "runs_file", False):
+            return model  # type: ignore[no-any-return]
+        graph = model.read_graph()
+        self._statistics = {name: ChannelStatistics(layers) for name, layers in find_layers(graph).items()}
+        for name in self._statistics.keys() - {value.name for value in graph.graph.output}:
+            graph.graph.output.add().name = name
+        self._session = create_session(graph.SerializeToString(), self._device, session_options(self._device))
+        return model.with_session(self, is_converted=False)  # type: ignore[no-any-return]
+
+    def run(self, names: Sequence[str], inputs: dict[str, Array], _options: object = None) -> list[Array]:
+        recorded = self._statistics if self.is_recording else {}
+        results: list[Array] = self._session.run([*names, *recorded], inputs)
+        for statistics, values in zip(recorded.values(), results[len(names) :], strict=True):
+            statistics.add(values)
+        return results[: len(names)]
+
+    def fit(self) -> dict[str, tuple[TensorRange, float]]:
+        return {name: found for name, statistics in self._statistics.items() if (found := statistics.fit())}
