@@ -49,6 +49,7 @@ nav:
       - how-to/text.md
       - how-to/send-requests.md
       - how-to/evaluate.md
+      - how-to/optimize.md
       - how-to/cascades.md
       - how-to/shadow.md
       - how-to/tune-performance.md

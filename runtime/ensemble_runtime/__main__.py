@@ -115,6 +115,10 @@ def _build_parser() -> argparse.ArgumentParser:
     evaluate.add_argument("document", metavar="REQUEST.json", type=Path)
     evaluate.set_defaults(command=_evaluate)
 
+    optimize = commands.add_parser("optimize", help="choose the members' precisions; prints progress, then a report")
+    optimize.add_argument("document", metavar="REQUEST.json", type=Path)
+    optimize.set_defaults(command=_optimize)
+
     doctor = commands.add_parser("doctor", help="check this machine; prints one JSON record per check")
     doctor.add_argument("--shared-bytes", type=int, default=0, metavar="N", help="the shared memory that is needed")
     doctor.set_defaults(command=_doctor)
@@ -128,7 +132,7 @@ def _build_parser() -> argparse.ArgumentParser:
     engines.add_argument("document", metavar="REQUEST.json", type=Path)
     engines.set_defaults(command=_engines)
 
-    for command in (serve, fetch, describe, profile, check, engines, lengths, interference, partition):
+    for command in (serve, fetch, describe, profile, check, engines, lengths, interference, partition, optimize):
         command.add_argument("--cache", type=Path, default=default_cache(), help="folder for fetched models")
     for command in (fetch, profile, partition):
         command.add_argument(
@@ -335,6 +339,14 @@ def _evaluate(options: argparse.Namespace) -> int:
     from ensemble_runtime.evaluation.evaluator import EvaluationRequest, evaluate
 
     _emit(evaluate(_read_document(options.document, EvaluationRequest)))
+    return 0
+
+
+def _optimize(options: argparse.Namespace) -> int:
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
+    from ensemble_runtime.evaluation.precision import OptimizationRequest, optimize_precision
+
+    _emit(optimize_precision(_read_document(options.document, OptimizationRequest), options.cache, _emit))
     return 0
 
 

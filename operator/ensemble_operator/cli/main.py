@@ -644,6 +644,64 @@ def evaluate(
 
 
 @app.command()
+def optimize(
+    file: ManifestArgument,
+    data: Annotated[Path, typer.Option(help="Typical inputs, in any format of `predict`.")],
+    labels: Annotated[
+        str | None,
+        typer.Option(
+            metavar="COLUMN|FILE", help="The ground truth, as for `evaluate`. Rejects a significantly worse score."
+        ),
+    ] = None,
+    target: Annotated[str | None, typer.Option(metavar="OUTPUT", help="The output that the labels belong to.")] = None,
+    agreement: Annotated[
+        float, typer.Option(min=0.51, max=0.9999, help="The share of rows that must agree with FP32.")
+    ] = 0.995,
+    tolerance: Annotated[
+        float,
+        typer.Option(
+            min=1e-6, max=0.5, help="How far values, embeddings, masks and boxes may differ in a row that agrees."
+        ),
+    ] = 0.01,
+    max_rows: Annotated[
+        int | None, typer.Option(min=1, help="Use up to this many rows. Default: those that take a few minutes.")
+    ] = None,
+    write: Annotated[bool, typer.Option("--write", help="Write the precisions to the manifest.")] = False,
+    columns: ColumnsOption = "",
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
+    pixels: PixelsOption = None,
+    resize: ResizeOption = False,
+    output: OutputOption = OutputFormat.TABLE,
+) -> None:
+    """Find the fastest precisions at which the ensemble still agrees with FP32.
+
+    Tries BF16, FP16 and calibrated INT8 for each member, and tests the combined output on held-out rows, with 95%
+    confidence.
+
+    [bold]Examples[/]
+
+        ensemblectl optimize ensemble.yaml --data sample.npz --agreement 0.995 --write
+
+        ensemblectl optimize photos.yaml --data photos/ --labels classes.csv --agreement 0.97
+    """
+    from ensemble_operator.cli.commands.optimize import run_optimization
+
+    run_optimization(
+        file,
+        data,
+        labels=labels,
+        target=target,
+        options=_data_options(columns, decimal, encoding, pixels, resize=resize),
+        agreement=agreement,
+        tolerance=tolerance,
+        max_rows=max_rows,
+        write=write,
+        output=output,
+    )
+
+
+@app.command()
 def bench(
     address: AddressArgument,
     port: PortOption = 8000,

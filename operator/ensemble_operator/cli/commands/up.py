@@ -22,6 +22,7 @@ from ensemble_operator.cli.local.serving import (
     require_free_port,
 )
 from ensemble_operator.cli.output import OutputFormat, emit, note
+from ensemble_operator.cli.reports.optimization import suggest_optimization
 from ensemble_operator.cli.reports.plan import render_plan
 from ensemble_runtime.config import Datatype, Listen, RuntimeConfig, Serving
 
@@ -88,7 +89,7 @@ def ready_message(config: RuntimeConfig, url: str) -> str:
         lines.append(
             f"  curl -s {_curl_options(config.serving)}{url}/v2/models/{config.name}/infer -d {shlex.quote(request)}"
         )
-    return "\n".join(lines)
+    return "\n".join([*filter(None, [suggest_optimization(config)]), *lines])
 
 
 def _curl_options(serving: Serving) -> str:
