@@ -3,7 +3,7 @@
 #   - seriesQuery: ensemble_inference_pending_request_count{namespace!="",pod!=""}
 #     resources: {overrides: {namespace: {resource: namespace}, pod: {resource: pod}}}
 #     metricsQuery: avg_over_time(<<.Series>>{<<.LabelMatchers>>}[1m])
-# Omit spec.replicas from the ensemble's manifest, or applying it would override the autoscaler.
+# It is an alternative to spec.autoscaling. Omit both that and spec.replicas from the ensemble's manifest.
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:

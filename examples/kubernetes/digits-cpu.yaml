@@ -18,7 +18,8 @@ spec:
       model: {uri: pvc://digits/gru.onnx, format: ONNX}
   combination:
     rule: SoftVote
+  objective: {p99Ms: 250}
+  autoscaling: {minReplicas: 1, maxDevices: 2}
   devices:
     kinds: [CPU]
     cpuCoresPerDevice: 1
-    max: 2

@@ -1,10 +1,11 @@
-# Two replicas of three members, each replica on at most two GPUs of one node pool, planned for throughput.
+# Three members on the GPUs of one node pool: at least two replicas, and as many of eight GPUs as a p99 of 150 ms needs.
 apiVersion: ensembles.dev/v1alpha1
 kind: InferenceEnsemble
 metadata:
   name: reviews
 spec:
-  replicas: 2
+  objective: {p99Ms: 150}
+  autoscaling: {minReplicas: 2, maxDevices: 8}
   inputs:
     - {name: tokens, datatype: INT64, shape: [-1], maxLength: 512}
   outputs:
@@ -32,7 +33,6 @@ spec:
     predictions: Logits
   devices:
     kinds: [GPU]
-    max: 2
   placement:
     nodeSelector: {pool: gpus}
     tolerations:

@@ -21,6 +21,8 @@ from ensemble_operator.controller.settings import Settings
 from ensemble_operator.controller.status.conditions import RuntimeStats
 from ensemble_operator.controller.status.events import format_now
 from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.replica import CONFIG_FILE
+from ensemble_operator.manifests.revision import dump_versioned_fields, restore_spec
 from ensemble_operator.planner import objectives
 from support.memory_cluster import Cluster, InProcessScheduler
 from support.sample_objects import ensemble, make_object, node, pool, profile
@@ -280,6 +282,25 @@ def test_idle_ensemble_moves_to_cpu_and_back(start):
 
     assert bed.shapes() == {"1 GPU": 1}
     assert [event["reason"] for event in bed.events("MovedToCpu", "MovedToGpu")] == ["MovedToCpu", "MovedToGpu"]
+
+
+def test_cascade_relaxes_at_the_queue_length_of_the_target(start):
+    body = autoscaled("ab")
+    cascade = {"sameAnswer": "Always", "stages": [["a"], ["b"]], "underLoad": {"agreement": 0.9, "thresholds": [0.2]}}
+    body["spec"]["combination"] = {"rule": "SoftVote", "cascade": cascade}
+    bed = start(body)
+
+    (config,) = (json.loads(one["data"][CONFIG_FILE]) for (kind, _), one in bed.objects.items() if kind == "ConfigMap")
+    assert config["underLoadRequests"] == round(0.1 * bed.status["autoscaling"]["capacity"])
+
+
+def test_rollback_keeps_autoscaling_only_for_a_revision_with_a_target():
+    present, fixed = (EnsembleSpec.model_validate_json(json.dumps(b["spec"])) for b in (autoscaled(), ensemble()))
+    restored = (
+        EnsembleSpec.model_validate_json(restore_spec(dump_versioned_fields(s), present)) for s in (present, fixed)
+    )
+
+    assert [spec.autoscaling for spec in restored] == [present.autoscaling, None]
 
 
 def test_turning_autoscaling_on_and_off_keeps_serving(start):
