@@ -126,6 +126,10 @@ spec:
                     message: needs the digests of both files, `model.sha256` and `prepare.sha256`
                     reason: FieldValueInvalid
                     fieldPath: .prepare
+                  - rule: (has(self.precision) && self.precision == 'INT8') == has(self.calibration)
+                    message: required by precision INT8 and by no other; use `ensemblectl optimize`
+                    reason: FieldValueInvalid
+                    fieldPath: .calibration
                   - rule: '!has(self.prepare) || !has(self.partition)'
                     message: a member with `prepare` cannot be split; remove one of them
                     reason: FieldValueInvalid
@@ -212,12 +216,19 @@ spec:
                       type: number
                     precision:
                       default: FP32
-                      description: Compute precision; FP32 allows TF32 on a GPU, and FP32Strict does not.
+                      description: Compute precision; FP32 allows TF32 on a GPU, and FP32Strict does not. INT8 needs `calibration`.
                       enum:
                       - FP32
                       - FP32Strict
                       - FP16
                       - BF16
+                      - INT8
+                      type: string
+                    calibration:
+                      description: For INT8, the activation ranges of an ONNX model, which `ensemblectl optimize --write`
+                        finds.
+                      maxLength: 65536
+                      minLength: 1
                       type: string
                     shadow:
                       default: false

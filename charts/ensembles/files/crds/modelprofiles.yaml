@@ -69,6 +69,7 @@ spec:
                 - FP32Strict
                 - FP16
                 - BF16
+                - INT8
                 type: string
               partition:
                 description: 'For a device pair: the `partition` that was measured. If omitted, the profile applies to any.'
