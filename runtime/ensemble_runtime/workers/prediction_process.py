@@ -17,6 +17,7 @@ from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.sizes import input_mirror_bytes
 from ensemble_runtime.devices.binding import SchedBatchPolicy, bind, reclaim_cores, release_cores
+from ensemble_runtime.devices.memory_limit import limit_device, limit_torch
 from ensemble_runtime.devices.resources import trim_heap
 from ensemble_runtime.engines.batch_adapter import BatchAdapter
 from ensemble_runtime.engines.cuda.executor import BatchExecutor, SyncExecutor
@@ -51,7 +52,10 @@ def create_instance(
         EnsembleError: A model cannot be loaded, or does not match the manifest.
     """
     working = [cell for cell in cells if arena.geometry.computed[cell]]
+    planned = [arena.config.cells[cell] for cell in cells]
+    limit_torch(arena.config, planned)
     loaded = {cell: _load_cell(arena, cell, device, models) for cell in working}
+    limit_torch(arena.config, planned)
     if device.kind is not DeviceKind.SIMULATED:
         trim_heap()
     fixed = all(spec.fixed for spec in (*arena.config.inputs, *arena.config.outputs))
@@ -114,6 +118,7 @@ def _executor_factory(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Cal
 def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> Model:
     """Load a cell's model; for a fused group, one model that returns the outputs of all members."""
     config, cells = arena.config, arena.geometry.computed[cell]
+    device = limit_device(device, (config.cells[each] for each in cells))
     loaded = [_load_member(arena, each, device, models) for each in cells]
     members = [config.members[arena.geometry.member_of[each]] for each in cells]
     batch_size, cache, overlaps = (

@@ -279,7 +279,7 @@ class Session:
         cached = {x for node in model.graph.node if node.op_type in {"GRU", "LSTM", "RNN"} for x in node.input[1:4]}
         weights = sum(x.ByteSize() * (1 + (x.name in cached)) for x in model.graph.initializer)
         gc.collect()  # unreferenced memory is freed
-        if not gpu.stub.stub_take(weights):
+        if weights > gpu.told.get("gpu_mem_limit", weights) or not gpu.stub.stub_take(weights):
             raise RuntimeError(f"Failed to allocate memory for requested buffer of size {weights}")
         weakref.finalize(self, gpu.stub.stub_give, weights)
         self._graphs: dict[tuple[int, str], Binding] | None = None
