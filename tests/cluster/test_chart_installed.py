@@ -130,6 +130,7 @@ def test_role_grants_exactly_the_needed_permissions(
         ("list", "devicetaintrules"),
         ("watch", "devicetaintrules"),
         ("patch", "modelprofiles"),
+        ("patch", "resourceclaims"),
         ("patch", "resourceclaimtemplates"),
         ("delete", "resourceclaimtemplates"),
         ("delete", "services"),

@@ -10,7 +10,7 @@ import pytest
 
 from ensemble_runtime.util.termination_message import pack
 from support.testbed.client import Manifest
-from support.testbed.kwok import Kwok, node, resource_slice
+from support.testbed.kwok import Kwok, device_class, node, resource_slice
 from support.testbed.operating import A100, ENSEMBLES, Operator, Space, digest, profile
 from support.testbed.processes import wait_for
 
@@ -19,14 +19,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 GROUP = "/apis/resource.k8s.io/v1"
 NVIDIA, OTHER = "gpu.nvidia.com", "gpu.example.com"
 SETTINGS = {"dra_drivers": '{"gpu.example.com": {"product": "model", "uuid": "serial"}}'}
-
-
-def device_class(name: str, driver: str, kind: str | None = None) -> Manifest:
-    """Return a DeviceClass of a driver's devices, optionally of one `kind` as in NVIDIA's chart."""
-    of_kind = f" && device.attributes['{driver}'].type == '{kind}'" if kind else ""
-    selectors = [{"cel": {"expression": f"device.driver == '{driver}'{of_kind}"}}]
-    about = {"apiVersion": "resource.k8s.io/v1", "kind": "DeviceClass"}
-    return {**about, "metadata": {"name": name}, "spec": {"selectors": selectors}}
 
 
 def in_other_words(name: str) -> Manifest:

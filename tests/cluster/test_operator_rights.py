@@ -3,49 +3,17 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
 
 import pytest
-import yaml
 
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import A100, Operator, Space
+from support.testbed.permissions import allow
 from support.testbed.processes import wait_for
 from support.testbed.unreliable import Unreliable
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-
-RULES = Path(__file__).parents[2] / "charts" / "ensembles" / "templates" / "_rules.tpl"
-
-
-def rules(name: str) -> list[dict[str, Any]]:
-    """A list of rules of the chart; they are plain YAML within their definition."""
-    text = re.search(rf'define "{re.escape(name)}" -}}}}\n(.*?){{{{- end', RULES.read_text(), re.DOTALL)
-    assert text is not None
-    found: list[dict[str, Any]] = yaml.safe_load(text[1])
-    return found
-
-
-def allow(kwok: Kwok, namespace: str, *, cluster: bool) -> str:
-    """Create a ServiceAccount with the chart's permissions, and return its token."""
-    token = kwok.plane.service_account(namespace, "ensemble-operator")
-    kind, where = ("ClusterRole", {}) if cluster else ("Role", {"namespace": namespace})
-    given = rules("ensembles.rules.objects") + (rules("ensembles.rules.cluster") if cluster else [])
-    group = "rbac.authorization.k8s.io"
-    metadata = {"name": f"operator-{namespace}", **where}
-    kwok.plane.admin.apply({"apiVersion": f"{group}/v1", "kind": kind, "metadata": metadata, "rules": given})
-    binding = {
-        "apiVersion": f"{group}/v1",
-        "kind": f"{kind}Binding",
-        "metadata": metadata,
-        "roleRef": {"apiGroup": group, "kind": kind, "name": metadata["name"]},
-        "subjects": [{"kind": "ServiceAccount", "name": "ensemble-operator", "namespace": namespace}],
-    }
-    kwok.plane.admin.apply(binding)
-    return token
 
 
 @pytest.fixture(scope="module")

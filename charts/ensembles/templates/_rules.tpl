@@ -37,6 +37,10 @@
 - apiGroups: [resource.k8s.io]
   resources: [resourceclaimtemplates]
   verbs: [list, watch, create, patch, delete]
+# The claim of a shared GPU is owned by its pods, so the garbage collector deletes it.
+- apiGroups: [resource.k8s.io]
+  resources: [resourceclaims]
+  verbs: [create, patch]
 - apiGroups: [policy]
   resources: [poddisruptionbudgets]
   verbs: [list, watch, create, patch, delete]

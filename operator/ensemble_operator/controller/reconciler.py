@@ -67,6 +67,7 @@ from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, 
 from ensemble_operator.controller.rollout.strategy import DeletionBudget, select_removals
 from ensemble_operator.controller.scheduler.rejections import NodeRejections
 from ensemble_operator.controller.settings import Settings
+from ensemble_operator.controller.shared_claims import SharedClaims
 from ensemble_operator.controller.status.conditions import RuntimeStats, ScalingReport, StatusInput
 from ensemble_operator.controller.status.events import StatusReporter
 from ensemble_operator.inventory.slices import DRIVERS
@@ -268,7 +269,9 @@ class Reconciler:
         self._scaling: Mapping[str, ScalingReport] = {}
         self._snapshots: dict[str, EnsembleSnapshot] = {}
         self._preemptor = Preemptor(kube, cache)
-        self._timers = (self._backoff, self._profiling.backoff, self._rejections, self._preemptor.backoff)
+        self._claims = SharedClaims(kube, cache, self._pod_settings)
+        backoffs = self._backoff, self._profiling.backoff, self._preemptor.backoff, self._claims.backoff
+        self._timers = (*backoffs, self._rejections)
 
     def trigger(self) -> None:
         """Request a reconcile cycle."""
@@ -379,6 +382,7 @@ class Reconciler:
             result = await self._worker.decide(state, self._settings.plan_seconds)
         self._beat()
         decisions = with_api_errors(result.ensembles, lambda pod_key: self._backoff.last_error(("profiling", *pod_key)))
+        decisions = self._claims.with_errors(decisions)
         contested = next(filter(None, (election.contested for election in self._elections)), None)
         snapshots = take_snapshots(
             self._cache, decisions, state, self._writer.is_edited, self._observed, contested, self._scaling
@@ -389,6 +393,8 @@ class Reconciler:
         waiting.sort(key=lambda snapshot: self._reconciled_at.get(snapshot.record.uid, 0.0))
         until = time.monotonic() + _APPLY_SECONDS
         await _run_bounded(_MAX_CONCURRENT, (self._reconcile_isolated(snapshot, budget, until) for snapshot in waiting))
+        if await self._claims.sync(self.is_managed):
+            self.trigger()
         await self._run_preemptions(snapshots, budget)
         try:
             await self._run_profiling(snapshots, budget)

@@ -7,7 +7,13 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.gpu_labels import is_slot, list_gpu_resources, offer_labelled_gpus, select_gpu_requests
+from ensemble_operator.inventory.gpu_labels import (
+    find_sharing_strategy,
+    is_slot,
+    list_gpu_resources,
+    offer_labelled_gpus,
+    select_gpu_requests,
+)
 from ensemble_operator.inventory.gpu_platforms import describe_other_vendors, read_gpu_platform
 from ensemble_operator.inventory.node import (
     UNLIMITED_PODS,
@@ -75,6 +81,7 @@ def build_inventory(
         preemptible_below: Other workloads' GPU pods of lower priority become occupants, whose GPUs are listed too.
     """
     held, broken, kept, slices = held or {}, broken or {}, kept or {}, tuple(slices)
+    claims = tuple(claims)
     taken: dict[str, Counter[str]] = {}
     preemptible: dict[str, list[PodUsage]] = {}
     bound: set[tuple[str, str]] = set()
@@ -87,7 +94,9 @@ def build_inventory(
         if is_lower and pod.holds is None and not pod.daemon and select_gpu_requests(pod.requests):
             preemptible.setdefault(node, []).append(pod)
     strangers = find_unknown_drivers(slices, drivers)
-    offers = offer_published_gpus(slices, collect_foreign_devices(claims), held, reserve_bytes, drivers, taint_rules)
+    foreign = collect_foreign_devices(claims)
+    releasing = {device for claim in claims if claim.shared and claim.deleting for device in claim.devices}
+    offers = offer_published_gpus(slices, foreign, held, reserve_bytes, drivers, taint_rules, releasing)
     known = static.nodes if static else {}
     records = {node.name: node for node in nodes}
     records |= {name: assume_node_record(node) for name, node in known.items() if name not in records}
@@ -99,6 +108,8 @@ def build_inventory(
     for name in sorted(records):
         record, use, ours = records[name], taken.get(name, Counter()), held.get(name, ())
         lower = preemptible.get(name, ())
+        if lower and name not in known and any(find_sharing_strategy(record, r) for r in list_gpu_resources(record)):
+            lower = ()  # kube-scheduler preempts nothing while a shared GPU has slots left
         firm = use - sum((Counter(pod.requests) for pod in lower), Counter[str]()) if lower else use
         if name in known:
             source, offer = InventorySource.STATIC, offer_static_gpus(known[name], firm, ours, reserve_bytes)
@@ -114,7 +125,7 @@ def build_inventory(
         else:
             source, offer = InventorySource.NONE, GpuOffer()
         if source is not InventorySource.STATIC:  # the static inventory is authoritative
-            offer = _add_held_gpus(offer, kept.get(name, ()))
+            offer = _add_held_gpus(offer, [device.whole for device in kept.get(name, ())])
         ignored = (f"driver {driver} is not a known GPU driver" for driver in strangers.get(name, ()))
         excluded = _explain_exclusion(record, platforms)
         occupants = _assign_occupants(lower, offer.devices, ours, bound) if lower else ()
@@ -177,7 +188,8 @@ def _add_held_gpus(offer: GpuOffer, kept: Collection[Device]) -> GpuOffer:
         spare = next(alike, None) if device.uuid is None and device.name not in there else None
         if spare is not None:
             del there[spare]
-    return replace(offer, devices=tuple(device for _, device in sorted((there | missing).items())))
+    devices = tuple(device for _, device in sorted((there | missing).items()))
+    return replace(offer, devices=devices, closed=offer.closed.union(missing))
 
 
 def _build_node(
@@ -210,4 +222,5 @@ def _build_node(
         foreign_gpus=sum(select_gpu_requests(taken).values()) + len(offer.barred),
         removable=KARPENTER_POOL in record.labels,
         gpu_platforms=gpu_platforms,
+        closed_gpus=offer.closed,
     )

@@ -137,12 +137,14 @@ class NodeConstraints:
     """The frameworks of the members that may run on GPUs."""
     gpu_images: tuple[CudaBuild, ...] = ()
     """The available images. GPUs that none of them supports are skipped, unless this is empty."""
+    sharing: bool = False
+    """Whether it may share a GPU with other ensembles of its namespace."""
 
     @property
     def key(self) -> Hashable:
         """A hashable value that is equal for equal constraints."""
         selector = tuple(sorted(self.node_selector.items()))
-        asked = self.kinds, self.cores_per_device, self.tolerations, selector, self.pinned, self.spot
+        asked = self.kinds, self.cores_per_device, self.tolerations, selector, self.pinned, self.spot, self.sharing
         return *asked, self.volumes, self.gpus, self.millis, self.priority, self.frameworks, self.gpu_images
 
     def explain_unsupported_gpus(self, node: Node) -> dict[str, str]:

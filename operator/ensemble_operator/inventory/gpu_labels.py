@@ -1,15 +1,17 @@
 """Finds the GPUs of NVIDIA's device plugin from a node's allocatable resources and GPU feature discovery labels.
 
 The labels describe all GPUs of a node as identical, and the kubelet chooses among them. The devices are therefore
-anonymous slots: `gpu0` in a plan means any one GPU of that node.
+anonymous slots: `gpu0` in a plan means any one GPU of that node. With time-slicing or MPS, a pod's physical GPU is
+known only if the node has just one, so only such a GPU is offered, and only to ensembles that opt in to sharing.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
 
-from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.device import MPS_INFIX, Device
 from ensemble_operator.inventory.node import GpuOffer, InventorySource, NodeRecord, compute_usable_bytes
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.base import device_type
@@ -18,6 +20,7 @@ GPU = "nvidia.com/gpu"
 _MIG = "nvidia.com/mig-"
 _SHARED = "nvidia.com/gpu.shared"
 _GKE_STRATEGY = "cloud.google.com/gke-gpu-sharing-strategy"
+_GKE_CLIENTS = "cloud.google.com/gke-max-shared-clients-per-gpu"
 _MIB = 2**20
 _INFIX = "-MIG-"
 _DOT = re.compile(r"(?<=gb)(?=[a-z])")
@@ -41,13 +44,21 @@ def offer_labelled_gpus(
         broken: The names of devices that our pods hold and that are no longer allocatable.
 
     Returns:
-        One device for each free allocatable GPU. Shared GPUs and GPUs of an unknown type are omitted.
+        One device for each free allocatable GPU. GPUs of an unknown type are omitted, and so are shared GPUs
+        whose other users are unknown.
     """
     devices: list[Device] = []
     notes: list[str] = []
     for resource in list_gpu_resources(node):
-        reason = _describe_sharing(node, resource)
-        product, memory = _parse_product(node.labels, resource)
+        strategy, reason, slots = find_sharing_strategy(node, resource), None, 0
+        product, memory = _parse_product(node.labels, GPU if resource == _SHARED else resource)
+        if strategy is not None and not (slots := _count_slots(node, resource)):
+            reason = (
+                f"shared by {strategy}, so the free GPU memory is unknown; give ensembles whole GPUs or MIG "
+                "instances, or share through a DRA driver"
+            )
+        elif strategy is not None and taken.get(resource):
+            reason = f"shared by {strategy} with other workloads, so the free GPU memory is unknown"
         if reason is None and (not product or memory <= 0):
             reason = "GPU model and memory labels are missing; install GPU feature discovery, or use a static inventory"
         if reason is None and (usable := compute_usable_bytes(memory, reserve_bytes)) <= 0:
@@ -57,8 +68,14 @@ def offer_labelled_gpus(
             continue
         count = max(0, node.allocatable[resource] - taken.get(resource, 0))
         type_, source = device_type(product), InventorySource.LABELS
+        if slots:
+            notes.append(f"{resource}: shared by {strategy}, so only ensembles with spec.devices.sharing use it")
+            count, type_ = 1, device_type(product.removesuffix("-SHARED"))
+            if strategy == "mps":
+                type_, usable = f"{type_}{MPS_INFIX}{slots}", usable // slots
+        gpu = Device("", node.name, DeviceKind.GPU, type_, usable, source=source, type_labels=node.type_labels)
         devices += (
-            Device(name, node.name, DeviceKind.GPU, type_, usable, source=source, type_labels=node.type_labels)
+            replace(gpu, name=name, slots=slots)
             for name in assign_slot_names(_get_slot_prefix(resource), count, held, broken)
         )
     return GpuOffer(tuple(devices), tuple(notes))
@@ -76,7 +93,10 @@ def select_gpu_requests(requests: Mapping[str, int]) -> dict[str, int]:
 
 def get_resource_name(device: Device) -> str:
     """Return the extended resource that a pod requests for a device-plugin GPU."""
-    return GPU if re.fullmatch(r"gpu\d+", device.name) else _MIG + _DOT.sub(".", device.type.rpartition(_INFIX)[2])
+    _, name = device.gpu_slot
+    if is_slot(name, _SHARED):
+        return _SHARED
+    return GPU if re.fullmatch(r"gpu\d+", name) else _MIG + _DOT.sub(".", device.type.rpartition(_INFIX)[2])
 
 
 def is_slot(name: str, resource: str) -> bool:
@@ -119,9 +139,10 @@ def _get_slot_prefix(resource: str) -> str:
     return re.sub(r"[^a-z0-9]+", "-", resource.removeprefix("nvidia.com/").lower()) + "-"
 
 
-def _describe_sharing(node: NodeRecord, resource: str) -> str | None:
-    """Explain that the resource's GPUs are shared, which makes their free memory unknown, or return None."""
-    strategy = node.labels.get(f"{resource}.sharing-strategy") or node.labels.get(_GKE_STRATEGY, "none")
+def find_sharing_strategy(node: NodeRecord, resource: str) -> str | None:
+    """Return how the device plugin divides the GPUs of a resource among pods, or None if it does not."""
+    labelled = GPU if resource == _SHARED else resource  # renaming a resource does not rename its labels
+    strategy = node.labels.get(f"{labelled}.sharing-strategy") or node.labels.get(_GKE_STRATEGY, "none")
     replicas = node.labels.get(f"{resource}.replicas", "1")
     product = node.labels.get(f"{resource}.product", "")
     if strategy == "none" and resource != _SHARED and not product.endswith("-SHARED"):
@@ -130,8 +151,17 @@ def _describe_sharing(node: NodeRecord, resource: str) -> str | None:
         if not more and (not replicas.isdecimal() or int(replicas) <= 1):
             return None
         strategy = "time-slicing"
-    how = "time-slicing or MPS" if strategy == "none" else strategy
-    return f"shared by {how}, so the free GPU memory is unknown; give ensembles whole GPUs or MIG instances"
+    return "time-slicing or MPS" if strategy == "none" else strategy
+
+
+def _count_slots(node: NodeRecord, resource: str) -> int:
+    """Return the number of pods that can share a node's only GPU, or 0 if it has several or the labels are unclear."""
+    strategy = node.labels.get(f"{GPU}.sharing-strategy"), node.labels.get(_GKE_STRATEGY)
+    if list_gpu_resources(node) != [resource] or resource.startswith(_MIG) or not {*strategy} - {None, "", "none"}:
+        return 0
+    per_gpu = node.labels.get(_GKE_CLIENTS) or node.labels.get(f"{GPU}.replicas")
+    is_single = per_gpu == str(node.allocatable[resource]) and node.labels.get(f"{GPU}.count", "1") == "1"
+    return node.allocatable[resource] if is_single else 0
 
 
 def _parse_product(labels: Mapping[str, str], resource: str) -> tuple[str, int]:

@@ -129,6 +129,8 @@ class Node:
     """Whether an autoscaler is known to manage the node."""
     gpu_platforms: Mapping[str, GpuPlatform] = field(default_factory=dict)
     """The driver and the compute capability of its GPUs, by type."""
+    closed_gpus: frozenset[str] = frozenset()
+    """See `GpuOffer.closed`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,3 +197,5 @@ class GpuOffer:
     notes: tuple[str, ...] = ()
     barred: frozenset[str] = frozenset()
     """The names of GPUs that their current holders lose, because others use them or a taint evicts."""
+    closed: frozenset[str] = frozenset()
+    """The names of GPUs that keep their current pods, but accept no further share."""

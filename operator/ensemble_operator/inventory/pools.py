@@ -261,7 +261,7 @@ def _make_pool_key(pool: StaticPool) -> str:
 
 
 def _measure_node(node: NodeRecord, daemons: Mapping[str, int]) -> NodeShape:
-    gpus = [device for device in offer_labelled_gpus(node, {}, (), 0).devices if get_resource_name(device) == GPU]
+    gpus = [d for d in offer_labelled_gpus(node, {}, (), 0).devices if get_resource_name(d) == GPU and not d.slots]
     alike = StaticGpus(type=gpus[0].type, count=len(gpus), memory_mib=gpus[0].memory_bytes // _MIB) if gpus else None
     cores = (node.allocatable.get("cpu", 0) - daemons.get("cpu", 0)) // 1000
     memory = (node.allocatable.get("memory", 0) - daemons.get("memory", 0)) // _MIB

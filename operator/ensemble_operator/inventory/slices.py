@@ -42,6 +42,8 @@ def parse_taint_rule(body: Mapping[str, Any]) -> TaintRule | None:
 
 
 _MIB = 2**20
+_SHAREABLE_SLOTS = 32
+"""The `slots` of a device that several claims may share, for which drivers state no limit."""
 _BLOCKING_EFFECTS = ("NoSchedule", "NoExecute")
 
 
@@ -120,6 +122,7 @@ def offer_published_gpus(
     reserve_bytes: int,
     drivers: Mapping[str, DriverSchema] = DRIVERS,
     rules: Collection[TaintRule] = (),
+    releasing: Collection[DeviceId] = (),
 ) -> dict[str, GpuOffer]:
     """Return the GPUs that DRA drivers publish, by node. Nodes without any are absent.
 
@@ -133,6 +136,7 @@ def offer_published_gpus(
         reserve_bytes: The memory of each GPU that members may not use.
         drivers: The drivers whose devices are GPUs. Others are ignored.
         rules: Device taints that do not appear in the slices.
+        releasing: The devices of shared claims that are being deleted, and that no further pod can use.
     """
     pools: dict[tuple[str, str], list[ResourceSlice]] = {}
     for slice_ in slices:
@@ -141,6 +145,7 @@ def offer_published_gpus(
     found: dict[str, dict[str, Device]] = {}
     notes: dict[str, list[str]] = {}
     barred: dict[str, set[str]] = {}
+    closed: dict[str, set[str]] = {}
     for (driver, name), parts in sorted(pools.items()):
         schema, pool = drivers[driver], _assemble_pool(name, parts)
         used = {device for d, p, device in allocated if (d, p) == (driver, name)}
@@ -151,13 +156,20 @@ def offer_published_gpus(
             device = replace(published_, taints=published_.taints + more) if more else published_
             offered = found.setdefault(device.node, {})
             ours = device.name in held.get(device.node, ())
-            if device.name in used or device.broken or "NoExecute" in device.taints:
+            # Another claim on a shareable GPU must not evict the pods that were there first.
+            others = used - {device.name} if ours and device.shareable else used
+            if device.name in others or device.broken or "NoExecute" in device.taints:
                 barred.setdefault(device.node, set()).add(device.name)
-            reason = _explain_exclusion(device, schema, ours, pool, used, reserve_bytes)
+            if device.name in used or "NoSchedule" in device.taints or (driver, name, device.name) in releasing:
+                closed.setdefault(device.node, set()).add(device.name)
+            reason = _explain_exclusion(device, schema, ours, pool, others, reserve_bytes)
             if reason is None and device.name in offered:
                 reason = f"{device.name}: two drivers publish a device of this name"
             if reason is None:
                 offered[device.name] = _to_gpu(device, driver, schema, reserve_bytes)
+                if device.shareable:
+                    note = "several claims may share it, so only ensembles with spec.devices.sharing use it"
+                    notes.setdefault(device.node, []).append(f"{device.name}: {note}")
             elif reason:
                 notes.setdefault(device.node, []).append(reason)
     return {
@@ -165,6 +177,7 @@ def offer_published_gpus(
             tuple(devices[name] for name in sorted(devices)),
             tuple(dict.fromkeys(notes.get(node, ()))),
             frozenset(barred.get(node, ())),
+            frozenset(closed.get(node, ())),
         )
         for node, devices in found.items()
     }
@@ -212,8 +225,6 @@ def _explain_exclusion(
         return f"{name}: broken, according to a taint of its driver"
     if "NoExecute" in device.taints or ("NoSchedule" in device.taints and not ours):
         return f"{name}: tainted"
-    if device.shareable:
-        return f"{name}: several claims may share it, so its free memory is unknown"
     if partition:
         return ""  # created on demand from a GPU that is offered as a whole
     if any(other.name in used and other.counters & device.counters for other in pool.devices):
@@ -244,6 +255,7 @@ def _to_gpu(device: SliceDevice, driver: str, schema: DriverSchema, reserve_byte
         source=InventorySource.RESOURCE_SLICES,
         driver=driver,
         device_class=schema.device_classes.get(device.attributes.get(schema.kind, "")),
+        slots=_SHAREABLE_SLOTS if device.shareable else 0,
     )
 
 

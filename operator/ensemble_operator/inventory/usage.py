@@ -22,6 +22,8 @@ _POD_OVERHEAD_BYTES = 2**30
 """The minimum memory that is planned for each pod in addition to that of its cores."""
 
 MANAGED_BY = "app.kubernetes.io/managed-by"
+SHARED_GPU = "ensembles.dev/shared-gpu"
+"""The label of a ResourceClaim that several of our pods use."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,10 +49,12 @@ class PodUsage:
     """Whether kube-scheduler is preempting other pods for it."""
     consistent: bool = True
     """Whether our pod's node and GPU requests agree with its device annotation."""
+    shares: bool = False
+    """Whether our pod has only a share of the GPU that it holds."""
 
     def as_foreign(self) -> PodUsage | None:
         """Return the usage without trusting the device annotation, or None if the pod is unscheduled."""
-        return replace(self, holds=None, broken=(), beyond={}) if self.node else None
+        return replace(self, holds=None, broken=(), beyond={}, shares=False) if self.node else None
 
 
 def parse_pod_usage(pod: Mapping[str, Any]) -> PodUsage | None:
@@ -66,6 +70,7 @@ def parse_pod_usage(pod: Mapping[str, Any]) -> PodUsage | None:
     # Devices of a planned node move to the node that the pod is bound to.
     slots = ((node if node and d.get("awaits") else d["node"], d["name"]) for d in devices or ())
     holds = None if devices is None else tuple(slots)
+    tenants = {d["tenant"] for d in devices or ()} - {None}
     return PodUsage(
         namespace=metadata.get("namespace") or "",
         name=metadata["name"],
@@ -77,7 +82,8 @@ def parse_pod_usage(pod: Mapping[str, Any]) -> PodUsage | None:
         daemon=any(owner.get("kind") == "DaemonSet" for owner in metadata.get("ownerReferences") or ()),
         priority=int(spec.get("priority") or 0),
         nominated=not node and bool(status.get("nominatedNodeName")),
-        consistent=_is_consistent(devices or (), spec, requests),
+        consistent=_is_consistent(devices or (), spec, requests) and tenants <= {metadata.get("namespace")},
+        shares=bool(tenants),
     )
 
 
@@ -119,6 +125,7 @@ def _parse_device_annotation(metadata: Mapping[str, Any]) -> list[Mapping[str, A
                 **d,
                 "node": str(d["node"]),
                 "name": str(d["name"]),
+                "tenant": d["share"]["ensemble"].partition("/")[0] if "share" in d else None,
                 "memoryBytes": int(d.get("memoryBytes", 0)),
                 "cores": core_count(d.get("type", "cpu-1")) if d.get("kind") == "CPU" else 0,
             }
@@ -205,7 +212,7 @@ DeviceId = tuple[str, str, str]
 
 @dataclass(frozen=True, slots=True)
 class ClaimUsage:
-    """An allocated ResourceClaim."""
+    """An allocated ResourceClaim, or one for a shared GPU."""
 
     namespace: str
     name: str
@@ -213,17 +220,35 @@ class ClaimUsage:
     devices: frozenset[DeviceId]
     pod: str = ""
     """The name of the pod that owns it, if any."""
+    shared: bool = False
+    """Whether it is the claim of a shared GPU. Only such a claim has the following fields."""
+    users: frozenset[str] = frozenset()
+    """The names of the pods for which it is reserved."""
+    owners: frozenset[str] = frozenset()
+    """The UIDs of its owners."""
+    deleting: bool = False
 
 
 def parse_claim_usage(claim: Mapping[str, Any]) -> ClaimUsage | None:
-    """Parse a ResourceClaim. Return None if it reserves no device; admin access reserves none."""
+    """Parse a ResourceClaim. Return None if it is not shared and reserves no device; admin access reserves none."""
     metadata = claim["metadata"]
     allocation = (claim.get("status") or {}).get("allocation") or {}
     results = (allocation.get("devices") or {}).get("results") or ()
     devices = frozenset((r["driver"], r["pool"], r["device"]) for r in results if not r.get("adminAccess"))
+    ours = (metadata.get("labels") or {}).get(MANAGED_BY) == MANAGER
+    if ours and SHARED_GPU in metadata["labels"]:
+        return ClaimUsage(
+            metadata.get("namespace") or "",
+            metadata["name"],
+            len(devices) <= 1,
+            devices,
+            shared=True,
+            users=frozenset(user["name"] for user in (claim.get("status") or {}).get("reservedFor") or ()),
+            owners=frozenset(owner["uid"] for owner in metadata.get("ownerReferences") or ()),
+            deleting="deletionTimestamp" in metadata,
+        )
     if not devices:
         return None
-    ours = (metadata.get("labels") or {}).get(MANAGED_BY) == MANAGER
     pod = next((owner["name"] for owner in metadata.get("ownerReferences") or () if owner.get("kind") == "Pod"), "")
     return ClaimUsage(metadata.get("namespace") or "", metadata["name"], ours, devices, pod)
 

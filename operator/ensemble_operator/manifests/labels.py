@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Any
 
-from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.device import Device, GpuShare
 from ensemble_runtime.config import DeviceKind
 
 MANAGER = "ensemble-operator"
@@ -69,21 +71,47 @@ def annotate_devices(devices: Iterable[Device], cells: Iterable[Cell]) -> Labels
     """Return the annotations that record a pod's devices and cells."""
     held = [
         {
-            "name": d.name,
+            "name": d.whole.name,
             "node": d.node,
             "kind": d.kind.value,
             "type": d.type,
-            "memoryBytes": d.memory_bytes,
+            "memoryBytes": d.whole.memory_bytes,
             "cores": list(d.cores),
             "uuid": d.uuid,
             "source": d.source,
             **({"driver": d.driver} if d.driver else {}),
             **({"awaits": dict(d.awaits)} if d.awaits else {}),
+            **({"slots": d.slots} if d.slots else {}),
+            **({"share": _dump_share(d, d.share)} if d.share else {}),
         }
         for d in devices
     ]
-    run = [{"node": d.node, "device": d.name, "member": m, "batchSize": size} for d, m, size in cells]
+    run = [{"node": d.node, "device": d.whole.name, "member": m, "batchSize": size} for d, m, size in cells]
     return {DEVICES: _dump_compact(held), CELLS: _dump_compact(run)}
+
+
+def _dump_share(device: Device, share: GpuShare) -> dict[str, Any]:
+    """Describe a share. The rest of the annotation describes its GPU, which an older operator then leaves alone."""
+    return {
+        "name": device.name,
+        "ensemble": share.ensemble,
+        "memoryBytes": device.memory_bytes,
+        "seconds": share.seconds,
+        "rate": share.planned_rate,
+        "p99Seconds": share.p99_seconds,
+        "deviceClass": device.device_class,
+    }
+
+
+def _parse_share(gpu: Device, share: Mapping[str, Any] | None) -> Device:
+    if share is None:
+        return gpu
+    size, seconds, rate = int(share["memoryBytes"]), float(share["seconds"]), float(share["rate"])
+    target = None if share["p99Seconds"] is None else float(share["p99Seconds"])
+    if not all(0 < number < math.inf for number in (size, gpu.memory_bytes, seconds, rate, target or 1)):
+        raise ValueError(f"annotation {DEVICES}: the numbers of a share must be positive")
+    parsed = GpuShare(gpu.name, gpu.memory_bytes, str(share["ensemble"]), seconds, rate, rate, target)
+    return replace(gpu, name=str(share["name"]), memory_bytes=size, device_class=share["deviceClass"], share=parsed)
 
 
 def annotate_stage_ratios(reached: Iterable[float]) -> Labels:
@@ -117,7 +145,8 @@ def parse_devices(annotations: Mapping[str, str], node: str = "") -> tuple[Devic
         ValueError: The annotation is malformed.
     """
     try:
-        return tuple(
+        listed = json.loads(annotations.get(DEVICES, "[]"))
+        devices = (
             Device(
                 name=str(d["name"]),
                 node=node if node and d.get("awaits") else str(d["node"]),
@@ -129,10 +158,12 @@ def parse_devices(annotations: Mapping[str, str], node: str = "") -> tuple[Devic
                 source=str(d["source"]),
                 driver=d.get("driver"),
                 awaits=() if node else tuple(sorted((d.get("awaits") or {}).items())),
+                slots=int(d.get("slots", 0)),
             )
-            for d in json.loads(annotations.get(DEVICES, "[]"))
+            for d in listed
         )
-    except (KeyError, TypeError, AttributeError) as error:
+        return tuple(_parse_share(device, d.get("share")) for device, d in zip(devices, listed, strict=True))
+    except (KeyError, TypeError, AttributeError, OverflowError) as error:
         raise ValueError(f"annotation {DEVICES}: {error!r}") from error
 
 
@@ -143,7 +174,7 @@ def parse_cells(annotations: Mapping[str, str], node: str = "") -> tuple[Cell, .
         ValueError: An annotation is malformed.
     """
     # All devices of a pod are on one node, so their names are unique.
-    devices = {d.name: d for d in parse_devices(annotations, node)}
+    devices = {d.whole.name: d for d in parse_devices(annotations, node)}
     try:
         return tuple(
             (devices[c["device"]], str(c["member"]), int(c["batchSize"]))

@@ -1,20 +1,20 @@
-"""Builds pod specs, and the ResourceClaimTemplates of pods that claim specific GPUs."""
+"""Builds pod specs, and the ResourceClaims and templates of pods that claim specific GPUs."""
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from ensemble_operator.api.placement import Placement, Spot
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.static import SPOT_LABELS
-from ensemble_operator.inventory.usage import CONTAINER
+from ensemble_operator.inventory.usage import CONTAINER, MANAGED_BY, MANAGER, SHARED_GPU
 from ensemble_operator.manifests import model_volumes as models
 from ensemble_operator.manifests.exposure import TOKEN_FOLDER
 from ensemble_operator.manifests.model_volumes import CACHE, FetchStep
-from ensemble_operator.manifests.objects import Object, make_shards_name, make_token_name
+from ensemble_operator.manifests.objects import Object, hash_json, make_shards_name, make_token_name
 from ensemble_operator.manifests.resources import Resources, format_memory
 from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_operator.manifests.settings import PodSettings
@@ -66,8 +66,11 @@ def build_pod_spec(
         claim_template: The ResourceClaimTemplate for GPUs that are claimed by UUID.
     """
     user = settings.user
+    claim = {"resourceClaimTemplateName": claim_template} if claim_template else None
+    if devices[0].share is not None and devices[0].driver is not None:
+        claim = {"resourceClaimName": make_shared_claim_name(devices[0])}
     own = _override_resources(resources.container(settings.rules), placement) | (
-        {"claims": [{"name": "gpus"}]} if claim_template else {}
+        {"claims": [{"name": "gpus"}]} if claim else {}
     )
     spec: Object = {
         "automountServiceAccountToken": False,
@@ -106,8 +109,8 @@ def build_pod_spec(
         spec["nodeSelector"] = selector
     if node is not None and not devices[0].awaits:
         spec["affinity"] = _build_node_affinity(node, devices, placement)
-    if claim_template:
-        spec["resourceClaims"] = [{"name": "gpus", "resourceClaimTemplateName": claim_template}]
+    if claim:
+        spec["resourceClaims"] = [{"name": "gpus", **claim}]
     init = [
         _build_container(
             f"fetch-{i}",
@@ -282,6 +285,24 @@ def build_claim_template(metadata: Object, devices: Sequence[Device], settings: 
         "kind": "ResourceClaimTemplate",
         "metadata": metadata,
         "spec": {"metadata": {"labels": dict(metadata["labels"])}, "spec": {"devices": {"requests": requests}}},
+    }
+
+
+def make_shared_claim_name(share: Device) -> str:
+    """Return the name of the ResourceClaim through which the pods of a namespace share a GPU."""
+    return f"shared-gpu-{hash_json([share.driver, share.node, share.uuid], 12)}"
+
+
+def build_shared_claim(namespace: str, share: Device, pods: Mapping[str, str], settings: PodSettings) -> Object:
+    """Build the ResourceClaim for the GPU of a share. `pods` maps the names of its users, which own it, to UIDs."""
+    owners = [{"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid} for name, uid in sorted(pods.items())]
+    marks = {MANAGED_BY: MANAGER, "app.kubernetes.io/part-of": "ensembles", SHARED_GPU: "true"}
+    metadata = {"name": make_shared_claim_name(share), "namespace": namespace, "labels": marks}
+    return {
+        "apiVersion": "resource.k8s.io/v1",
+        "kind": "ResourceClaim",
+        "metadata": {**metadata, "ownerReferences": owners},
+        "spec": {"devices": {"requests": [{"name": "slot-0", "exactly": _build_device_request(share, settings)}]}},
     }
 
 

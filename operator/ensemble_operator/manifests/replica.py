@@ -121,7 +121,7 @@ class _ReplicaBuilder:
         data |= {fetch.file: json.dumps(fetch.document()) for fetch in fetches}
         hash_ = hash_config_data(data)
         name, config_name = self.pod_name(part), make_config_map_name(self.owner.name, hash_)
-        single = [device for device in part.of(DeviceKind.GPU) if device.driver is not None]
+        single = [device for device in part.of(DeviceKind.GPU) if device.driver and device.share is None]
         image = self.settings.image(self.ensemble, part.devices)
         has_torch = image in (self.settings.image_full, *self.settings.gpu_images.values())
         spec = build_pod_spec(

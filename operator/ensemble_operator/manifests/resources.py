@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -67,7 +68,13 @@ TORCH_BYTES = 512 * MIB
 SIMULATED_CELL_BYTES = 64 * MIB
 CONNECTION_BYTES = 64 * MIB
 """The head's memory for the batches in flight on each connection to a shard."""
+SHARE_HEADROOM = 1.25
+"""On a shared GPU, a cell may allocate this multiple of its profiled memory, because allocators fragment."""
+CONTEXT_BYTES = 512 * MIB
+"""The GPU memory that is assumed for a CUDA context if no profile states it."""
 NO_LIMITS = ResourceLimits()
+_MIN_LIMIT_BYTES = 64 * MIB
+"""The smallest limit of a cell on a shared GPU. torch allocates in blocks of up to 20 MiB."""
 _BUFFERED_BODIES = 2
 """The number of maximum-size request bodies that a gateway may buffer outside the arena."""
 
@@ -150,6 +157,21 @@ def get_incremental_bytes(cell: Cell, plan: Plan) -> int:
     """Return the device memory of a cell without the context, if an earlier cell on the device has created it."""
     point, first = _get_point(cell, plan), next(other for other in plan.cells if other[0] == cell[0])
     return point.memory_bytes - (0 if cell == first else point.context_bytes)
+
+
+def get_cell_limit(cell: Cell, plan: Plan) -> int | None:
+    """Return the GPU memory that a cell on a share may allocate, or None if its device is not shared."""
+    return None if cell[0].share is None else _compute_limit(_get_point(cell, plan))
+
+
+def compute_share_bytes(cells: Sequence[Point], processes: int) -> int:
+    """Return the GPU memory of a share: the limits of its cells, and a CUDA context for each process."""
+    context = max((point.context_bytes for point in cells), default=0) or CONTEXT_BYTES
+    return _round_up_to_mib(sum(map(_compute_limit, cells)) + processes * context)
+
+
+def _compute_limit(point: Point) -> int:
+    return max(_MIN_LIMIT_BYTES, int(SHARE_HEADROOM * (point.memory_bytes - point.context_bytes)))
 
 
 def get_second_device_bytes(cell: Cell, plan: Plan) -> int:

@@ -15,6 +15,7 @@ from ensemble_operator.manifests.planning_problem import apply_planned_stages
 from ensemble_operator.manifests.resources import (
     PodPlan,
     get_cell_bytes,
+    get_cell_limit,
     get_incremental_bytes,
     get_second_device_bytes,
 )
@@ -247,6 +248,7 @@ def _build_cell(device: Device, member: str, size: int, plan: Plan) -> config.Ce
         batch_size=size,
         second_device=None if second is None else second.name,
         scarce_bytes=get_incremental_bytes((device, member, size), plan) if counted else None,
+        limit_bytes=get_cell_limit((device, member, size), plan),
     )
 
 

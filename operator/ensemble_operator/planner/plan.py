@@ -127,7 +127,7 @@ class Plan:
         cells = sorted(
             (
                 _location_key(device),
-                device.uuid or device.name,
+                device.identity,
                 member,
                 batch,
                 *([second.name] if (second := self.second(device, member)) else []),

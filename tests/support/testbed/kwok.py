@@ -260,3 +260,11 @@ def resource_slice(
 
 def _now() -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+
+
+def device_class(name: str, driver: str, kind: str | None = None) -> Manifest:
+    """Return a DeviceClass of a driver's devices, optionally of one `kind` as in NVIDIA's chart."""
+    of_kind = f" && device.attributes['{driver}'].type == '{kind}'" if kind else ""
+    selectors = [{"cel": {"expression": f"device.driver == '{driver}'{of_kind}"}}]
+    about = {"apiVersion": "resource.k8s.io/v1", "kind": "DeviceClass"}
+    return {**about, "metadata": {"name": name}, "spec": {"selectors": selectors}}

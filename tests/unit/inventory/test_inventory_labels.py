@@ -72,7 +72,7 @@ def test_mig_mixed_offers_each_profile_under_its_own_resource(bodies: Any) -> No
 @pytest.mark.parametrize(
     "labels",
     [
-        {"nvidia.com/gpu.sharing-strategy": "time-slicing", "nvidia.com/gpu.replicas": "4"},
+        {"nvidia.com/gpu.sharing-strategy": "time-slicing", "nvidia.com/gpu.replicas": "2"},
         {"nvidia.com/gpu.count": "1"},  # more GPUs are allocatable than exist, whatever the other labels say
         {"nvidia.com/gpu.sharing-strategy": "", "cloud.google.com/gke-gpu-sharing-strategy": "time-sharing"},
         {"nvidia.com/gpu.sharing-strategy": "mps", "nvidia.com/gpu.replicas": "2"},

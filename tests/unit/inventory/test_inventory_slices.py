@@ -137,7 +137,6 @@ def test_on_demand_partitions_and_partly_allocated_gpus_are_omitted(bodies: Any)
 @pytest.mark.parametrize(
     ("change", "word"),
     [
-        ({"allowMultipleAllocations": True}, "share"),
         ({"capacity": {}}, "memory"),
         ({"attributes": {"uuid": {"string": ""}}}, "uuid"),
     ],

@@ -37,6 +37,10 @@ class Cluster:
         path = f"{_API_PREFIX}/namespaces/{self.namespace}/inferenceensembles"
         return list(self._list(path)) if name is None else [self._get(f"{path}/{name}")]
 
+    def all_ensembles(self) -> list[KubeObject]:
+        """List the ensembles of all namespaces."""
+        return list(self._list(f"{_API_PREFIX}/inferenceensembles"))
+
     def restart(self, name: str, timestamp: str) -> None:
         """Trigger a rollout of an ensemble by setting `spec.restartedAt`.
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.cluster.client import Cluster, KubeObject
+from ensemble_operator.cli.command_errors import ServerRefusedError
 from ensemble_operator.cli.output import OutputFormat, emit, titled_table
 from ensemble_operator.inventory.builder import build_inventory
 from ensemble_operator.inventory.device import Device
@@ -28,7 +30,9 @@ if TYPE_CHECKING:
 
 _MIB = 2**20
 Holders = dict[tuple[str, str], str]
-"""(node, device) -> namespace/name of the ensemble that holds it."""
+"""(node, device) -> namespace/name of the ensemble that holds it. For a shared GPU, the name is `*`."""
+Shares = dict[tuple[str, str], list[dict[str, Any]]]
+"""(node, GPU) -> the document of each share."""
 
 
 def show_inventory(cluster: Cluster, output: OutputFormat) -> None:
@@ -39,7 +43,9 @@ def show_inventory(cluster: Cluster, output: OutputFormat) -> None:
     """
     pods = cluster.pods(all_namespaces=True)
     snapshot, holders = read_inventory(cluster, pods), _find_holders(pods)
-    emit(output, [_node_document(node, holders) for node in snapshot.nodes], lambda: _render(snapshot, holders))
+    shares = _find_shares(cluster, pods)
+    documents = [_node_document(node, holders, shares) for node in snapshot.nodes]
+    emit(output, documents, lambda: _render(snapshot, holders, documents))
 
 
 def read_inventory(cluster: Cluster, pods: Iterable[KubeObject]) -> Inventory:
@@ -62,7 +68,7 @@ def _gpus_in_use(pods: Iterable[KubeObject], broken: Mapping[str, Collection[str
         if not any((c["type"], c["status"]) == ("Ready", "True") for c in conditions):
             continue
         for device in parse_devices(pod["metadata"].get("annotations") or {}):
-            if device.kind is DeviceKind.GPU and device.name not in broken.get(device.node, ()):
+            if device.kind is DeviceKind.GPU and device.whole.name not in broken.get(device.node, ()):
                 gpus.setdefault(device.node, []).append(device)
     return gpus
 
@@ -72,11 +78,33 @@ def _find_holders(pods: Iterable[KubeObject]) -> Holders:
     for pod in pods:
         if (use := parse_pod_usage(pod)) is not None and use.holds is not None:
             labels = pod["metadata"].get("labels") or {}
-            holders |= dict.fromkeys(use.holds, f"{use.namespace}/{labels.get(ENSEMBLE) or use.name}")
+            name = "*" if use.shares else labels.get(ENSEMBLE) or use.name
+            holders |= dict.fromkeys(use.holds, f"{use.namespace}/{name}")
     return holders
 
 
-def _node_document(node: Node, holders: Holders) -> dict[str, Any]:
+def _find_shares(cluster: Cluster, pods: Iterable[KubeObject]) -> Shares:
+    """Return the shares of pods. GPU time is the current one from the status, or else the one at placement."""
+    found: list[tuple[str, Device]] = []
+    for pod in pods:
+        if (use := parse_pod_usage(pod)) is not None and use.shares and use.consistent:
+            with suppress(ValueError):  # a malformed annotation
+                found += [(use.name, device) for device in parse_devices(pod["metadata"]["annotations"])]
+    current = {}
+    with suppress(ServerRefusedError):  # the user may read pods, but not ensembles
+        for ensemble in cluster.all_ensembles() if found else ():
+            for row in (ensemble.get("status") or {}).get("matrix") or ():
+                current[ensemble["metadata"]["namespace"], row["node"], row["device"]] = row.get("gpuTime")
+    shares: Shares = {}
+    for name, device in sorted(found, key=lambda one: one[0]):
+        if (share := device.share) is not None:
+            time = current.get((device.tenant, device.node, device.name)) or round(share.rate * share.seconds, 6)
+            document = {"ensemble": share.ensemble, "pod": name, "memoryMib": device.memory_bytes // _MIB}
+            shares.setdefault(device.gpu_slot, []).append(document | {"gpuTime": time})
+    return shares
+
+
+def _node_document(node: Node, holders: Holders, shares: Shares) -> dict[str, Any]:
     return {
         "name": node.name,
         "ready": node.ready,
@@ -85,7 +113,7 @@ def _node_document(node: Node, holders: Holders) -> dict[str, Any]:
         "source": node.source.value,
         "coresFree": node.cpu_free_millis / 1000,
         "memoryFreeMib": node.memory_free_bytes // _MIB,
-        "devices": [_device_document(device, holders) for device in node.devices],
+        "devices": [_device_document(device, holders, shares.get(device.gpu_slot, [])) for device in node.devices],
         "cpuDevicesHeldBy": dict(sorted(_count_cpu_devices(node, holders).items())),
         "notes": _list_notes(node),
     }
@@ -102,13 +130,20 @@ def _list_notes(node: Node) -> list[str]:
     return notes
 
 
-def _device_document(device: Device, holders: Holders) -> dict[str, Any]:
+def _device_document(device: Device, holders: Holders, shares: list[dict[str, Any]]) -> dict[str, Any]:
+    parts = device.slots if device.is_partitioned else 1
+    usage = {
+        "shares": shares,
+        "memoryUsed": round(sum(share["memoryMib"] for share in shares) * _MIB / device.memory_bytes / parts, 4),
+        "gpuTime": round(sum(share["gpuTime"] for share in shares) / parts, 4),
+    }
     return {
         "name": device.name,
         "type": device.type,
         "memoryMib": device.memory_bytes // _MIB,
         "uuid": device.uuid,
         "heldBy": holders.get((device.node, device.name)),
+        **(usage if shares else {}),
     }
 
 
@@ -118,7 +153,7 @@ def _count_cpu_devices(node: Node, holders: Holders) -> Counter[str]:
     return Counter(holder for (name, device), holder in holders.items() if name == node.name and device not in gpus)
 
 
-def _render(snapshot: Inventory, holders: Holders) -> RenderableType:
+def _render(snapshot: Inventory, holders: Holders, documents: list[dict[str, Any]]) -> RenderableType:
     from rich.console import Group
 
     columns = ["node", "state", "from", "type", "held by", "devices", "free", "MiB each", "cores", "MiB"]
@@ -127,7 +162,14 @@ def _render(snapshot: Inventory, holders: Holders) -> RenderableType:
     total = sum(len(node.devices) for node in snapshot.nodes)
     held = sum((d.node, d.name) in holders for node in snapshot.nodes for d in node.devices)
     title = f"{len(snapshot.nodes)} nodes, {total} GPUs, {total - held} of them free for ensembles"
-    return Group(titled_table(title, columns, rows, left=5), *notes)
+    shared = [_render_shares(node["name"], gpu) for node in documents for gpu in node["devices"] if "shares" in gpu]
+    return Group(titled_table(title, columns, rows, left=5), *notes, *shared)
+
+
+def _render_shares(node: str, gpu: Mapping[str, Any]) -> RenderableType:
+    title = f"\n{node}/{gpu['name']} is shared: {gpu['memoryUsed']:.0%} of its memory, {gpu['gpuTime']:.0%} of its time"
+    rows = [[one["ensemble"], one["pod"], f"{one['memoryMib']:,}", f"{one['gpuTime']:.1%}"] for one in gpu["shares"]]
+    return titled_table(title, ["ensemble", "pod", "MiB", "GPU time"], rows, left=2)
 
 
 def _node_rows(node: Node, holders: Holders) -> list[list[str]]:

@@ -136,6 +136,7 @@ def compute_changes(
         return replace(release_held_budget(owner, existing), steps=_count_only(running), stuck=stuck)
     plans = {} if decision.plan_only else decision.plans
     wanted = desired_pod_sets(ensemble, decision)
+    running = _add_gpu_conflicts(running, plans, existing)
     strategy, limits = _effective_strategy(ensemble, decision), _resolve_limits(ensemble, existing)
     step = next_rollout_step(wanted, running, strategy, decision.stranded, decision.taken, limits)
     present = _find_current_record(ensemble, decision, existing)
@@ -190,6 +191,23 @@ def compute_changes(
         evacuating=bool(evacuated),
         due=min((left for left in (progress.due, patience, *terminating.values()) if left and left > 0), default=None),
     )
+
+
+def _add_gpu_conflicts(
+    running: list[RunningPod], plans: Mapping[int, Plan], existing: ObservedObjects
+) -> list[RunningPod]:
+    """Make pods hold the devices that they block: a whole GPU excludes its shares, and a share its whole GPU."""
+    wanted = [device for plan in plans.values() for device in plan.devices if device.driver or device.slots]
+    planned = {(device.node, device.name) for device in wanted}
+    found = []
+    for pod in running:
+        blocked = set()
+        if wanted and pod.devices - planned:
+            own = labels.parse_devices(existing.pods[pod.name].annotations, existing.pods[pod.name].node)
+            tenants = {device.gpu_slot: device.tenant for device in own}
+            blocked = {(d.node, d.name) for d in wanted if tenants.get(d.gpu_slot, d.tenant) != d.tenant}
+        found.append(replace(pod, devices=pod.devices | blocked) if blocked else pod)
+    return found
 
 
 def release_held_budget(owner: Owner, existing: ObservedObjects) -> Changes:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from ensemble_operator.controller.decision import Nomination, Victim
@@ -43,6 +44,15 @@ from ensemble_operator.controller.scheduler.placement import (
     trim_to_limit,
     warm_started,
 )
+from ensemble_operator.controller.scheduler.sharing import (
+    can_sustain,
+    get_share,
+    has_outgrown,
+    is_alone,
+    keep_share,
+    place_share,
+    update_share,
+)
 from ensemble_operator.controller.scheduler.shortfall import explain_shortfall
 from ensemble_operator.inventory.builder import KARPENTER_POOL
 from ensemble_operator.inventory.constraints import explain_unschedulable, is_draining, must_leave
@@ -50,6 +60,7 @@ from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, MILLIS, comput
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner.sharing import GROWTH
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
 
@@ -57,6 +68,8 @@ _MIN_GAIN = 1.1
 """Minimum improvement factor for moving a running replica, since its pods must restart."""
 
 _NO_CPU_FALLBACK = "; it ran on GPUs, and falls back to CPU only if spec.devices.kinds includes CPU"
+_NOT_SHARED = "a replica has its own devices: it is too large or too busy for a share, or no shareable GPU has capacity"
+_OVERLOADED = "a replica has outgrown its share or its devices and cannot move: add a GPU, and allow replanning"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +87,8 @@ class Grant:
     replaceable: bool = False
     """Whether the ensemble has a single replica, and another node has a spare device for it."""
     nomination: Nomination | None = None
+    sharing_note: str | None = None
+    """See `Decision.sharing_note`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +136,7 @@ class _EnsembleState:
     waiting: str | None = None
     preempted_by: str | None = None
     nomination: Nomination | None = None
+    sharing_note: str | None = None
     oversized: dict[int, HostMemoryError] = field(default_factory=dict)
     """Unscheduled replicas whose nodes lack the host memory. Their pods are deleted instead of left pending."""
 
@@ -174,10 +190,13 @@ class _Allocator:
             self._claim_held(state)
         for position, state in enumerate(serving):
             self._place_replicas(state, serving[position + 1 :])
+            # A share that was given up stays in use until its pod is gone, and no scheduler would protect its memory.
+            old = (d for replica in state.request.held.values() for d in replica.devices if d.share is not None)
+            self._free.claim(d for d in old if (d.node, d.name) in state.request.charged)
         for state in serving:
             self._surge(state)
         for state in serving:
-            self._improve(state)
+            (self._rebalance if state.request.constraints.sharing else self._improve)(state)
         self._consolidate(serving)
         replaceable = {state.request.key for state in serving if self._is_replaceable(state)}
         for state in self._states:
@@ -191,6 +210,7 @@ class _Allocator:
                 s.stranded,
                 replaceable=s.request.key in replaceable,
                 nomination=s.nomination,
+                sharing_note=s.sharing_note,
             )
             for s in self._states
         }
@@ -204,6 +224,9 @@ class _Allocator:
                 continue
             up_to_date = index in request.up_to_date
             usable = [device for device in held.devices if self._can_stay(request, device, up_to_date=up_to_date)]
+            if get_share(usable):
+                closed = usable[0].whole.name in self._free.nodes[usable[0].node].closed_gpus
+                usable = [] if closed and index in request.starting else [update_share(request, usable[0])]
             got = self._free.claim(usable)
             if any(self._capacity.is_free(device) for device in {*usable} - {*got}):
                 state.preempted.add(index)
@@ -214,6 +237,8 @@ class _Allocator:
         node, constraints = self._free.nodes.get(device.node), request.constraints
         bound = device.uuid is not None or device.kind is not DeviceKind.GPU or not constraints.pinned
         if node is None or device.kind not in constraints.kinds or not bound:
+            return False
+        if device.slots and device.share is None and not constraints.sharing:
             return False
         occupant = self._free.get_occupant(device) if node.occupants else None
         if occupant is not None and not request.preempting_constraints.can_preempt(occupant):
@@ -280,9 +305,21 @@ class _Allocator:
         ledger: Ledger | None = None,
         scale_up: bool = True,
     ) -> ReplicaPlacement:
-        """Call `place_replica` within the namespace's remaining quota, by default on the free devices."""
-        request, solve = self._limit_to_quota(request), solve or self._solve
-        return place_replica(request, ledger or self._free, siblings, running, solve, scale_up=scale_up)
+        """Call `place_replica` within the namespace's remaining quota, by default on the free devices.
+
+        A replica that may share a GPU gets a share if one fits, and otherwise as few devices as sustain its rate.
+        """
+        request, solve, ledger = self._limit_to_quota(request), solve or self._solve, ledger or self._free
+        if request.constraints.sharing:
+            if (placed := place_share(request, ledger, siblings, running, self._solve)) is not None:
+                return placed
+            for max_devices in doubling_sizes(request.max_devices):
+                modest = dataclasses.replace(request, max_devices=max_devices)
+                with suppress(EnsembleError):
+                    placed = place_replica(modest, ledger, siblings, running, solve, scale_up=scale_up)
+                    if can_sustain(request, placed, self._solve, GROWTH):
+                        return placed
+        return place_replica(request, ledger, siblings, running, solve, scale_up=scale_up)
 
     def _limit_to_quota(self, request: DeviceRequest) -> DeviceRequest:
         """Return the request with the quota that the namespace's allocated replicas leave.
@@ -326,6 +363,16 @@ class _Allocator:
         """
         request = state.request
         intact = index in request.up_to_date and len(held.devices) == len(request.held[index].devices)
+        if get_share(held.devices):
+            return self._plan_on_share(state, index, held, intact=intact)
+        if request.constraints.sharing and not intact and index not in request.starting:
+            limited = self._limit_to_quota(request)
+            if (placed := place_share(limited, self._free, state.siblings, {}, self._solve)) is not None:
+                return placed
+            released = self._free.clone()
+            released.release(held.devices)
+            if place_share(limited, released, state.siblings, {}, self._solve) is not None:
+                return None
         if (
             intact
             and (placed := plan_as_running(request, held, self._solve))
@@ -346,6 +393,22 @@ class _Allocator:
             if self._can_run(request, index, held, placed):
                 return placed
         return None
+
+    def _plan_on_share(
+        self, state: _EnsembleState, index: int, held: Replica, *, intact: bool
+    ) -> ReplicaPlacement | None:
+        """Keep a replica on its share or, if it no longer fits or may not share, plan it beside it, or return None."""
+        request = state.request
+        if request.constraints.sharing:
+            # A new pod gets its memory limits from the current profiles, so those must still fit the share.
+            plan = plan_as_running if intact and index not in request.starting else keep_share
+            placed = plan(request, held, self._solve)
+            if placed is not None and self._can_run(request, index, held, placed):
+                return placed
+        try:
+            return self._place(restrict_to_gpus(request, index), state.siblings, {})
+        except EnsembleError:
+            return None
 
     def _plan_surge(
         self, state: _EnsembleState, index: int, held: Replica, kept: ReplicaPlacement
@@ -564,6 +627,45 @@ class _Allocator:
                 state.kept.discard(index)
                 self._busy_nodes |= placed.nodes
                 return
+
+    def _rebalance(self, state: _EnsembleState) -> None:
+        """Move one replica of an ensemble that shares GPUs, if it has outgrown its devices or could free a GPU."""
+        request = state.request
+        if any(get_share(placed.devices) is None for placed in state.placed.values()):
+            state.sharing_note = _NOT_SHARED
+        is_settled = len(request.live_pods) <= sum(len(placed.devices) for placed in state.placed.values())
+        if request.starting or not is_settled:
+            return
+        for index in sorted(state.kept):
+            if (placed := state.placed[index]).running != request.held[index].running:
+                continue
+            outgrown = has_outgrown(request, self._free, placed, self._solve)
+            if request.replans and (moved := self._find_move(state, index, outgrown=outgrown)) is not None:
+                self._start(request, moved)
+                state.placed[index] = moved
+                state.kept.discard(index)
+                self._busy_nodes |= placed.nodes
+                return
+            if outgrown:
+                state.sharing_note = _OVERLOADED
+
+    def _find_move(self, state: _EnsembleState, index: int, *, outgrown: bool) -> ReplicaPlacement | None:
+        """Return larger devices for a replica that has outgrown its own, or a share for one that is alone on a GPU."""
+        request, placed = state.request, state.placed[index]
+        siblings = state.siblings - Counter(placed.nodes)
+        _, shares = self._free.shared_gpus.get(placed.devices[0].gpu_slot, (None, ()))
+        alone = is_alone(request, shares)
+        if not outgrown:
+            if request.observed_rate is None or not alone:
+                return None
+            limited = self._limit_to_quota(request)
+            return place_share(limited, self._free, siblings, {}, self._solve, join_only=bool(shares))
+        try:
+            better = self._place(restrict_to_gpus(request, index), siblings, {})
+        except EnsembleError:
+            return None
+        gain = _MIN_GAIN if alone else 1 / _MIN_GAIN  # leaving neighbours behind is a gain in itself
+        return better if get_share(better.devices) or better.plan.rate >= gain * placed.plan.rate else None
 
     def _consolidate(self, states: list[_EnsembleState]) -> None:
         """Move all replicas off one half-empty node, if they fit on fuller ones. They surge, as in `_improve`."""

@@ -410,7 +410,11 @@ class SchedulerCache:
             for device in pod.devices:
                 # On a new node, trust the node's labels over the planned GPU type until the pod is ready.
                 is_assumed = not pod.ready and get_planned_node_number(device.name) and device.node in labelled
-                if device.kind is DeviceKind.GPU and not is_assumed and device.name not in broken.get(device.node, ()):
+                if (
+                    device.kind is DeviceKind.GPU
+                    and not is_assumed
+                    and device.whole.name not in broken.get(device.node, ())
+                ):
                     kept[device.node].append(device)
         configured = cluster.static.pools if cluster.static else ()
         nodes = add_pool_gpu_labels(cluster.nodes, configured)

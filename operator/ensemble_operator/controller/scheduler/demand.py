@@ -156,13 +156,15 @@ def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()
         pinned=spec.placement.device_pinning is DevicePinning.STRICT,
         volumes=volumes,
         frameworks=spec.gpu_frameworks,
+        sharing=spec.devices.sharing is not None,
     )
 
 
 def build_request(demand: Demand, problem: Problem, max_devices: int | None = None) -> DeviceRequest:
     """Build the device request for a demand. `max_devices` overrides the spec's limit per replica."""
     spec = demand.spec
-    gpus_only = DeviceKind.CPU not in demand.constraints.kinds
+    # A pod with a share requests the host cores for one GPU, whatever its replica may grow to.
+    gpus_only = DeviceKind.CPU not in demand.constraints.kinds and not demand.constraints.sharing
     # The CPU device of a partitioned member counts as a device of the replica.
     default = len(spec.members) + sum(bool(member.pairs) for member in problem.members)
     max_devices = max_devices or spec.devices.max or default
@@ -411,6 +413,10 @@ def allocate_rolling(
 
 
 def _busy_devices(attempt: Iterable[DeviceRequest], managed: Mapping[ObjectKey, Device]) -> tuple[Device, ...]:
-    """Return the devices that no request holds: those of terminating, outdated and profiling pods."""
-    held = {(d.node, d.name) for request in attempt for replica in request.held.values() for d in replica.devices}
-    return tuple(device for slot, device in managed.items() if slot not in held)
+    """Return the devices that no request holds: those of terminating, outdated and profiling pods.
+
+    A GPU that has passed to another namespace, or between shared and exclusive use, belongs to its new holder.
+    """
+    held = {(d.node, d.name): d for request in attempt for replica in request.held.values() for d in replica.devices}
+    tenants = {device.gpu_slot: device.tenant for device in held.values()}
+    return tuple(d for slot, d in managed.items() if slot not in held and tenants.get(d.gpu_slot, d.tenant) == d.tenant)

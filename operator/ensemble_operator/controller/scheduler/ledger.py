@@ -135,6 +135,10 @@ class DeviceRequest:
     """Whether the members' loads changed since planning, so that the same device types may allow a better plan."""
     overhead: tuple[int, int] = (0, 0)
     """Millicores and bytes that each pod requests for injected containers and additional gateways."""
+    observed_rate: float | None = None
+    """With sharing: the recent peak of rows per second over all replicas, or None while it is unknown."""
+    gpu_processes: int = 1
+    """With sharing: the number of processes, and so of CUDA contexts, that a replica has on its GPU."""
 
     @property
     def members(self) -> tuple[PlanMember, ...]:
@@ -226,6 +230,8 @@ class DeviceClass:
     memory_bytes: int
     pinnable: bool = False
     """Whether the device can be requested by UUID."""
+    slots: int = 0
+    """See `Device.slots`."""
 
 
 Offer = frozenset[tuple[DeviceClass, int]]
@@ -234,7 +240,7 @@ Offer = frozenset[tuple[DeviceClass, int]]
 
 def device_class(device: Device) -> DeviceClass:
     """Return the class of a device."""
-    return DeviceClass(device.kind, device.type, device.memory_bytes, device.uuid is not None)
+    return DeviceClass(device.kind, device.type, device.memory_bytes, device.uuid is not None, device.slots)
 
 
 class Ledger:
@@ -250,6 +256,8 @@ class Ledger:
         self._bytes = {node.name: node.memory_free_bytes - node.memory_deficit_bytes for node in inventory.nodes}
         self._pods = {node.name: node.pods_free for node in inventory.nodes}
         self._cpu_names: dict[str, set[str]] = {node.name: set() for node in inventory.nodes}
+        self.shared_gpus: dict[Slot, tuple[Device, tuple[Device, ...]]] = {}
+        """Each GPU that has shares, with them. It does not count as free."""
         self._offers: dict[Hashable, dict[str, Offer]] = {}
         self._stale: dict[Hashable, set[str]] = {}
         self._totals: dict[Hashable, Counter[DeviceClass]] = {}
@@ -263,7 +271,7 @@ class Ledger:
         other._cpu_names = {name: set(names) for name, names in self._cpu_names.items()}
         other._offers = {key: dict(offers) for key, offers in self._offers.items()}
         other._stale = {key: set(nodes) for key, nodes in self._stale.items()}
-        other._totals = dict(self._totals)
+        other._totals, other.shared_gpus = dict(self._totals), dict(self.shared_gpus)
         return other
 
     def claim(self, devices: Iterable[Device]) -> tuple[Device, ...]:
@@ -281,15 +289,29 @@ class Ledger:
                     continue
                 self.take([device])
                 claimed.append(device)
+            elif device.share is not None:
+                claimed += self._claim_share(device)
             elif (existing := self._gpus[device.node].get(device.name)) is not None and _is_same_gpu(existing, device):
                 self.take([existing])
                 claimed.append(existing)
         return tuple(claimed)
 
+    def _claim_share(self, share: Device) -> tuple[Device, ...]:
+        """Take a share if its GPU is free or shared by the same namespace. Its pod exists, so it need not fit."""
+        node, name = share.gpu_slot
+        gpu, others = self.shared_gpus.get(share.gpu_slot) or (self._gpus[node].get(name), ())
+        if gpu is None or not _is_same_gpu(gpu, share):
+            return ()
+        if any(other.tenant != share.tenant or other.name == share.name for other in others):
+            return ()
+        current = replace(gpu, name=share.name, memory_bytes=share.memory_bytes, share=share.share)
+        self.take([current])
+        return (current,)
+
     def is_free(self, device: Device) -> bool:
         """Return whether a GPU is free or, for a CPU device, whether its node exists."""
         cpu = device.kind is DeviceKind.CPU
-        return device.node in self.nodes and (cpu or device.name in self._gpus[device.node])
+        return device.node in self.nodes and (cpu or device.gpu_slot[1] in self._gpus[device.node])
 
     def take(self, devices: Iterable[Device]) -> None:
         """Allocate free devices."""
@@ -297,6 +319,10 @@ class Ledger:
             if device.kind is DeviceKind.CPU:
                 self._adjust_cpu(device, -1)
                 self._cpu_names[device.node].add(device.name)
+            elif device.share is not None:
+                gpu, shares = self.shared_gpus.get(device.gpu_slot) or (self._gpus[device.node][device.share.gpu], ())
+                self.take(() if shares else (gpu,))
+                self.shared_gpus[device.gpu_slot] = gpu, (*shares, device)
             else:
                 del self._gpus[device.node][device.name]
                 self._kinds[device.node][device_class(device)] -= 1
@@ -308,6 +334,12 @@ class Ledger:
             if device.kind is DeviceKind.CPU:
                 self._adjust_cpu(device, 1)
                 self._cpu_names[device.node].discard(device.name)
+            elif device.share is not None:
+                gpu, shares = self.shared_gpus.pop(device.gpu_slot)
+                if others := tuple(other for other in shares if other.name != device.name):
+                    self.shared_gpus[device.gpu_slot] = gpu, others
+                else:
+                    self.release([gpu])
             else:
                 self._gpus[device.node][device.name] = device
                 kinds, kind = self._kinds[device.node], device_class(device)
@@ -333,6 +365,10 @@ class Ledger:
     def has_capacity(self, node: str, millis: int, size: int) -> bool:
         """Return whether a node has this many millicores and bytes free."""
         return self._millis[node] >= millis and self._bytes[node] >= size
+
+    def can_add_pod(self, node: str, millis: int, size: int) -> bool:
+        """Return whether a node accepts one more pod with this many millicores and bytes."""
+        return self._pods[node] > 0 and self.has_capacity(node, millis, size)
 
     def get_free(self, node: str, constraints: NodeConstraints) -> tuple[int, int]:
         """Return a node's free millicores and bytes, including those of occupants that may be preempted."""
@@ -378,7 +414,8 @@ class Ledger:
             unsupported = constraints.explain_unsupported_gpus(self.nodes[node])
             for kind, count in kinds.items():
                 count = min([count, *limits])
-                if count > 0 and (kind.pinnable or not constraints.pinned) and kind.type not in unsupported:
+                allowed = (kind.pinnable or not constraints.pinned) and (constraints.sharing or not kind.slots)
+                if count > 0 and allowed and kind.type not in unsupported:
                     found[kind] = count
         memory = (
             compute_memory_per_core(self.nodes[node]) * constraints.cores_per_device

@@ -84,7 +84,7 @@ class DeviceCatalog:
         kinds = tuple(sample_devices(self._existing, constraints, self._capacity))
         count = sum(self._capacity.count_free(node.name, constraints).total() for node in open_nodes)
         types, names = {device.type for device in kinds}, {node.name for node in open_nodes}
-        used = {(d.node, d.name) for d in self._held if d.type in types and d.node in names}
+        used = {d.gpu_slot for d in self._held if d.type in types and d.node in names}
         supply = DeviceSupply(count, max(0, count - len(used)), tuple(sorted({d.source for d in kinds})))
         ahead = {
             device.type: device

@@ -1,0 +1,258 @@
+"""Places replicas on shares of GPUs, and decides when they move.
+
+A share is a `Device` with its own name, so rollouts, drains and preemption treat it like any other device. The ledger
+takes the GPU with its first share and releases it with its last, and only one namespace has shares on it. A pod is
+built for the memory of its share. GPU time is only bookkeeping, so it follows the traffic without a restart.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import count
+
+from ensemble_operator.api.objective import Goal, Objective
+from ensemble_operator.controller.scheduler.ledger import (
+    DeviceRequest,
+    Ledger,
+    Replica,
+    ReplicaPlacement,
+    RunningCells,
+)
+from ensemble_operator.controller.scheduler.placement import Solve, find_memory_shortfall, plan_on_devices
+from ensemble_operator.inventory.constraints import explain_unschedulable
+from ensemble_operator.inventory.cpu import GPU_MILLIS
+from ensemble_operator.inventory.device import Device, GpuShare
+from ensemble_operator.manifests.objects import hash_json
+from ensemble_operator.manifests.resources import SHARE_HEADROOM, compute_share_bytes
+from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner.sharing import GROWTH, MAX_GPU_TIME, MAX_SHARES, Load, SharedGpu, rank_gpus
+from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.errors import EnsembleError
+
+_MIN_RATE = 1.0
+"""The requests per second that are reserved for a replica without `objective.rate`, even if it is idle."""
+_BATCH_MEMORY = 1.25
+"""Larger batch sizes are used while they need at most this multiple of the memory of the smallest."""
+
+
+def get_share(devices: Sequence[Device]) -> GpuShare | None:
+    """Return the share of a replica with these devices, or None if they are its own."""
+    return devices[0].share if devices else None
+
+
+def compute_request_rate(request: DeviceRequest) -> float:
+    """Return the requests per second that each replica must sustain: the stated or the observed rate, if higher."""
+    rows = request.objective.request_rows
+    stated = _MIN_RATE if request.objective.rate is None else request.objective.rate / rows
+    return max(stated, (request.observed_rate or 0.0) / rows / max(1, request.replicas))
+
+
+def update_share(request: DeviceRequest, device: Device) -> Device:
+    """Return a held share with the ensemble's current rate and latency target. Other devices are unchanged."""
+    if (share := device.share) is None:
+        return device
+    rate = compute_request_rate(request)
+    if request.observed_rate is None:  # after a restart, the traffic is unknown for a moment
+        rate = max(rate, share.rate)
+    return replace(device, share=replace(share, rate=rate, p99_seconds=_get_target(request)))
+
+
+def can_sustain(request: DeviceRequest, placed: ReplicaPlacement, solve: Solve, growth: float = 1.0) -> bool:
+    """Return whether a plan that has its devices to itself serves the ensemble's rate, with dynamic batching."""
+    rows, target = request.objective.request_rows, _get_target(request)
+    rate = growth * compute_request_rate(request) * rows
+    if rate > MAX_GPU_TIME * placed.plan.rate:
+        return False
+    if target is None:
+        return True
+    problem = replace(request.problem, objective=Objective(goal=Goal.LATENCY, rate=rate, request_rows=rows))
+    try:
+        simulated = plan_on_devices(
+            replace(request, problem=problem), placed.devices, placed.running, solve, fixed=True
+        )
+    except EnsembleError:
+        return True  # e.g. a profile was deleted, which is no reason to move
+    return (simulated.plan.p99_seconds or 0.0) <= target
+
+
+def has_outgrown(request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacement, solve: Solve) -> bool:
+    """Return whether a replica needs other devices. On an overloaded GPU, only the one that grew most does."""
+    if get_share(placed.devices) is None:
+        return not can_sustain(request, placed, solve)
+    (device,) = placed.devices
+    gpu, shares = ledger.shared_gpus[device.gpu_slot]
+    if _to_shared_gpu(gpu, (device,) if gpu.is_partitioned else shares).has_time():
+        return False
+    if gpu.is_partitioned or is_alone(request, shares):
+        return not can_sustain(request, placed, solve)
+    growths = {one.name: (s.rate - s.planned_rate) * s.seconds for one in shares if (s := one.share)}
+    if max(growths.values()) <= 0:  # no rate has grown, so a latency target was lowered
+        growths = {one.name: -(s.p99_seconds or math.inf) for one in shares if (s := one.share)}
+    return max(growths, key=lambda name: (growths[name], name)) == device.name
+
+
+def is_alone(request: DeviceRequest, shares: Sequence[Device]) -> bool:
+    """Return whether these shares all belong to the ensemble."""
+    return all(one.share is not None and one.share.ensemble == request.key for one in shares)
+
+
+def keep_share(request: DeviceRequest, held: Replica, solve: Solve) -> ReplicaPlacement | None:
+    """Return a changed replica's cells on its current share, or None if they no longer fit."""
+    (device,) = held.devices
+    assert device.share is not None
+    with suppress(EnsembleError):
+        plan = plan_on_devices(request, held.devices, held.running, solve, fixed=True).plan
+        load = _to_load(request, plan)
+        if load.memory_bytes <= device.memory_bytes and math.isclose(load.seconds, device.share.seconds, rel_tol=0.1):
+            return ReplicaPlacement(plan, held.devices)
+    return None
+
+
+def place_share(
+    request: DeviceRequest,
+    ledger: Ledger,
+    siblings: Mapping[str, int],
+    running: RunningCells,
+    solve: Solve,
+    *,
+    join_only: bool = False,
+) -> ReplicaPlacement | None:
+    """Place a replica on the fullest GPU of its namespace that has capacity, or else on a free GPU, or return None.
+
+    Args:
+        request: The ensemble's request.
+        ledger: The free resources.
+        siblings: The ensemble's replica count by node. Replicas spread over nodes, and never share one GPU.
+        running: The cells of a released replica. On the same GPU it keeps its share's name, so its old pod stops first.
+        solve: The planner.
+        join_only: Whether only GPUs with other ensembles qualify.
+    """
+    gpus = {gpu.gpu_slot: (gpu, shares) for gpu, shares in _list_shared_gpus(request, ledger, siblings)}
+    if join_only:
+        gpus = {slot: entry for slot, entry in gpus.items() if not is_alone(request, entry[1])}
+    else:
+        gpus |= {gpu.gpu_slot: (gpu, ()) for gpu in _list_free_gpus(request, ledger)}
+    kinds = {(gpu.type, gpu.memory_bytes): gpu for gpu, _ in gpus.values()}
+    for compact in (True, False):
+        plans = {kind: plan for kind, gpu in kinds.items() if (plan := _plan(request, gpu, solve, compact=compact))}
+        loads = {kind: _to_load(request, plan) for kind, plan in plans.items()}
+        options = {
+            slot: (_to_shared_gpu(gpu, shares, replacing=request.key), loads[gpu.type, gpu.memory_bytes])
+            for slot, (gpu, shares) in gpus.items()
+            if (gpu.type, gpu.memory_bytes) in loads
+        }
+        ranked = sorted(rank_gpus(options), key=lambda slot: (not gpus[slot][1], siblings.get(slot[0], 0)))
+        # The packing model ignores batching, with which a replica that is alone sustains much more.
+        alone = [
+            slot
+            for slot, (gpu, load) in options.items()
+            if (gpu.partitioned or is_alone(request, gpus[slot][1])) and gpu.with_load(load).has_memory()
+        ]
+        for slot in dict.fromkeys((*ranked, *alone)):
+            gpu, shares = gpus[slot]
+            kind = gpu.type, gpu.memory_bytes
+            device = _make_share(request, gpu, shares, loads[kind], running)
+            cells = {(device.node, device.name, member): size for _, member, size in plans[kind].cells}
+            with suppress(EnsembleError):
+                placed = plan_on_devices(request, (device,), cells, solve, fixed=True)
+                fits = slot in ranked or can_sustain(request, placed, solve, GROWTH)
+                if fits and find_memory_shortfall(request, ledger, placed) is None:
+                    return placed
+    return None
+
+
+def _list_shared_gpus(
+    request: DeviceRequest, ledger: Ledger, siblings: Mapping[str, int]
+) -> Iterator[tuple[Device, tuple[Device, ...]]]:
+    """Yield the GPUs that the ensemble's namespace shares and on which it may start a pod, with their shares."""
+    constraints, (millis, size) = request.constraints, request.overhead
+    millis += GPU_MILLIS
+    if DeviceKind.GPU not in constraints.kinds or (constraints.millis is not None and constraints.millis < millis):
+        return
+    for _, (gpu, shares) in sorted(ledger.shared_gpus.items()):
+        node = ledger.nodes[gpu.node]
+        if (
+            shares[0].tenant == request.namespace
+            and not (siblings.get(gpu.node) and any(is_alone(request, (one,)) for one in shares))
+            and gpu.node not in request.avoid
+            and gpu.name not in node.closed_gpus
+            and (gpu.driver is not None or (not constraints.pinned and constraints.gpus != 0))
+            and ledger.can_add_pod(gpu.node, millis, request.pod_bytes + size)
+            and explain_unschedulable(node, constraints) is None
+            and gpu.type not in constraints.explain_unsupported_gpus(node)
+        ):
+            yield gpu, shares
+
+
+def _list_free_gpus(request: DeviceRequest, ledger: Ledger) -> Iterator[Device]:
+    """Yield a free, shareable GPU of each class on each node, starting with the nodes that have the fewest."""
+    millis, size = request.overhead
+    arguments = request.constraints, request.pod_millis + millis, request.pod_bytes + size, request.gpu_millis
+    if not any(kind.pinnable or kind.slots for kind in ledger.count_all_free(*arguments)):
+        return
+    offers = ledger.offers(*arguments, request.avoid)
+    for node in sorted(offers, key=lambda n: (sum(c for kind, c in offers[n] if kind.kind is DeviceKind.GPU), n)):
+        wanted = {kind: 1 for kind, _ in offers[node] if kind.pinnable or kind.slots}
+        for gpu in ledger.pick(node, wanted, request.constraints):
+            if (gpu.driver is not None or gpu.slots) and gpu.name not in ledger.nodes[node].closed_gpus:
+                yield gpu
+
+
+def _plan(request: DeviceRequest, gpu: Device, solve: Solve, *, compact: bool) -> Plan | None:
+    """Plan the ensemble on one GPU, with little memory or with all of it. Return None if that is infeasible."""
+    profiles = [member.profiles.get(gpu.type) for member in request.members]
+    smallest = [min(one.points, key=lambda point: point.memory_bytes) for one in profiles if one and one.points]
+    if len(smallest) < len(profiles):
+        return None
+    context = max(point.context_bytes for point in smallest)
+    budget = int((gpu.memory_bytes - compute_share_bytes((), request.gpu_processes)) / SHARE_HEADROOM)
+    if compact:
+        budget = min(budget, context + int(_BATCH_MEMORY * sum(p.memory_bytes - p.context_bytes for p in smallest)))
+    try:
+        return plan_on_devices(request, (replace(gpu, memory_bytes=max(1, budget)),), {}, solve).plan
+    except EnsembleError:
+        return None
+
+
+def _to_load(request: DeviceRequest, plan: Plan) -> Load:
+    """Return the load of a plan on one GPU."""
+    profiles, rows = {member.name: member.profiles for member in plan.problem.members}, request.objective.request_rows
+    seconds, cells = 0.0, []
+    for device, member, size in plan.cells:
+        points = [point for point in profiles[member][device.type].points if point.batch_size <= size]
+        full, rest = divmod(rows, size)
+        seconds += full * points[-1].whole_seconds
+        seconds += next(point.whole_seconds for point in points if point.batch_size >= rest) if rest else 0.0
+        cells.append(points[-1])
+    memory = compute_share_bytes(cells, request.gpu_processes)
+    return Load(memory, seconds, compute_request_rate(request), _get_target(request))
+
+
+def _to_shared_gpu(gpu: Device, shares: Sequence[Device], replacing: str = "") -> SharedGpu:
+    """Convert a GPU for packing. An ensemble's old and new pod need memory twice, but split one load."""
+    loads, counted = [], {replacing}
+    for device in sorted(shares, key=lambda one: -one.share.rate if one.share else 0.0):
+        share = device.share
+        assert share is not None
+        timed = share.ensemble not in counted
+        loads.append(Load(device.memory_bytes, share.seconds, share.rate * timed, share.p99_seconds if timed else None))
+        counted.add(share.ensemble)
+    return SharedGpu(gpu.memory_bytes, tuple(loads), gpu.slots or MAX_SHARES, gpu.is_partitioned)
+
+
+def _make_share(
+    request: DeviceRequest, gpu: Device, shares: Sequence[Device], load: Load, running: RunningCells
+) -> Device:
+    prefix, taken = f"{gpu.name[:48].rstrip('-')}-share-", {one.name for one in shares}
+    before = [name for node, name, _ in running if node == gpu.node and name.startswith(prefix)]
+    fresh = (prefix + hash_json([request.key, number], 6) for number in count())
+    name = next(name for names in (before, fresh) for name in names if name not in taken)
+    share = GpuShare(gpu.name, gpu.memory_bytes, request.key, load.seconds, load.rate, load.rate, load.p99_seconds)
+    return replace(gpu, name=name, memory_bytes=load.memory_bytes, share=share)
+
+
+def _get_target(request: DeviceRequest) -> float | None:
+    return None if request.objective.p99_ms is None else request.objective.p99_ms / 1000
