@@ -65,6 +65,7 @@ nav:
       - how-to/autoscale.md
       - how-to/gitops.md
       - how-to/node-maintenance.md
+      - how-to/share-gpus.md
       - how-to/share-a-cluster.md
       - how-to/cluster-add-ons.md
       - how-to/write-a-plugin.md

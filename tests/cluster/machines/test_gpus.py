@@ -186,6 +186,29 @@ def test_a_pod_sees_the_gpu_that_it_claimed(machines: Machines, served: Make) ->
     machines.remove(node.name)
 
 
+@pytest.mark.usefixtures("standing_in")
+@pytest.mark.slow
+def test_two_ensembles_receive_the_same_gpu(machines: Machines, served: Make) -> None:
+    """The DRA driver prepares one claim, and NVML shows its GPU in both pods."""
+    node = machines.add(claims=True)
+    here = {"nodeSelector": {"kubernetes.io/hostname": node.name}}
+    both = [served(name, 1, devices={"kinds": ["GPU"], "sharing": "Namespace"}, placement=here) for name in ("a", "b")]
+    for ensemble in both:
+        ensemble.profiles(A100, memory_mib=1024)
+        ensemble.apply()
+    seen = []
+    for ensemble in both:
+        ensemble.wait()
+        (pod,) = ensemble.pods()
+        command = "exec", pod["metadata"]["name"], "-c", "runtime", "--", "python", "-c", LOOK
+        seen.append(json.loads(machines.plane.kubectl(*command, namespace=ensemble.space.namespace)))
+    assert seen[0] == seen[1] == [placed(both[0])["uuid"]] and len(node.prepared()) == 1
+    for ensemble in both:
+        ensemble.delete()
+    wait_for(lambda: not node.prepared(), "the claim given back")
+    machines.remove(node.name)
+
+
 def seen_by_a_claim(machines: Machines, namespace: str) -> list[str]:
     """UUIDs of the GPUs that NVML shows in a pod that claims any one."""
     plane, meta = machines.plane, {"name": "look", "namespace": namespace}

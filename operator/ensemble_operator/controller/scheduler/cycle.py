@@ -68,6 +68,7 @@ from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.pools import make_pool_wildcard
 from ensemble_operator.inventory.slices import DriverSchema
 from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
+from ensemble_operator.manifests.fusion import has_single_gpu_process
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
 from ensemble_operator.manifests.resource_limits import ResourceLimits, merge_limits
 from ensemble_operator.manifests.revision import hash_pod_revision, hash_spec_revision, restore_spec
@@ -281,6 +282,7 @@ class _SchedulingCycle:
         pods = self._pods_by_owner[uid]
         serving = [pod for pod in pods if pod.serving]
         queued = QUEUED in self._cluster.rejections.get(uid, ())
+        sharing = demand.constraints.sharing
         admitted = {pod.replica for pod in serving if not pod.gated}
         return replace(
             build_request(demand, problem, max_devices),
@@ -293,6 +295,8 @@ class _SchedulingCycle:
             charged=frozenset((d.node, d.name) for pod in pods for d in pod.devices),
             movable=find_movable_replicas(demand.spec, pods, self._capacity.nodes),
             host_memory=partial(self._cache.get_host_memory, demand),
+            observed_rate=self._cluster.state.traffic.get(uid) if sharing else None,
+            gpu_processes=len(problem.members) if sharing and not has_single_gpu_process(demand.spec) else 1,
         )
 
     def _get_priority_class(self, spec: EnsembleSpec) -> PriorityClass:
@@ -519,6 +523,7 @@ class _SchedulingCycle:
             taken=taken,
             replaceable=grant.replaceable,
             nomination=grant.nomination,
+            sharing_note=grant.sharing_note,
         )
 
     def _assign_profiling_devices(self, left: Ledger) -> None:
@@ -570,7 +575,7 @@ class _SchedulingCycle:
         return constraints
 
     def _build_overview(self) -> ClusterOverview:
-        used = {(d.node, d.name) for d in self._held_devices}
+        used = {d.gpu_slot for d in self._held_devices}
         tally = Counter(
             (d.type, "used" if (d.node, d.name) in used else "free")
             for n in self._inventory.nodes
@@ -620,24 +625,42 @@ def _distrust_foreign_pods(state: ClusterState) -> ClusterState:
     Anyone who may create a pod can copy the operator's labels and annotations onto it.
     """
     owners = {(namespace, record.uid) for (namespace, _), record in state.ensembles.items()}
+    displaced = _find_displaced_shares(state)
     foreign = {
         key: PodRecord(pod.use and pod.use.as_foreign(), None)
         for key, pod in state.pods.items()
-        if pod.own is not None and ((key[0], pod.own.owner) not in owners or (pod.use and not pod.use.consistent))
+        if pod.own is not None
+        and ((key[0], pod.own.owner) not in owners or (pod.use and not pod.use.consistent) or key in displaced)
     }
     claims = {
         key: replace(claim, ours=False)
         for key, claim in state.claims.items()
-        if claim.ours and (not claim.pod or (claim.namespace, claim.pod) in foreign or _is_unmanaged(state, claim))
+        if claim.ours and not _is_trusted_claim(state, claim, foreign)
     }
     if not foreign and not claims:
         return state
     return replace(state, pods={**state.pods, **foreign}, claims={**state.claims, **claims})
 
 
-def _is_unmanaged(state: ClusterState, claim: ClaimUsage) -> bool:
-    pod = state.pods.get((claim.namespace, claim.pod))
-    return pod is not None and pod.own is None
+def _is_trusted_claim(state: ClusterState, claim: ClaimUsage, foreign: Collection[ObjectKey]) -> bool:
+    """Return whether only the operator's pods use a claim that has its labels."""
+    if not claim.shared and not claim.pod:
+        return False
+    keys = [(claim.namespace, name) for name in (claim.users if claim.shared else (claim.pod,))]
+    return not any(key in foreign or (key in state.pods and state.pods[key].own is None) for key in keys)
+
+
+def _find_displaced_shares(state: ClusterState) -> set[ObjectKey]:
+    """Return the pods that claim a share of a GPU which Kubernetes has allocated to other namespaces only."""
+    sharing = {key: pod.use for key, pod in state.pods.items() if pod.use is not None and pod.use.shares}
+    if not sharing:
+        return set()
+    nodes = {(part.driver, part.pool, d.name): d.node for part in state.slices.values() for d in part.devices}
+    holders: dict[tuple[str | None, str], set[str]] = defaultdict(set)
+    for claim in state.claims.values():
+        for device in claim.devices:
+            holders[nodes.get(device), device[2]].add(claim.namespace)
+    return {key for key, use in sharing.items() for slot in use.holds or () if key[0] not in holders.get(slot, key[:1])}
 
 
 class Scheduler:

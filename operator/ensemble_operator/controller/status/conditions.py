@@ -339,7 +339,8 @@ def _planned_condition(view: StatusInput) -> Condition:
         by = f"preempted by {decision.preempted_by}; " if decision.preempted_by else ""
         return Condition(kind, "False", reason, by + decision.waiting)
     replicas = len(decision.plans)
-    return Condition(kind, "True", "Planned", f"{replicas} {'replica' if replicas == 1 else 'replicas'}")
+    note = f"; {decision.sharing_note}" if decision.sharing_note else ""
+    return Condition(kind, "True", "Planned", f"{replicas} {'replica' if replicas == 1 else 'replicas'}{note}")
 
 
 def _pod_conditions(view: StatusInput) -> list[Condition]:
@@ -528,13 +529,16 @@ def _matrix(view: StatusInput) -> list[dict[str, Any]]:
         pods_by_place.setdefault((pod.labels.get(labels.COPY), pod.node), []).append(name)
     for replica, plan in sorted(view.decision.plans.items()):
         for device, member, batch in plan.cells:
-            fresh = {
+            fresh: dict[str, Any] = {
                 "node": device.node,
                 "device": device.name,
                 "type": device.type,
                 "source": device.source,
                 "cells": [],
             }
+            if device.share is not None:
+                fresh["memoryMib"] = device.memory_bytes // 2**20
+                fresh["gpuTime"] = _round_significant(device.share.rate * device.share.seconds)
             row = rows.setdefault((replica, device.node, device.name), fresh)
             pods = pods_by_place.get((str(replica), device.node), ())
             uuid = device.uuid or _find_observed(view.observed.uuids, pods, device.name)
