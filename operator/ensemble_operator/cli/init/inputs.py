@@ -21,10 +21,12 @@ from ensemble_operator.cli.init.tensors import (
 )
 from ensemble_operator.cli.output import format_names
 from ensemble_runtime.config import Datatype
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.util.columns import find_columns, match_columns
 
 _NOT_A_FEATURE = re.compile(r"id|index|row_?id|unnamed: 0|column 1|y|target|labels?|class", re.IGNORECASE)
+_TEXT_INPUT, _CATEGORY_BYTES = "categories", 256
 
 
 @dataclass(frozen=True)
@@ -42,6 +44,9 @@ def infer_inputs(models: Sequence[InspectedModel], hints: Hints, decisions: Deci
     Raises:
         EnsembleError: The models are incompatible, or the column names do not fit them.
     """
+    for model in models:
+        for note in model.signature.notes:
+            decisions.add(f"{model.file}: {note}")
     if any(tensor.name == "input_ids" for model in models for tensor in model.inputs):
         _require_shared_vocabulary(models)
     if all(len(model.inputs) == 1 and _count_columns(model) > 0 for model in models):
@@ -123,11 +128,18 @@ def _count_columns(model: InspectedModel) -> int:
 
 
 def _infer_table(models: Sequence[InspectedModel], hints: Hints, decisions: Decisions) -> InferredInputs:
-    """Infer the only input of tabular models. It has the columns that any of them takes."""
+    """Infer the input of tabular models, with the columns that any of them takes, and a second one for text columns."""
     given = select_by_member("--columns", hints.columns, models)
     found = [_find_column_names(model, own, hints) for model, own in zip(models, given, strict=True)]
     per_model = [names for names, _ in found]
     if not any(per_model) and not hints.table:
+        for model in models:
+            if positions := ", ".join(map(str, model.inputs[0].text_columns)):
+                decisions.add(
+                    f"{model.file} has no column names, and receives its categorical features ({positions}) as "
+                    "integers; to send text, pass --data SAMPLE.csv or --columns A,B,...",
+                    is_guess=True,
+                )
         inferred = _match_inputs(models, decisions)
         (tensor,) = inferred.tensors
         if tensor.shape != (1,) and tensor.datatype.fractions:
@@ -143,26 +155,81 @@ def _infer_table(models: Sequence[InspectedModel], hints: Hints, decisions: Deci
         known = find_columns(names, spelling)
         per_model[i] = tuple(known.get(name, name) for name in names)
         spelling += tuple(name for name in names if name not in known)
+    numeric = [
+        tuple(name for i, name in enumerate(names) if i not in model.inputs[0].text_columns)
+        for model, names in zip(models, per_model, strict=True)
+    ]
     per_model = [
-        names or _assume_columns(model, per_model, hints, decisions)
+        names or _assume_columns(model, [*per_model, *numeric], hints, decisions)
         for model, names in zip(models, per_model, strict=True)
     ]
     columns = tuple(dict.fromkeys(name for names in (max(per_model, key=len), *per_model) for name in names))
-    shape = (-1, len(columns))
+    texts = _find_text_columns(models, per_model, hints, decisions)
+    numbers = tuple(name for name in columns if name not in texts)
+    shape = (-1, len(numbers or columns))
     widened = [replace(model, sample=model.sample.model_copy(update={"inputs": (shape,)})) for model in models]
     inferred = _match_inputs(widened, decisions)
-    tensor = with_fields(inferred.tensors[0], columns=columns)
+    tensors = [with_fields(inferred.tensors[0], columns=numbers)] if numbers else []
     evidence = " and ".join(
         dict.fromkeys(
             source or ("the header of --data" if hints.table else "") for _, source in found if source or hints.table
         )
     )
-    decisions.add(
-        f"input '{tensor.name}': columns {format_names(columns)}; evidence: {evidence}; override: --columns A,B,..."
-    )
-    subsets = [() if names == columns else names for names in per_model]
+    for tensor in tensors:
+        decisions.add(
+            f"input '{tensor.name}': columns {format_names(numbers)}; evidence: {evidence}; override: --columns A,B,..."
+        )
+    if texts:
+        examples = tuple(example or "unknown" for example in texts.values())
+        tensor = EnsembleTensor(_TEXT_INPUT, Datatype.BYTES, (len(texts),), examples=examples)
+        tensors.append(with_fields(tensor, maxBytes=_CATEGORY_BYTES, columns=tuple(texts)))
+        decisions.add(f"input '{_TEXT_INPUT}': text columns {format_names(texts)}; evidence: categorical features")
+    subsets = [
+        () if names == (*numbers, *texts) or (len(names) == len(columns) and _matches_by_name(model, names)) else names
+        for model, names in zip(models, per_model, strict=True)
+    ]
     _report_subsets(models, subsets, decisions)
-    return InferredInputs((tensor,), inferred.names, subsets)
+    return InferredInputs(tuple(tensors), inferred.names, subsets)
+
+
+def _matches_by_name(model: InspectedModel, names: Names) -> bool:
+    """Return whether a model's backend finds these columns in any order, so that the member needs no `columns`."""
+    return format_info(model.signature.format).is_tabular and len(find_columns(model.columns, names)) == len(names)
+
+
+def _find_text_columns(
+    models: Sequence[InspectedModel], per_model: Sequence[Names], hints: Hints, decisions: Decisions
+) -> dict[str, str]:
+    """Return the categorical columns that no model takes as numbers, each with a known value if there is one.
+
+    Raises:
+        ModelInvalidError: One model takes a column as text, and another as numbers.
+    """
+    takers: dict[str, str] = {}
+    categorical: list[tuple[InspectedModel, str, str]] = []
+    for model, names in zip(models, per_model, strict=True):
+        if _matches_by_name(model, names):  # `--columns` may list them in another order
+            names = tuple(match_columns(model.columns, names))
+        own = model.inputs[0].text_columns
+        categorical += [(model, names[i], example) for i, example in own.items()]
+        takers |= {name: model.file for i, name in enumerate(names) if i not in own}
+    texts: dict[str, str] = {}
+    for model, name, example in categorical:
+        if name not in takers:
+            texts[name] = texts.get(name) or example
+        elif example or not hints.table.get(name, True):
+            raise ModelInvalidError(
+                f"incompatible models: {model.file} takes the column '{name}' as text, but {takers[name]} takes "
+                "numbers; train both on the same encoding, or give the encoded column another name with --columns "
+                "MEMBER=A,B,..."
+            )
+        elif not hints.table:
+            decisions.add(
+                f"{model.file} receives the categorical column '{name}' as integers, as {takers[name]} does; that is "
+                "wrong if it was trained on strings; confirm: --data SAMPLE.csv",
+                is_guess=True,
+            )
+    return texts
 
 
 def _find_column_names(model: InspectedModel, given: Names, hints: Hints) -> tuple[Names, str]:
@@ -191,7 +258,8 @@ def _assume_columns(model: InspectedModel, others: Sequence[Names], hints: Hints
     """
     width, remedy = _count_columns(model), f"--columns {model.name or 'MEMBER'}=A,B,..."
     is_text = model.inputs[0].datatype is Datatype.BYTES
-    usable = tuple(name for name, is_numeric in hints.table.items() if is_numeric is not is_text)
+    takes_both = bool(model.inputs[0].text_columns)
+    usable = tuple(name for name, is_numeric in hints.table.items() if takes_both or is_numeric is not is_text)
     features = tuple(name for name in usable if not _NOT_A_FEATURE.fullmatch(name))
     if fitting := [names for names in others if len(names) == width]:
         names = most_common(fitting)

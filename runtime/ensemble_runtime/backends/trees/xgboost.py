@@ -1,0 +1,144 @@
+"""XGBoost models in JSON or UBJSON, as `save_model` writes them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.trees.backend import MAX_FEATURES, TabularBackend, classify_objective
+from ensemble_runtime.backends.trees.forest import Forest, Transform, Tree, identity, sigmoid, softmax
+from ensemble_runtime.backends.trees.model import Estimator, Feature
+from ensemble_runtime.config.model_description import LastOperator
+
+_LINKS: dict[str, Transform | None] = {
+    **dict.fromkeys(("binary:logistic", "reg:logistic"), sigmoid),
+    **dict.fromkeys(("multi:softprob", "multi:softmax"), softmax),
+    **dict.fromkeys(("count:poisson", "reg:gamma", "reg:tweedie", "survival:cox", "survival:aft"), np.exp),
+    "binary:hinge": None,
+}
+"""The link function of each objective whose link is not the identity."""
+
+
+class XGBoostBackend(TabularBackend):
+    """Loads a booster, and predicts with the trees up to its best iteration, as `XGBClassifier` does."""
+
+    def parse(self, path: Path, threads: int) -> Estimator:
+        """See `TabularBackend.parse`."""
+        import xgboost
+
+        booster = xgboost.Booster(params={"nthread": threads})
+        booster.load_model(bytearray(path.read_bytes()))
+        return wrap_booster(booster, threads)
+
+
+def wrap_booster(booster: Any, threads: int, missing: float = np.nan) -> Estimator:
+    """Describe an `xgboost.Booster`; `missing` is a further value that stands for a missing one."""
+    import xgboost
+
+    booster.set_param({"nthread": threads, "device": "cpu"})
+    config = json.loads(booster.save_config())["learner"]
+    objective, is_linear = config["objective"]["name"], config["gradient_booster"]["name"] == "gblinear"
+    best, notes = None if is_linear else booster.attr("best_iteration"), []
+    rounds = 0 if best is None else int(best) + 1
+    if 0 < rounds < booster.num_boosted_rounds():
+        notes.append(f"uses {rounds} of {booster.num_boosted_rounds()} rounds, up to its best iteration")
+    names = booster.feature_names or [""] * min(booster.num_features(), MAX_FEATURES + 1)
+    features = [Feature(name) for name in names]
+    if categorical := [i for i, kind in enumerate(booster.feature_types or ()) if kind == "c"]:
+        encodings = _read_model(booster)[1].get("cats", {}).get("enc", ())
+        for i in categorical:
+            features[i] = replace(features[i], categories=_read_categories(encodings[i]) if encodings else ())
+        if coded := [features[i].name or str(i) for i in categorical if not features[i].categories]:
+            notes.append(
+                f"WARNING: the file does not name the categories of {', '.join(coded)}; send their codes from training "
+                "(`.cat.codes`), not their values"
+            )
+    wants_margin = objective == "multi:softmax"  # its predictions are labels
+
+    def predict(matrix: Array) -> Array:
+        values: Array
+        if is_linear:
+            values = booster.predict(xgboost.DMatrix(matrix), output_margin=wants_margin, validate_features=False)
+        else:
+            kind = "margin" if wants_margin else "value"
+            values = booster.inplace_predict(
+                matrix, iteration_range=(0, rounds), predict_type=kind, validate_features=False
+            )
+        return softmax(values) if wants_margin else values
+
+    def transform(matrix: Array) -> Array:
+        matrix = matrix.astype(np.float32, copy=False)
+        return matrix if np.isnan(missing) else np.where(matrix == missing, np.float32(np.nan), matrix)
+
+    has_targets = int(config["learner_model_param"].get("num_target", 1)) > 1
+    operator = classify_objective(
+        is_classifier=objective.startswith(("binary:", "multi:")),
+        has_independent_labels=objective.startswith("binary:") and has_targets,
+    )
+    return Estimator(
+        features,
+        predict,
+        LastOperator.LINEAR if objective == "binary:logitraw" else operator,
+        objective,
+        transform=transform,
+        read_forest=None if is_linear else lambda: _read_forest(booster, rounds),
+        notes=notes,
+    )
+
+
+def _read_model(booster: Any) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+    """Return the learner in a booster's JSON form, and the part with its trees."""
+    learner = json.loads(booster.save_raw("json"))["learner"]
+    outer = learner["gradient_booster"]
+    return learner, outer.get("gbtree", outer)["model"]
+
+
+def _read_categories(encoding: Mapping[str, Any]) -> Sequence[Any]:
+    """Return a feature's categories, which XGBoost stores since 3.1.
+
+    Names beyond ASCII are unusable, because XGBoost cuts their bytes at the offsets of their characters.
+    """
+    values: list[int] = encoding["values"]
+    if "offsets" not in encoding:
+        return values
+    if not all(0 <= value < 128 for value in values):
+        return ()
+    return [bytes(values[start:end]).decode() for start, end in pairwise(encoding["offsets"])]
+
+
+def _read_forest(booster: Any, rounds: int) -> Forest:
+    learner, model = _read_model(booster)
+    count = model["iteration_indptr"][rounds] if rounds else len(model["trees"])
+    weights = learner["gradient_booster"].get("weight_drop") or [1] * count  # DART scales its trees
+    trees = list(map(_read_tree, model["trees"][:count], model["tree_info"], weights))
+    settings = learner["learner_model_param"]
+    scores = max(int(settings["num_class"]), int(settings.get("num_target", 1)))
+    for tree in trees:
+        tree.check(int(settings["num_feature"]))
+        if not 0 <= tree.target < scores:
+            raise ValueError("a tree belongs to a class that does not exist")
+    link = _LINKS.get(learner["objective"]["name"], identity)
+    base = np.resize(np.array(settings["base_score"].strip("[]").split(","), float), scores)
+    with np.errstate(all="ignore"):
+        base = np.log(base / (1 - base)) if link is sigmoid else np.log(base) if link is np.exp else base
+    has_vector_leaves = any(int(tree["tree_param"]["size_leaf_vector"]) > 1 for tree in model["trees"])
+    return Forest(trees, base, None if has_vector_leaves else link, np.floor)
+
+
+def _read_tree(tree: Mapping[str, Any], target: int, weight: float) -> Tree:
+    left, right = np.array(tree["left_children"]), np.array(tree["right_children"])
+    conditions, missing_left = np.array(tree["split_conditions"], np.float32), np.array(tree["default_left"], bool)
+    parts = zip(tree["categories_nodes"], tree["categories_segments"], tree["categories_sizes"], strict=True)
+    categories = {node: tree["categories"][start : start + size] for node, start, size in parts if left[node] >= 0}
+    nodes = list(categories)  # their listed categories go right
+    left[nodes], right[nodes], missing_left[nodes] = right[nodes], left[nodes], ~missing_left[nodes]
+    thresholds = np.nextafter(conditions, np.float32(-np.inf)).astype(float)  # XGBoost tests `<`
+    values = weight * conditions.astype(float)[:, None]
+    return Tree(left, right, np.array(tree["split_indices"]), thresholds, missing_left, values, target, categories)
