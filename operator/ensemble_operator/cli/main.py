@@ -157,6 +157,10 @@ def init(
     allow_code: Annotated[
         bool, typer.Option("--allow-code", help="Run Python members to inspect them, and set their `allowCode`.")
     ] = False,
+    allow_pickle: Annotated[
+        bool,
+        typer.Option("--allow-pickle", help="Load joblib and pickle files, which can run code, and set `allowPickle`."),
+    ] = False,
 ) -> None:
     """Generate an ensemble manifest from model files.
 
@@ -171,7 +175,7 @@ def init(
 
         ensemblectl init models/ --name digits --rule SoftVote > ensemble.yaml
 
-        ensemblectl init xgb.onnx lgb.onnx --data train.csv --labels price --strict > ensemble.yaml
+        ensemblectl init xgb.json lgb.txt net.onnx --data train.csv --labels price --strict > ensemble.yaml
 
         ensemblectl init unets/ --task segmentation --task mask=label > ensemble.yaml
 
@@ -205,6 +209,7 @@ def init(
         parse_name_lists("--columns", columns or []),
         {} if data is None else read_sample_table(data, text_format, labels),
         allow_code=allow_code,
+        allow_pickle=allow_pickle,
     )
     shapes = parse_shapes(shape or [])
     write_manifest(files, name=name, hints=hints, shapes=shapes, images=images, text=text, strict=strict)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, replace
 from functools import cache
 from importlib.metadata import entry_points
+from pathlib import Path
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, StringConstraints
@@ -65,6 +67,15 @@ class FormatInfo:
     """The library's TF32 switch applies to the whole process."""
     checks_gpu_indices: bool = False
     """An out-of-range index on a GPU does not destroy the CUDA context."""
+    magic: bytes | None = None
+    """A regular expression for the start of a file. It identifies files with a common suffix such as `.json`."""
+    is_tabular: bool = False
+    """The backend matches the file's features to the inputs' `columns` by name, and always computes on CPU."""
+
+
+def _describe_tabular(extra: str, suffixes: tuple[str, ...], magic: bytes, *modules: str) -> FormatInfo:
+    own = (f"ensemble_runtime.backends.trees.{extra}", "ensemble_runtime.backends.onnx.model", "onnx")
+    return FormatInfo(suffixes, extra, preload=(*modules, *own), magic=magic, is_tabular=True)
 
 
 _TORCH = FormatInfo(
@@ -103,6 +114,20 @@ _BUILT_IN: dict[str, FormatInfo] = {
     ModelFormat.TORCH_SCRIPT: replace(
         _TORCH, suffixes=(".pt", ".pth", ".ts", ".jit", ".torchscript"), has_traced_shapes=True
     ),
+    ModelFormat.XGBOOST: _describe_tabular(
+        "xgboost", (".ubj",), rb'\s*\{\s*("|L\0{7}\x07)learner("\s*:\s*)?\{\s*("|L\0{7}\n)attributes', "xgboost"
+    ),
+    ModelFormat.LIGHTGBM: _describe_tabular("lightgbm", (), rb"(\xef\xbb\xbf)?tree\r?\nversion=", "lightgbm"),
+    ModelFormat.CATBOOST: _describe_tabular("catboost", (".cbm",), rb"CBM1", "catboost"),
+    ModelFormat.SKLEARN: replace(
+        _describe_tabular(
+            "sklearn",
+            (".skops", ".joblib"),
+            rb"(?s)\x80[\x02-\x05].{0,16}(sklearn|xgboost|lightgbm|catboost)\.",
+            *("skops.io", "pandas"),
+        ),
+        may_contain_pickle=True,
+    ),
     ModelFormat.TOKENIZER: FormatInfo(
         extra="tokenizers", preload=("ensemble_runtime.backends.tokenizer",), is_tokenizer=True, can_preprocess=True
     ),
@@ -137,3 +162,21 @@ def model_suffixes() -> tuple[str, ...]:
     """Return the file suffixes of all installed formats."""
     names = dict.fromkeys([*_BUILT_IN, *installed_formats()])
     return tuple(dict.fromkeys(suffix for name in names for suffix in format_info(name).suffixes))
+
+
+def has_magic(path: Path, name: str) -> bool:
+    """Return whether a file starts with the magic of a format. An unreadable file does not."""
+    if (magic := format_info(name).magic) is None:
+        return False
+    try:
+        with path.open("rb") as file:
+            return re.match(magic, file.read(256)) is not None
+    except OSError:
+        return False
+
+
+def is_model_file(path: Path) -> bool:
+    """Return whether a path is a file with the suffix or the magic of an installed format."""
+    return path.is_file() and (
+        path.suffix.lower() in model_suffixes() or any(has_magic(path, name) for name in installed_formats())
+    )

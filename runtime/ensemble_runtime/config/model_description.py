@@ -26,6 +26,11 @@ class TensorSignature(Schema):
     )
 
     examples: tuple[str, ...] = Field((), description="For a categorical text input, valid values.")
+    text_columns: dict[int, str] = Field(
+        {},
+        description="For a table, the columns that are text, by position, each with a known value. The value is empty "
+        "if the model hashes its categories, so that they may be integers too.",
+    )
 
     @property
     def fixed_batch(self) -> int | None:
@@ -37,6 +42,8 @@ class Signature(Schema):
     """A model's inputs and outputs, in the file's order."""
 
     format: FormatName
+    notes: tuple[str, ...] = Field((), description="Facts about the file that `ensemblectl init` reports.")
+    is_pickled: bool = Field(False, description="Loading the file needs `allowPickle`.")
     inputs: tuple[TensorSignature, ...]
     outputs: tuple[TensorSignature, ...] | None = Field(None, description="None if only a run reveals them.")
     class_name: str | None = Field(None, description="The class that declares the signature, if the file is code.")
@@ -155,6 +162,7 @@ class DescriptionRequest(Schema):
     """The files to describe."""
 
     files: tuple[str, ...] = Field(min_length=1, description="Local paths or model URIs.")
+    allow_pickle: bool = Field(False, description="Load pickled models, instead of rejecting them.")
     digests: dict[str, str] = Field({}, description="Digests of already fetched files, by URI.")
     resolved: dict[str, ResolvedModel] = Field({}, description="The facts that sources declare, by file.")
     allow_code: bool = Field(False, description="Run files that are programs, instead of rejecting them.")

@@ -22,6 +22,7 @@ from ensemble_runtime.backends.checks import (
     summarize_error,
     synthetic_inputs,
 )
+from ensemble_runtime.backends.trees.model import TabularModel
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.devices.binding import thread_count
@@ -30,6 +31,7 @@ from ensemble_runtime.engines.autotune import ModelBenchmark, are_outputs_close,
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget
 from ensemble_runtime.engines.guard import PaddedModel
 from ensemble_runtime.engines.probes import UNVERIFIED
+from ensemble_runtime.engines.trees.tuning import tune_trees
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.artifacts import ArtifactCache
@@ -102,7 +104,8 @@ def optimize_model(
     artifacts = open_artifacts(member, path, (*inputs, *outputs), device)
     target = ModelTarget(member, model, path, inputs, outputs, device, artifacts=artifacts)
     if candidates := find_candidates(member, model, kind, target):
-        model = _select_engine(target, candidates, cache or TuningCache())
+        select = tune_trees if isinstance(model, TabularModel) else _select_engine
+        model = select(target, candidates, cache or TuningCache())
     return PaddedModel(model) if kind == "gpu" and not isinstance(model, FixedBatchModel) else model
 
 

@@ -18,6 +18,7 @@ import numpy as np
 from ensemble_runtime.backends.base import Array, UncheckedModel, make_trusted_source
 from ensemble_runtime.backends.checks import classify_error, make_plausible, summarize_error
 from ensemble_runtime.backends.registry import architecture_hash, detect_format, get_backend, read_signature
+from ensemble_runtime.backends.trees.backend import ALLOW_PICKLE
 from ensemble_runtime.config import ModelSource
 from ensemble_runtime.config.base import Datatype, ModelFormat
 from ensemble_runtime.config.formats import format_info
@@ -59,6 +60,7 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
 
     Input shapes that a file lacks (a scripted torch model has only names) come from the request or the other files.
     """
+    ALLOW_PICKLE.set(request.allow_pickle)
     paths = [_local_path(file, request, cache) for file in request.files]
     found = [_try_read_signature(path) for path in paths]
     known = [signature for signature in found if isinstance(signature, Signature)]

@@ -21,6 +21,7 @@ from ensemble_runtime.config.formats import format_info, installed_formats
 from ensemble_runtime.config.model_description import DescriptionRequest, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tools.describe import describe
+from support.trees import make_table, save, train
 
 WEIGHTS = np.arange(12, dtype=np.float32).reshape(4, 3)
 
@@ -78,6 +79,8 @@ def write_torch(name: str, path: Path) -> Path:
     "name", [name for name in installed_formats() if not format_info(name).is_tokenizer and name != "Python"]
 )
 def test_registered_backend_conforms(name, onnx_mlp, spec, tmp_path):
+    if format_info(name).is_tabular:
+        return check_backend(name, save(train(name, make_table()), tmp_path))
     path = onnx_mlp() if name == ModelFormat.ONNX else write_torch(name, tmp_path / "model.pt2")
     check_backend(name, path, [spec("y", 3)])
 

@@ -36,7 +36,7 @@ from ensemble_operator.cli.options import Normalization
 from ensemble_operator.cli.output import format_names, note, progress
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource
-from ensemble_runtime.config.formats import model_suffixes
+from ensemble_runtime.config.formats import is_model_file, model_suffixes
 from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest, ResolvedModel, TokenizerInfo
 from ensemble_runtime.config.rules import installed_rules, rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnavailableError
@@ -133,7 +133,7 @@ def _search_folder(folder: Path, skipped: dict[str, list[Path]]) -> list[ModelFi
             if name in folders:
                 folders.remove(name)
     entries.sort(key=_natural_key)
-    models = [path for path in entries if path.suffix.lower() in suffixes and path.is_file()]
+    models = [path for path in entries if is_model_file(path)]
     models = sorted([*models, *sources], key=_natural_key)
     others = [
         path
@@ -348,6 +348,7 @@ def write_manifest(
             own,
             prepare,
             model.signature.class_name,
+            model.signature.is_pickled,
         )
         for model, (file, _, digest), own, prepare in zip_longest(inspected, models, signature.overrides, preprocessors)
     ]
@@ -435,6 +436,7 @@ def _inspect_models(
         resolved={file.uri or str(file.path): file.resolved for file in files if file.resolved},
         tokenizers=text,
         allow_code=hints.allow_code,
+        allow_pickle=hints.allow_pickle,
     )
     with progress() as bar:
         task = bar.add_task("inspecting", total=len(files), detail="")

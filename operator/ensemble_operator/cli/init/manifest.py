@@ -11,6 +11,7 @@ from ensemble_operator.api.ensemble import API_VERSION
 from ensemble_operator.cli.init.signature import EnsembleSignature, MemberOverrides
 from ensemble_operator.cli.init.tensors import EnsembleTensor
 from ensemble_runtime.config import Precision, Predictions, TensorSpec
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.rules import DEFAULT_RULE
 
 _PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_./-]*")
@@ -34,6 +35,7 @@ class MemberEntry:
     prepare: tuple[str, str, str] | None = None
     """URI, digest and format of the member's preprocessor."""
     class_name: str | None = None
+    is_pickled: bool = False
 
 
 def render_manifest(
@@ -90,6 +92,11 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
     yield f"        uri: {_format_string(member.uri) if _WHITESPACE.search(member.uri) else member.uri}"
     yield f"        format: {member.format}"
     yield f"        sha256: {_format_digest(member.sha256)}"
+    if member.is_pickled:
+        yield "        allowPickle: true"
+    if format_info(member.format).is_tabular:
+        yield "      deviceKinds: [CPU]"
+        yield "      batchSizes: [1, 16, 64, 256]"
     if member.class_name is not None:
         yield f"        className: {_format_string(member.class_name)}"
         yield "        allowCode: true"

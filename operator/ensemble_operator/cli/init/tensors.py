@@ -90,6 +90,7 @@ class Hints:
     table: Mapping[str, bool] = field(default_factory=dict)
     """The columns of `--data` in order, and whether each is numeric."""
     allow_code: bool = False
+    allow_pickle: bool = False
 
 
 NO_HINTS = Hints()
