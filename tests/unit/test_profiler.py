@@ -75,6 +75,11 @@ def test_profile_ends_when_the_cost_per_row_is_flat(
     assert (sampled == expected) is is_quick
 
 
+def test_quick_profile_is_cheapest_per_row_at_its_largest_size() -> None:
+    found = [{"batchSize": size, "seconds": seconds} for size, seconds in ((1, 3.0), (2, 1.0), (4, 4.0))]
+    assert [x["seconds"] for x in module._favor_large_batches(found)] == pytest.approx([4.0, 2.04, 3.0])
+
+
 def test_one_outlier_is_ignored() -> None:
     assert resampled(2.4, 1.0, 1.01, 1.0, 1.02) == [1.01]
 

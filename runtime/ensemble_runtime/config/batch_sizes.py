@@ -1,4 +1,4 @@
-"""The rule that ends a profile. The profiler applies it to stop, and the operator to recognize a complete profile."""
+"""The extent of profiling, on which the profiler and the control plane must agree."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ import math
 from collections.abc import Mapping
 
 from ensemble_runtime.config.runtime_config import LONG_BATCH_SECONDS
+
+PROVISIONAL_VARIABLE = "ENSEMBLES_PROVISIONAL"
+"""Set for a quick profile and for a server with a provisional plan, which postpone the autotuning of large models."""
 
 _MIN_FLAT_SECONDS = 0.02
 """Shorter batches still gain from a larger size, which spreads the cost of queues and wake-ups."""

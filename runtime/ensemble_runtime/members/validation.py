@@ -8,6 +8,7 @@ any normalization over the batch axis. Such members run one row at a time.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Iterator, Sequence
 
 import numpy as np
@@ -28,10 +29,12 @@ from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.devices.cuda import find_cuda_error
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
+from ensemble_runtime.storage.artifacts import ArtifactCache
 
 logger = logging.getLogger(__name__)
 
 _PROBE_LENGTH = 16
+_SLOW_PROBE_SECONDS = 0.1
 _EXTREME_SCALE = 1000.0
 _TRACED_BATCH_SIZES = (2, 4, 8, 16, 32, 64, 128, 256, 3, 5, 6, 10, 12, 20, 24, 50, 100)
 """Batch sizes to try if a model rejects a single row, since it may have been traced with one of them."""
@@ -43,7 +46,12 @@ _Batch = list[Array]
 
 
 def ensure_row_independence(
-    member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device, cache: TuningCache | None = None
+    member: Member,
+    model: Model,
+    inputs: Sequence[TensorSpec],
+    device: Device,
+    cache: TuningCache | None = None,
+    artifacts: ArtifactCache | None = None,
 ) -> Model:
     """Return the model, wrapped if necessary so that a row's output does not depend on the rest of the batch.
 
@@ -53,6 +61,7 @@ def ensure_row_independence(
         inputs: The manifest's inputs.
         device: The device that the model runs on.
         cache: Results of earlier loads.
+        artifacts: Records across starts that a slow model has passed, so that only a failure is probed again.
     """
     if member.rows_interact:
         return model
@@ -60,7 +69,13 @@ def ensure_row_independence(
     known = cache[_BATCH_SIZE_KEY]
     if isinstance(known, int):
         return FixedBatchModel(model, known) if known else model
+    artifacts = artifacts if artifacts and not member.dropout else ArtifactCache()
+    name, started = repr(("independent rows", member.prepare, cache.list_active())), time.monotonic()
+    if artifacts.read(name) is not None:
+        return model
     found = _probe_row_independence(member, model, inputs, device)
+    if found is model and time.monotonic() - started >= _SLOW_PROBE_SECONDS:
+        artifacts.write(name, b"")
     cache[_BATCH_SIZE_KEY] = found.size if found is not model and isinstance(found, FixedBatchModel) else 0
     return found
 

@@ -31,7 +31,7 @@ from pydantic.alias_generators import to_camel
 
 from ensemble_runtime.backends.registry import ARCHITECTURE_DIGITS, architecture_hash
 from ensemble_runtime.config import BatchSize, Device, DeviceKind, Member, Schema, TensorSpec
-from ensemble_runtime.config.batch_sizes import find_largest_useful_size
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, find_largest_useful_size
 from ensemble_runtime.config.fusion import can_gain_from_fusion
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError
 from ensemble_runtime.profiling.batches import read_sample
@@ -48,6 +48,7 @@ MAX_SAMPLE_SPREAD = 1.1
 """Samples vary if the slowest takes more than this multiple of the fastest."""
 QUICK_BATCH_SECONDS = 0.05
 """A quick profile ends with a batch that takes this long."""
+_QUICK_SIZE_GAIN = 1.02
 MAX_TURNS = 4
 _MAX_TURN_SECONDS, _MAX_TURN_BYTES = 0.02, 256 * 2**20
 """A slower or larger member evicts its own caches, so it needs no copies."""
@@ -55,7 +56,7 @@ TIMING_KEYS = ("seconds", "uploadSeconds", "downloadSeconds")
 
 
 def measure_fusion_cost(
-    subject: ProfiledMember, device: Device, known: Mapping[int, dict[str, Any]]
+    subject: ProfiledMember, device: Device, known: Mapping[int, dict[str, Any]], *, is_quick: bool = False
 ) -> Iterator[dict[str, Any]]:
     """Yield the records that lack ``furtherSeconds``, adding the time per batch of each additional fused member.
 
@@ -66,11 +67,15 @@ def measure_fusion_cost(
         subject: The member.
         device: A CPU set or a GPU.
         known: The records, by batch size.
+        is_quick: Measure nothing, and assume that fusion saves only the dispatch to each member.
     """
     if not known or not can_gain_from_fusion(device.kind, known[min(known)]["seconds"]):
         return
     missing = {size: record for size, record in sorted(known.items()) if not record.get("furtherSeconds")}
     if not missing:
+        return
+    if is_quick:
+        yield from (record | {"furtherSeconds": record["seconds"]} for record in missing.values())
         return
     process = ProfilingProcess(subject, device, copies=FUSED_COPIES)
     try:
@@ -162,6 +167,8 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
             raise ManifestError(
                 f"devices[{device.name}]: cannot profile a simulated device, whose latency is configured"
             )
+    if request.quick:
+        os.environ[PROVISIONAL_VARIABLE] = "1"
     if request.background:
         os.nice(19)
     if request.background or request.quick:  # the caller's thread may exit without ending this process
@@ -204,7 +211,7 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
                 )
                 yield from (
                     {**key, "architecture": architecture, **record}
-                    for record in measure_fusion_cost(subject, device, found)
+                    for record in measure_fusion_cost(subject, device, found, is_quick=request.quick)
                 )
             done += len(sizes)
             yield {**labels, "batchSize": 0, "done": done, "total": total}
@@ -240,6 +247,7 @@ def _measure_sizes(
                 logger.warning("%s; larger batches are not measured", error)
                 break
             if subject.is_quick:
+                yield from _favor_large_batches(found)
                 return
             is_small = found[0]["seconds"] < _MAX_TURN_SECONDS and found[-1]["memoryBytes"] < _MAX_TURN_BYTES
             if is_small and device.kind is DeviceKind.CPU:
@@ -253,6 +261,14 @@ def _measure_sizes(
         with profiling_processes(subject, device, peer_devices) as (process, peers):
             process.loaded()
             yield from _resample(process, peers, found)
+
+
+def _favor_large_batches(found: Sequence[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Yield records whose cost per row falls with the size, so that the noise of single samples picks no small size."""
+    per_row = 0.0
+    for record in reversed(found):
+        per_row = max(_QUICK_SIZE_GAIN * per_row, record["seconds"] / record["batchSize"])
+        yield record | {"seconds": per_row * record["batchSize"]}
 
 
 def _take_first_samples(

@@ -57,7 +57,8 @@ def serve(
             if output is OutputFormat.TABLE:
                 emit(output, None, lambda: render_plan(plan, rate))
             fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
-            with RuntimeProcess(config, log_level="INFO" if verbose else "WARNING") as runtime:
+            log_level = "INFO" if verbose else "WARNING"
+            with RuntimeProcess(config, log_level=log_level, is_provisional=bool(prepared.provisional)) as runtime:
                 runtime.wait_until_ready()
                 if output is not OutputFormat.TABLE:
                     document = {"url": runtime.url, "plan": plan.document(), "provisional": bool(prepared.provisional)}

@@ -68,7 +68,7 @@ class Profiler:
 
             def run(want: ProfileRequest, profiler: Profiler) -> None:
                 report(want, 0.0)
-                steps = (1 if quick else 2) * len(want.batch_sizes) + len(want.known) + 1
+                steps = 2 * len(want.batch_sizes) + len(want.known) + 1
                 for step, profile in enumerate(profiler._measure_if_possible(want, quick=quick), 1):
                     if discard and step == 1:
                         self.store.discard(want.key)

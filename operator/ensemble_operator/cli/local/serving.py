@@ -27,6 +27,7 @@ from ensemble_operator.manifests.gateway_capacity import count_required_gateways
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, core_count
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.config.sizes import shared_memory_bound
 from ensemble_runtime.errors import EnsembleError, PortTakenError
 from ensemble_runtime.util.process import die_with_parent
@@ -49,7 +50,7 @@ class RuntimeProcess:
     reaches only the CLI, which then shuts it down gracefully.
     """
 
-    def __init__(self, config: RuntimeConfig, *, log_level: str = "WARNING") -> None:
+    def __init__(self, config: RuntimeConfig, *, log_level: str = "WARNING", is_provisional: bool = False) -> None:
         """Start the runtime without waiting for readiness; the configured port must not be 0."""
         self._config = config
         host = config.listen.host
@@ -60,6 +61,7 @@ class RuntimeProcess:
             command,
             stdin=subprocess.PIPE,
             stdout=sys.stderr,
+            env=os.environ | ({PROVISIONAL_VARIABLE: "1"} if is_provisional else {}),
             process_group=0,
             preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGTERM),
         )
