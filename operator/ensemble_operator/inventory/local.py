@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 
 from pydantic import TypeAdapter
 
@@ -33,6 +34,23 @@ def discover_local_devices(
         Device(d.name, node, d.kind, d.type, d.memory_bytes, d.cores, d.uuid, source="local")
         for d in _DEVICES.validate_python(found)
     )
+
+
+def merge_cpu_devices(devices: Sequence[Device], size: int) -> tuple[Device, ...]:
+    """Group single-core devices into CPU sets of `size` cores, as discovery would. Leftover cores stay unused."""
+    cpus = [device for device in devices if device.kind is DeviceKind.CPU]
+    groups = [cpus[start : start + size] for start in range(0, len(cpus) - size + 1, size)]
+    merged = (
+        replace(
+            group[0],
+            name=f"cpu{i}",
+            type=f"cpu-{size}",
+            memory_bytes=sum(device.memory_bytes for device in group),
+            cores=tuple(core for device in group for core in device.cores),
+        )
+        for i, group in enumerate(groups)
+    )
+    return (*(device for device in devices if device.kind is not DeviceKind.CPU), *merged)
 
 
 MIB = 2**20

@@ -7,6 +7,7 @@ only some members would get the request, and its rows would never be freed.
 from __future__ import annotations
 
 import fcntl
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -19,10 +20,13 @@ from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
     ACTIVE,
     ARRIVED,
+    BATCHES,
+    BUSY_NANOSECONDS,
     FIRST_SENT,
     HIGH,
     LAST_SENT,
     NORMAL,
+    ROWS,
     SENDER,
     SENT_TO,
     SKIPPED,
@@ -37,6 +41,9 @@ _Batch = tuple[int, Sequence[int], list[RowLease], list[bytes]]
 """The queue, the members that get entries, the requests, and each member's entries."""
 _MAX_CACHED_SUBSETS = 256
 """Size of the subset cache; a head pod may request any subset from a shard."""
+_SLOW_ROW_NS = 1e6
+"""Cells are compared if a row takes this long. For faster members that would cost more than it saves."""
+_ESTIMATE_LIFETIME_NS = 100_000_000
 
 
 class QueueSender:
@@ -133,6 +140,70 @@ def _unreported_ranges(arena: Arena, member: int, slot: int) -> list[tuple[int, 
     return [(slot, rows.start + first, last - first) for first, last in edges.reshape(-1, 2).tolist()]
 
 
+class FinishTimes:
+    """Assigns new work to the devices that would finish it first, judged by the cells' mean times so far.
+
+    An idle process may share its device with a busy one, or with another member that the same request needs.
+    """
+
+    def __init__(self, arena: Arena) -> None:
+        self._arena = arena
+        names = list(dict.fromkeys(cell.device for cell in arena.config.cells))
+        self._devices = [names.index(cell.device) for cell in arena.config.cells]
+        types = {device.name: device.type for device in arena.config.devices}
+        keys = [(cell.member, types.get(cell.device, cell.device)) for cell in arena.config.cells]
+        numbers = {key: number for number, key in enumerate(dict.fromkeys(keys))}
+        self._kinds = [numbers[key] for key in keys]
+        """By cell: a number for its member and device type. Sharing times keeps one slow batch from idling a cell."""
+        self._expires, self._is_slow = 0, False
+        self._row_ns: list[float] = []
+        self._batch_ns: list[float] = []
+        self._busy_ns = [0.0] * len(names)
+        """By device: the time until it has finished its running batch and the work assigned since `start`."""
+        self.ranks: list[tuple[bool, float]] = []
+        """By member: the order of assignment. Members without a choice come first, then the slowest."""
+
+    def start(self) -> bool:
+        """Read the state of the devices for a round of assignments, or return False if all members are fast."""
+        now = time.monotonic_ns()
+        if now >= self._expires:
+            self._expires = now + _ESTIMATE_LIFETIME_NS
+            self._estimate()
+        if self._is_slow:
+            self._busy_ns = [0.0] * len(self._busy_ns)
+            for cell, started in enumerate(self._arena.batch_started):
+                if started:  # an overdue batch is assumed to run as long again as it is late
+                    self._busy_ns[self._devices[cell]] += abs(started + self._batch_ns[cell] - now)
+        return self._is_slow
+
+    def assign(self, member: int, count: int) -> list[int]:
+        """Return up to `count` idle processes of a member, and add a row's time to their devices."""
+        geometry, idle, busy, devices = self._arena.geometry, self._arena.idle, self._busy_ns, self._devices
+        cells = [cell for cell in geometry.cells_of[member] if idle[geometry.hosts[cell]]]
+        cells.sort(key=lambda cell: busy[devices[cell]] + self._row_ns[cell])
+        chosen: dict[int, int] = {}
+        for cell in cells:  # a remote process hosts several cells of a member
+            if len(chosen) < count and chosen.setdefault(geometry.hosts[cell], cell) == cell:
+                busy[devices[cell]] += self._row_ns[cell]
+        return list(chosen)
+
+    def _estimate(self) -> None:
+        """Update the times. Cells that have not run count as their member's fastest, so that they get a chance."""
+        geometry, kinds = self._arena.geometry, self._kinds
+        totals = np.zeros((max(kinds) + 1, self._arena.counters.shape[1]))
+        np.add.at(totals, kinds, self._arena.counters)
+        counters = totals[kinds].tolist()
+        spent = [each[BUSY_NANOSECONDS] * len(cells) for each, cells in zip(counters, geometry.computed, strict=True)]
+        known = {cell: spent[cell] / each[ROWS] for cell, each in enumerate(counters) if each[ROWS]}
+        fastest = [min((known[c] for c in cells if c in known), default=_SLOW_ROW_NS) for cells in geometry.cells_of]
+        self._row_ns = [known.get(cell, fastest[member]) for cell, member in enumerate(geometry.member_of)]
+        self._batch_ns = [
+            spent[cell] / each[BATCHES] if each[BATCHES] else self._row_ns[cell] for cell, each in enumerate(counters)
+        ]
+        self.ranks = [(len(hosts) > 1, -ns) for hosts, ns in zip(geometry.processes_of, fastest, strict=True)]
+        self._is_slow = max(fastest) >= _SLOW_ROW_NS
+
+
 class WorkerNotifier:
     """Wakes prediction processes for new requests."""
 
@@ -144,9 +215,12 @@ class WorkerNotifier:
         self._leaders = sorted(set(arena.geometry.leaders))
         self._has_replicas = any(len(processes) > 1 for processes in self._processes)
         self._next = [0] * len(self._processes)
+        self._finish_times = FinishTimes(arena)
 
     def ring(self, requests: int, members: Sequence[int] | None = None) -> None:
-        """Wake as many processes of each member as there is work for, idle ones first, and at least one.
+        """Wake as many processes of each member as there is work for, and at least one.
+
+        Idle processes come first, and among them those whose device would finish the work first.
 
         Args:
             requests: Number of requests that were queued.
@@ -159,10 +233,12 @@ class WorkerNotifier:
             return
         idle = self._idle
         rung: set[int] = set()
-        for member in self._leaders if members is None else members:
+        members, times = self._leaders if members is None else members, self._finish_times
+        compares = self._has_replicas and times.start()
+        for member in sorted(members, key=times.ranks.__getitem__) if compares else members:
             processes = self._processes[member]
-            waiting = sum(map(len, self._queues[member])) if requests < len(processes) else len(processes)
-            wanted = [p for p in processes if idle[p]][: max(waiting, 1)]
+            waiting = max(1, sum(map(len, self._queues[member])) if requests < len(processes) else len(processes))
+            wanted = times.assign(member, waiting) if compares else [p for p in processes if idle[p]][:waiting]
             if not wanted:
                 self._next[member] = turn = (self._next[member] + 1) % len(processes)
                 wanted = [processes[turn]]

@@ -8,12 +8,14 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import combinations
 from pathlib import Path
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
 from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.api.objective import Goal
 from ensemble_operator.cli.data.sample import Sample, SampleFile, read_sample
 from ensemble_operator.cli.local.models import (
     apply_length_limits,
@@ -28,7 +30,7 @@ from ensemble_operator.cli.local.profiling import Profiler
 from ensemble_operator.cli.manifest_file import read_manifest, read_profiles
 from ensemble_operator.cli.output import format_number, note, progress
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.local import build_simulated_devices, discover_local_devices
+from ensemble_operator.inventory.local import build_simulated_devices, discover_local_devices, merge_cpu_devices
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.manifests.fusion import add_missing_fusion_costs
 from ensemble_operator.manifests.planning_problem import (
@@ -50,8 +52,11 @@ from ensemble_operator.profiles.table import (
     parse_model_profiles,
 )
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.errors import EnsembleError
 
 _PHYSICAL_KINDS = (DeviceKind.GPU, DeviceKind.CPU)
+_MAX_LATENCY_RATIO = 0.9
+"""Larger CPU sets cost throughput, so they must lower the p99 to this fraction."""
 
 
 def measure_interference(
@@ -141,7 +146,8 @@ def prepare_planning(
 ) -> PlanningInput:
     """Read a manifest, resolve digests and devices, and measure the missing profiles.
 
-    Profiles in the manifest or in `profile_files` take precedence over cached ones.
+    Profiles in the manifest or in `profile_files` take precedence over cached ones. For the Latency objective, the
+    devices include the best size of CPU sets, unless the manifest sets that size or limits the devices.
 
     Args:
         file: The manifest.
@@ -167,6 +173,57 @@ def prepare_planning(
     spec = apply_length_limits(spec, digests, physical)
     ensemble = manifest.ensemble.model_copy(update={"spec": spec})
     sample = read_sample(ensemble, data) if data else None
+    profile_on = partial(_profile_devices, ensemble, digests, stated, row_bytes, sample, refresh=refresh, quick=quick)
+    is_open = spec.devices.max is None and "cpu_cores_per_device" not in spec.devices.model_fields_set
+    if spec.objective.goal is Goal.LATENCY and is_open:
+        return _choose_core_sets(devices, profile_on)
+    return profile_on(devices)
+
+
+def _choose_core_sets(
+    devices: tuple[Device, ...], profile_on: Callable[[tuple[Device, ...]], PlanningInput]
+) -> PlanningInput:
+    """Double the size of the CPU sets for as long as that lowers the predicted latency."""
+    cores = sum(device.kind is DeviceKind.CPU for device in devices)
+    best, chosen = profile_on(devices), 1
+    if cores < 2:
+        return best
+    lowest = _predict_cpu_p99(best)
+    for size in sorted({min(2**power, cores) for power in range(1, cores.bit_length() + 1)}):
+        if lowest == 0:
+            return best
+        trial = profile_on(merge_cpu_devices(devices, size))
+        if (p99 := _predict_cpu_p99(trial)) < _MAX_LATENCY_RATIO * lowest:
+            best, chosen, lowest = trial, size, p99
+        elif lowest < math.inf:
+            break
+    if chosen > 1:
+        note(f"CPU sets of {chosen} cores give the lowest latency; in a cluster, set `devices.cpuCoresPerDevice`")
+    return best
+
+
+def _predict_cpu_p99(prepared: PlanningInput) -> float:
+    """Return the best plan's p99 in seconds: infinite if there is no plan, and 0 if it uses no CPU set."""
+    try:
+        plan = make_plan(prepared.problem)
+    except EnsembleError:  # larger sets may have the memory; otherwise planning reports the error again
+        return math.inf
+    return (plan.p99_seconds or 0.0) if any(device.kind is DeviceKind.CPU for device in plan.devices) else 0.0
+
+
+def _profile_devices(
+    ensemble: InferenceEnsemble,
+    digests: dict[str, str],
+    stated: ProfileTable,
+    row_bytes: int,
+    sample: Sample | None,
+    devices: tuple[Device, ...],
+    *,
+    refresh: bool,
+    quick: bool,
+) -> PlanningInput:
+    """Load or measure the profiles that are not stated; see `prepare_planning`."""
+    spec, physical = ensemble.spec, [device for device in devices if device.kind in _PHYSICAL_KINDS]
     store, quick_store = _profile_store(spec, sample), _profile_store(spec, sample, "provisional")
     needed = (*list_required_profiles(spec, digests, physical), *list_required_pair_profiles(spec, digests, physical))
     # A declared partition profile may apply to any objective; it then overrides the cached one.
