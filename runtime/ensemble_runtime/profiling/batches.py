@@ -73,12 +73,13 @@ class VariedBatches(SyntheticBatches):
         self._warm.add(size)
         order, turns = self._random.permutation(size), itertools.cycle(self._adapters)
 
-        def compute() -> object:
+        def compute() -> None:
             start = self._position if self._position + size <= pool else 0
             self._position = start + size
             if self._sample and not self._is_fixed:
-                return self._compute_by_shape(next(turns), start, size)
-            return self._run(next(turns).compute, slice(start, start + 1) if size == 1 else order + start)
+                self._compute_by_shape(next(turns), start, size)
+            else:
+                self._run(next(turns).compute, slice(start, start + 1) if size == 1 else order + start)
 
         return compute
 

@@ -261,7 +261,9 @@ def with_interference(prepared: PlanningInput) -> PlanningInput:
 
 def _profile_store(spec: EnsembleSpec, sample: Sample | None = None, folder: str = "") -> ProfileStore:
     """Return the profile cache for this CPU model and row size."""
-    return ProfileStore(get_default_root() / folder, read_cpu_model(), spec.row_bytes, sample and sample.digest)
+    return ProfileStore(
+        get_default_root() / folder, read_cpu_model(), spec.row_bytes, sample.digest if sample else None
+    )
 
 
 def _list_devices(manifest: Manifest) -> tuple[Device, ...]:
