@@ -45,6 +45,7 @@ _MAX_SOURCE_BYTES = 2**22
 _MAX_ARCHIVE_FILES = 100_000
 _METHODS = {"load", "predict"}
 _CLASS_PATTERN = re.compile(rb"^class \w", re.MULTILINE)
+_BINARY_PATTERN = re.compile(rb"[\x00-\x08]")
 
 _Attributes = dict[str, ast.expr | None]
 """The names that a class body defines, each with its value; None for a method."""
@@ -87,7 +88,7 @@ class PythonBackend(ModelBackend):
                 return _find_entry(archive) is not None
         with path.open("rb") as file:
             start = file.read(2**16)
-        return path.suffix == ".py" or (b"\0" not in start and _CLASS_PATTERN.search(start) is not None)
+        return path.suffix == ".py" or bool(_CLASS_PATTERN.search(start) and not _BINARY_PATTERN.search(start))
 
     def read_signature(self, path: Path) -> Signature:
         """Read the signature of the file's only model class."""

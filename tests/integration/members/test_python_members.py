@@ -81,6 +81,13 @@ def test_downloaded_files_are_detected_without_suffix(tmp_path):
     assert detect_format(write(tmp_path / "a")) == detect_format(write_archive(tmp_path / "b")) == "Python"
 
 
+def test_onnx_file_that_quotes_a_class_is_not_python(tmp_path):
+    import onnx
+
+    onnx.save(onnx.ModelProto(ir_version=9, doc_string=SCALE), tmp_path / "net.onnx")
+    assert detect_format(tmp_path / "net.onnx") == "ONNX"
+
+
 def test_archives_in_one_process_keep_their_own_modules(load, tmp_path, monkeypatch):
     (scratch := tmp_path / "scratch").mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(scratch))

@@ -100,7 +100,7 @@ def _read_labels(folder: Path, config: Any) -> dict[str, str]:
 
 def _read_text(path: Path) -> str:
     with path.open("rb") as file:
-        return read_document(file, str(path)).decode("utf-8-sig", errors="replace")
+        return "\n".join(read_document(file, str(path)).decode("utf-8-sig", errors="replace").splitlines())
 
 
 def _read_config(path: Path) -> Any:
