@@ -5,6 +5,7 @@ from __future__ import annotations
 import fnmatch
 import json
 import logging
+import os
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -25,6 +26,7 @@ from ensemble_runtime.backends.checks import (
 from ensemble_runtime.backends.trees.model import TabularModel
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.engines.autotune import ModelBenchmark, are_outputs_close, autotune, time_calls
@@ -127,6 +129,9 @@ def _select_engine(target: ModelTarget, candidates: list[Candidate[Model]], cach
     known = None
     if persists and (stored := target.artifacts.read(name)) is not None:
         known, benchmark.scales = json.loads(bytes(stored))
+    elif persists and size >= _LARGE_MODEL_BYTES and member.precision.full and PROVISIONAL_VARIABLE in os.environ:
+        logger.info("%s: autotuning is postponed until the full profile", subject)
+        return target.model
     choices = autotune(subject, target.model, candidates, benchmark, cache=cache, known=known)
     choice = next(iter(choices.values()))
     model = benchmark.guard(subject, [choice], choice.result, target.model, cache)

@@ -16,7 +16,7 @@ from ensemble_runtime.config import Device, DeviceKind, Member, ModelSource, Pre
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.engines.openvino import explain_fp32_fallback
-from ensemble_runtime.engines.registry import optimize_model
+from ensemble_runtime.engines.registry import open_artifacts, optimize_model
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.detection import Detector
@@ -91,7 +91,9 @@ def load_member(
             load = load_with_tokenizer if format_info(member.prepare.format).is_tokenizer else load_with_graph
             model = preprocessed = load(member, (path, prepare), selection.specs, read, device, load_file)
         model = selection.wrap(model)
-        model = ensure_row_independence(member, model, inputs, device, cache) if is_batched else model
+        is_pinned = member.prepare is None or member.prepare.sha256 is not None
+        artifacts = open_artifacts(member, path, (*inputs, *read), device) if is_pinned else None
+        model = ensure_row_independence(member, model, inputs, device, cache, artifacts) if is_batched else model
         can_share = is_batched and not member.rows_interact
         if preprocessed is model and preprocessed is not None and shared is not None and can_share:
             preprocessed.use_cache(shared)
