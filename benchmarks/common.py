@@ -40,8 +40,11 @@ class Effort:
     """Runs per variant; medians are reported."""
 
 
-def main(benchmark: Callable[[Effort], Report], *, seconds: float = 8, rounds: int = 3) -> None:
-    """Run a benchmark from the command line and print its report; `--record` also saves it in results/."""
+def main(benchmark: Callable[[Effort], Report], *, seconds: float = 8, rounds: int = 3, variant: str = "") -> None:
+    """Run a benchmark from the command line and print its report; `--record` also saves it in results/.
+
+    `variant` is the name of the option that selected another benchmark of the same script.
+    """
     script = Path(sys.argv[0]).name
     module = sys.modules[benchmark.__module__]
     parser = argparse.ArgumentParser(description=module.__doc__)
@@ -53,7 +56,10 @@ def main(benchmark: Callable[[Effort], Report], *, seconds: float = 8, rounds: i
         report = benchmark(Effort(options.seconds, options.rounds))
     except RuntimeError as error:
         sys.exit(f"{script}: {error}")
-    publish(script, report, file=RESULTS / f"{Path(script).stem}.md" if options.record else None)
+    name = Path(script).stem + (f"_{variant}" if variant else "")
+    publish(
+        f"{script} --{variant}" if variant else script, report, file=RESULTS / f"{name}.md" if options.record else None
+    )
 
 
 def publish(script: str, report: Report, *, file: Path | None) -> None:
