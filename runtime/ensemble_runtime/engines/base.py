@@ -47,7 +47,7 @@ ResultT = TypeVar("ResultT")
 OtherT = TypeVar("OtherT")
 
 SMALL_MODEL_BYTES = 2**20
-"""Smaller models are dominated by call overhead and are tuned in milliseconds, so nothing is cached for them."""
+"""Smaller models are dominated by call overhead and are tuned in milliseconds, so the result is not stored."""
 
 
 class UnstackableError(Exception):

@@ -68,11 +68,11 @@ def native_precisions() -> set[Precision]:
 
 
 def explain_fp32_fallback(precision: Precision) -> str:
-    """Return why an ONNX member on CPU does not compute in its precision."""
+    """Return why a member on CPU does not compute in its precision."""
+    if precision.value not in list_accelerated_precisions():
+        return f"this CPU has no {precision.value} instructions"
     if not is_installed():
         return "that needs OpenVINO; pip install 'ensemblectl[openvino]'"
-    if precision not in native_precisions():
-        return f"this CPU has no {precision.value} instructions"
     return "OpenVINO is disabled, is slower, or cannot run this model correctly; `ensemblectl doctor` shows which"
 
 

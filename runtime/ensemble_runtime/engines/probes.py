@@ -80,9 +80,10 @@ def varied_rows(spec: TensorSpec, count: int, length: int, random: np.random.Gen
         is_flat = rows.ndim <= 2
         return (scale * (rows if is_flat else (rows + levels) / 2)).astype(rows.dtype)
     if spec.name.endswith("attention_mask") and rows.ndim == 2 and not spec.text:
-        # In turn: padded on the right, not padded, and with gaps. The output of a row without tokens is undefined.
-        rows[::3] = np.arange(rows.shape[1]) < random.integers(1, max(2, rows.shape[1]), (len(rows[::3]), 1))
-        rows[1::3] = rows[:, 0] = 1
+        # In turn: with a gap and padding, not padded, and random. The output of a row without tokens is undefined.
+        rows[::3] = rows[1::3] = 1
+        rows[::3, 1:2] = rows[::3, -1] = 0
+        rows[:, 0] = 1
     if rows.dtype == np.uint8 and rows.ndim > 2:  # an image; other integers may be indices
         noise = random.integers(0, 128, rows.shape, np.uint8)
         pixels: Array = noise + (64 * (levels + 1)).astype(np.uint8)

@@ -135,7 +135,7 @@ def _select_engine(target: ModelTarget, candidates: list[Candidate[Model]], cach
     choices = autotune(subject, target.model, candidates, benchmark, cache=cache, known=known)
     choice = next(iter(choices.values()))
     model = benchmark.guard(subject, [choice], choice.result, target.model, cache)
-    if choice.engine != REFERENCE and size >= SMALL_MODEL_BYTES and target.artifacts.is_enabled:
+    if choice.engine != REFERENCE and target.artifacts.is_enabled:
         try:
             load_engine(choice.engine).store(target, choice.result)
         except Exception as error:  # the engine serves all the same

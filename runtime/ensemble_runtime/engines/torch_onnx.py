@@ -1,4 +1,4 @@
-"""The engine that runs a torch model on CPU with ONNX Runtime, which is faster for most networks.
+"""The engines that run a torch model on CPU with ONNX Runtime or OpenVINO, which are faster for most networks.
 
 ONNX Runtime prepacks the weights once, where torch does so for every batch, and it has less overhead per operator.
 """
@@ -6,8 +6,11 @@ ONNX Runtime prepacks the weights once, where torch does so for every batch, and
 from __future__ import annotations
 
 import contextlib
+import copy
 import io
-from collections.abc import Callable, Iterator, Sequence
+import json
+import operator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import onnxruntime
@@ -15,13 +18,15 @@ import torch
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.onnx.model import session_options
-from ensemble_runtime.backends.torch.graph import freeze_module, suppress_warnings
-from ensemble_runtime.backends.torch.model import TorchModel
+from ensemble_runtime.backends.torch.graph import freeze_module, has_torchscript, suppress_warnings
+from ensemble_runtime.backends.torch.model import TorchModel, load_fp32_module
 from ensemble_runtime.config import Device
 from ensemble_runtime.devices.resources import available_memory
-from ensemble_runtime.engines.base import Engine, ModelTarget
+from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Engine, ModelTarget
+from ensemble_runtime.engines.openvino import OpenVinoEngine, compile_session
 from ensemble_runtime.engines.torch_stacking import StackedModule
 from ensemble_runtime.engines.torchscript import shared_script
+from ensemble_runtime.util.cpu_features import list_accelerated_precisions
 
 _MAX_WEIGHT_BYTES = 2**29
 """Larger models stay in torch."""
@@ -31,6 +36,7 @@ _MEMORY_FACTOR = 16
 The export holds up to six copies, and other members may be exporting at the same time.
 """
 
+_ARTIFACT = "torch as ONNX"
 _OPSET = 17
 _SUPPORTED_OPS = {
     "Int", "ScalarImplicit", "__getitem__", "_convolution", "abs", "adaptive_avg_pool1d", "adaptive_avg_pool2d", "add",
@@ -45,6 +51,7 @@ _SUPPORTED_OPS = {
     "unsqueeze", "view", "where", "zeros",
 }  # fmt: skip
 """Operators that have the same semantics in both libraries for all values."""
+_FX_ONLY_OPS = ("_assert_tensor_metadata", "alias", "clone", "sym_size")
 _EMBEDDING = """
 graph(%words, %index, %padding, %scaled, %sparse):
     %found : Tensor = aten::embedding(%words, %index, %padding, %scaled, %sparse)
@@ -65,7 +72,7 @@ _SUPPORTED_PRIMITIVES = {"Constant", "ListConstruct", "ListUnpack", "NumToTensor
 
 
 class OnnxRuntimeEngine(Engine[ModelTarget, Model]):
-    """Exports an FP32 torch model to ONNX, and runs it in ONNX Runtime."""
+    """Exports a torch model to ONNX in FP32, and runs it in ONNX Runtime."""
 
     priority = 20
     max_time_ratio = 1.02  # ties go to ONNX Runtime, so that all cells of a member select the same engine
@@ -73,14 +80,52 @@ class OnnxRuntimeEngine(Engine[ModelTarget, Model]):
 
     def applies(self, target: ModelTarget) -> bool:
         """See `Engine.applies`."""
-        return isinstance(target.model, TorchModel) and target.model.precision is torch.float32
+        is_slow = _is_emulated(target) and target.file_bytes >= SMALL_MODEL_BYTES
+        return isinstance(target.model, TorchModel) and (target.model.precision is torch.float32 or is_slow)
 
     def build(self, target: ModelTarget) -> Model | None:
         """See `Engine.build`."""
-        model = target.model
-        assert isinstance(model, TorchModel)
-        session = convert_to_session(shared_script(target), model.example_inputs(), model.dynamic_axes(), target.device)
-        return None if session is None else model.with_forward(session)
+        graph = export_member(target, reload=not target.member.precision.full)
+        return None if graph is None else _with_session(target, OnnxSession(graph, target.device))
+
+    def store(self, target: ModelTarget, result: Model) -> None:
+        """See `Engine.store`."""
+        store_export(target)
+
+
+class TorchOpenVinoEngine(OpenVinoEngine):
+    """Exports a torch model to ONNX in FP32, and runs it in OpenVINO in the member's precision."""
+
+    priority = 30
+
+    def supports(self, model: Model) -> bool:
+        """See `OpenVinoEngine.supports`."""
+        return isinstance(model, TorchModel)
+
+    def build(self, target: ModelTarget) -> Model | None:
+        """See `Engine.build`."""
+        if (graph := export_member(target, reload=not target.member.precision.full)) is None:
+            return None
+        session = compile_session(target, self.name, self.select_type(target), lambda: graph.model)
+        return None if session is None else _with_session(target, OnnxSession(graph, target.device, session))
+
+    def store(self, target: ModelTarget, result: Any) -> None:
+        """See `Engine.store`."""
+        store_export(target)
+        result.module.session.store(target, self.name)
+
+
+def _is_emulated(target: ModelTarget) -> bool:
+    """Return whether the CPU lacks the instructions for the member's precision, so that FP32 is faster."""
+    precision = target.member.precision
+    return not precision.full and precision.value not in list_accelerated_precisions()
+
+
+def _with_session(target: ModelTarget, session: OnnxSession) -> TorchModel:
+    assert isinstance(target.model, TorchModel)
+    model = target.model.with_forward(session)
+    model.ignores_precision = _is_emulated(target)
+    return model
 
 
 class ExportedGraph(NamedTuple):
@@ -93,21 +138,40 @@ class ExportedGraph(NamedTuple):
     """Whether the module returns a single tensor instead of a tuple."""
 
 
-def convert_to_session(
-    module: torch.jit.ScriptModule, example: tuple[torch.Tensor, ...], variable: Sequence[Sequence[int]], device: Device
-) -> Callable[..., Any] | None:
-    """Return an ONNX Runtime session that replaces the module; see `export_to_onnx` for arguments and errors."""
-    result = export_to_onnx(module, example, variable)
-    return result and OnnxSession(result, device)
+def export_member(target: ModelTarget, *, reload: bool = False) -> ExportedGraph | None:
+    """Return the target's graph from the cache, or export it once for all engines; see `export_to_onnx`.
+
+    With `reload`, the module comes from the file, and the target's model only supplies the inputs.
+    """
+    model = target.model
+    assert isinstance(model, TorchModel)
+    if _ARTIFACT not in target.scratch:
+        if (cached := target.artifacts.read(_ARTIFACT)) is not None:
+            names, _, content = bytes(cached).partition(b"\n")
+            return ExportedGraph(content, *json.loads(names))
+        if reload:
+            module = load_fp32_module(target.member, target.path, target.inputs)
+        else:
+            module = shared_script(target) if has_torchscript() else model.module
+        example = tuple(x.float() if x.is_floating_point() else x for x in model.example_inputs())
+        target.scratch[_ARTIFACT] = export_to_onnx(module, example, model.dynamic_axes())
+    graph: ExportedGraph | None = target.scratch[_ARTIFACT]
+    return graph
+
+
+def store_export(target: ModelTarget) -> None:
+    """Write the result of `export_member` to the cache, unless it came from there."""
+    if (graph := target.scratch.get(_ARTIFACT)) is not None and target.artifacts.is_enabled:
+        target.artifacts.write(_ARTIFACT, b"\n".join((json.dumps(graph[1:]).encode(), graph.model)))
 
 
 def export_to_onnx(
-    module: torch.jit.ScriptModule, example: tuple[torch.Tensor, ...], variable: Sequence[Sequence[int]]
+    module: Any, example: tuple[torch.Tensor, ...], variable: Sequence[Sequence[int]]
 ) -> ExportedGraph | None:
     """Export a module to ONNX.
 
     Args:
-        module: An FP32 module on CPU.
+        module: An FP32 module on CPU: TorchScript, or the flat graph of an exported program.
         example: Example inputs.
         variable: The dynamic axes of each input.
 
@@ -118,14 +182,11 @@ def export_to_onnx(
     Raises:
         Exception: Any error that torch raises on a module that it cannot export.
     """
+    if isinstance(module, torch.fx.GraphModule):
+        return _export_fx_graph(module, example, variable)
     frozen = freeze_module(module)
     graph = frozen.graph
-    size = _weight_bytes(graph)
-    if (
-        not all(map(_is_supported, graph.nodes()))
-        or size > _MAX_WEIGHT_BYTES
-        or _MEMORY_FACTOR * size > available_memory()
-    ):
+    if not all(map(_is_supported, graph.nodes())) or not _can_export(_weight_bytes(graph)):
         return None
     output = next(graph.outputs()).type()
     is_single = output.kind() == _TENSOR
@@ -151,18 +212,61 @@ def export_to_onnx(
     return ExportedGraph(buffer.getvalue(), inputs, outputs, is_single)
 
 
+def _export_fx_graph(
+    module: torch.fx.GraphModule, example: tuple[torch.Tensor, ...], variable: Sequence[Sequence[int]]
+) -> ExportedGraph | None:
+    """Export without TorchScript, which takes several times as long."""
+    graph, aten = copy.deepcopy(module.graph), torch.ops.aten
+    size = sum(tensor.nbytes for tensor in module.state_dict().values())
+    if not all(map(_is_supported_fx_node, graph.nodes)) or not _can_export(size):
+        return None
+    for node in graph.find_nodes(op="call_function", target=aten.embedding.default):  # see `_CHECKED_EMBEDDING`
+        with graph.inserting_before(node):
+            below = graph.call_function(aten.lt.Scalar, (node.args[1], 0))
+            node.update_arg(1, graph.call_function(aten.masked_fill.Scalar, (node.args[1], below, 2**31 - 1)))
+    count = len(graph.output_node().args[0])
+    inputs, outputs = [f"input{i}" for i in range(len(example))], [f"output{i}" for i in range(count)]
+    with suppress_warnings(), _suppress_stdout():
+        program = torch.onnx.export(
+            torch.fx.GraphModule(module, graph).eval(),
+            example,
+            dynamo=True,
+            verbose=False,
+            input_names=inputs,
+            output_names=outputs,
+            dynamic_shapes=tuple(dict.fromkeys(axes, torch.export.Dim.AUTO) for axes in variable),
+        )
+    return ExportedGraph(program.model_proto.SerializeToString(), inputs, outputs)
+
+
+def _is_supported_fx_node(node: torch.fx.Node) -> bool:
+    if node.op != "call_function":
+        return bool(node.op in ("placeholder", "get_attr", "output"))
+    if not isinstance(node.target, torch._ops.OpOverload):  # arithmetic on sizes, or an element of a tuple
+        return bool(node.target is operator.getitem or isinstance(node.meta.get("val"), torch.SymInt | int))
+    name = node.target._schema.name.removeprefix("aten::")
+    return name.removesuffix("_") in _SUPPORTED_OPS or name in _FX_ONLY_OPS
+
+
+def _can_export(weight_bytes: int) -> bool:
+    return weight_bytes <= _MAX_WEIGHT_BYTES and _MEMORY_FACTOR * weight_bytes <= available_memory()
+
+
 class OnnxSession:
     """An ONNX Runtime session that can be called like a torch module. Tensors and arrays share their memory."""
 
-    def __init__(self, graph: ExportedGraph, device: Device) -> None:
-        """Create a session on CPU."""
-        session = onnxruntime.InferenceSession(graph.model, session_options(device), providers=["CPUExecutionProvider"])
-        self._run = session.run
+    def __init__(self, graph: ExportedGraph, device: Device, session: Any = None) -> None:
+        """Create a session on CPU, unless `session` is a replacement for it."""
+        self.session = session or onnxruntime.InferenceSession(
+            graph.model, session_options(device), providers=["CPUExecutionProvider"]
+        )
+        self._run = self.session.run
         _, self._input_names, self._output_names, self._is_single = graph
 
     def __call__(self, *inputs: torch.Tensor) -> Any:
         """Return the outputs in the structure that the module returns."""
-        result = [torch.from_numpy(output) for output in self.run_arrays([tensor.numpy() for tensor in inputs])]
+        arrays = [(tensor.float() if tensor.is_floating_point() else tensor).numpy() for tensor in inputs]
+        result = [torch.from_numpy(output) for output in self.run_arrays(arrays)]
         return result[0] if self._is_single else tuple(result)
 
     def run_arrays(self, inputs: Sequence[Array]) -> list[Array]:

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from ensemble_runtime.backends.base import Model
-from ensemble_runtime.backends.torch.graph import as_script, optimize_for_cpu
+from ensemble_runtime.backends.torch.graph import as_script, has_torchscript, optimize_for_cpu
 from ensemble_runtime.backends.torch.model import TorchModel
 from ensemble_runtime.engines.base import Engine, ModelTarget
 
@@ -20,7 +20,7 @@ class TorchScriptEngine(Engine[ModelTarget, Model]):
 
     def applies(self, target: ModelTarget) -> bool:
         """See `Engine.applies`."""
-        return isinstance(target.model, TorchModel)
+        return isinstance(target.model, TorchModel) and has_torchscript()
 
     def build(self, target: ModelTarget) -> Model:
         """See `Engine.build`."""

@@ -137,7 +137,7 @@ def _load_file(
         model = optimize_model(reference, member, path, inputs, outputs, device, cache)
         model = model if adapt is None else adapt(model)
     if getattr(unwrap_engine(model), "ignores_precision", False):
-        reason = "only FP16 is converted on a GPU, if it passes verification and is faster"
+        reason = "a GPU converts only to FP16, and only if the result passes verification and is not slower"
         if device.kind is not DeviceKind.GPU:
             reason = explain_fp32_fallback(member.precision)
         logger.warning("member '%s' computes in FP32 and not in %s: %s", member.name, member.precision.value, reason)

@@ -13,10 +13,14 @@ from ensemble_runtime.backends.torch.graph import flatten_program, script_module
 from ensemble_runtime.config import Device, DeviceKind, ModelFormat
 from ensemble_runtime.engines import torch_onnx
 from ensemble_runtime.engines.guard import unwrap_engine
-from ensemble_runtime.engines.torch_onnx import convert_to_session
 from support.engines import fake_timings
 
 CORE = Device(name="cpu0", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**30, cores=(0,))
+
+
+def convert_to_session(module, example, variable, device):
+    graph = torch_onnx.export_to_onnx(module, example, variable)
+    return graph and torch_onnx.OnnxSession(graph, device)
 
 
 class Recurrent(nn.Module):

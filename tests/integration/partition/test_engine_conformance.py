@@ -30,6 +30,8 @@ from support.gpu.fake_gpu import DEVICE
 from support.gpu.member_checks import LARGEST, SMALL, Member, check_batches, save_onnx
 
 SUFFIXES = {"onnx": "onnx", "torch": "pt"}
+SPECIALIZED = ("attention", "float16", "int8", "tensorrt")
+"""Engines that need a certain model, precision or library, and have their own tests."""
 
 
 def engines_of(*kinds: str) -> list[str]:
@@ -53,7 +55,7 @@ def test_engine_is_named_by_framework_and_kind(name: str) -> None:
     assert len(name.split(".")) == 3 and "," not in name
 
 
-@pytest.mark.parametrize("name", engines_of("cpu", "gpu"))
+@pytest.mark.parametrize("name", [name for name in engines_of("cpu", "gpu") if not name.endswith(SPECIALIZED)])
 def test_model_engine_matches_reference_and_leaves_it_usable(name: str, tmp_path: Path) -> None:
     member = Member(tmp_path, SUFFIXES[name.split(".")[0]], SMALL, CORE)
     files = member.path, member.inputs, member.outputs, CORE

@@ -217,6 +217,12 @@ class OnnxModel:
         model._session, model._is_converted, model.runs_file = session, is_converted, False
         return model
 
+    def with_graph(self, graph: Any, *, is_converted: bool = False) -> OnnxModel:
+        """Return the same model, computed by a new session of an equivalent graph."""
+        model = OnnxModel(*self._given, changed=graph)
+        model._is_converted = is_converted
+        return model
+
     def reopen(self, stream: int | None = None, *, graphs: bool = False, terms: Sequence[SumTerms] = ()) -> Any:
         """Replace the GPU session. The old one is closed first, since two may not fit in memory.
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import warnings
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -107,15 +106,11 @@ class TorchScriptBackend(_TorchBackend):
         """See `ModelBackend.read_signature`."""
         import torch
 
-        from ensemble_runtime.backends.torch.graph import input_dtype
+        from ensemble_runtime.backends.torch.graph import input_dtype, load_script
         from ensemble_runtime.backends.torch.model import takes_image_list
 
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # TorchScript is deprecated
-            is_traced = any(name.endswith("/traced_inputs.pkl") for name in list_archive(path))
-            module = retry_with_torchvision(
-                path, lambda: torch.jit.load(path, map_location="cpu", _restore_shapes=is_traced)
-            )
+        is_traced = any(name.endswith("/traced_inputs.pkl") for name in list_archive(path))
+        module = retry_with_torchvision(path, lambda: load_script(path, "cpu", _restore_shapes=is_traced))
         arguments = [argument for argument in module.forward.schema.arguments[1:] if not argument.has_default_value()]
         traced = dict(_traced_inputs(module))
         datatype = Datatype.FP64 if input_dtype(module) is torch.float64 else None
@@ -133,20 +128,16 @@ class TorchScriptBackend(_TorchBackend):
         """See `ModelBackend.open_unchecked`."""
         import torch
 
-        from ensemble_runtime.backends.torch.graph import cast_weights, suppress_warnings
+        from ensemble_runtime.backends.torch.graph import cast_weights, load_script
 
-        with suppress_warnings():
-            module = cast_weights(torch.jit.load(path, map_location="cpu").eval(), torch.float32)  # as it is served
+        module = cast_weights(load_script(path, "cpu").eval(), torch.float32)  # as it is served
         return partial(_run_module, module, ())
 
     def read_evidence(self, path: Path) -> ModelEvidence:
         """See `ModelBackend.read_evidence`."""
-        import torch
+        from ensemble_runtime.backends.torch.graph import load_script
 
-        from ensemble_runtime.backends.torch.graph import suppress_warnings
-
-        with suppress_warnings():
-            return read_script_evidence(torch.jit.load(path, map_location="cpu"))
+        return read_script_evidence(load_script(path, "cpu"))
 
     def architecture_parts(self, path: Path) -> Iterable[bytes]:
         """See `ModelBackend.architecture_parts`."""

@@ -15,11 +15,14 @@ import re
 import warnings
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch.export import ExportedProgram
 from torch.fx.graph import CodeGen
+
+from ensemble_runtime.errors import ModelInvalidError
 
 _MAX_RELOAD_BYTES = 2**29
 """Modules with more bytes of weights are not reloaded; see `_reload`."""
@@ -44,6 +47,32 @@ class FlatProgram:
     """The input dtypes, as exported."""
     outputs: tuple[str | None, ...]
     """The output names, if the program returns a dictionary or an object with fields."""
+
+
+def has_torchscript() -> bool:
+    """Return whether this torch can load and compile TorchScript, which 2.16 has removed."""
+    return hasattr(getattr(torch, "jit", None), "load")
+
+
+def is_script(module: Any) -> bool:
+    """Return whether a module is TorchScript."""
+    return has_torchscript() and isinstance(module, torch.jit.ScriptModule)
+
+
+def load_script(path: Path, device: torch.device | str, **options: Any) -> Any:
+    """Load a TorchScript archive.
+
+    Raises:
+        ModelInvalidError: This torch has no TorchScript.
+        Exception: Any error that torch raises on a damaged archive.
+    """
+    if not has_torchscript():
+        raise ModelInvalidError(
+            f"torch {torch.__version__} cannot load TorchScript, which was removed in 2.16; save the model with "
+            "torch.export.save, or pip install 'torch<2.16'"
+        )
+    with suppress_warnings():
+        return torch.jit.load(path, map_location=device, **options)
 
 
 def flatten_program(program: ExportedProgram, precision: torch.dtype) -> FlatProgram:
@@ -85,7 +114,7 @@ def cast_weights(module: Any, precision: torch.dtype) -> Any:
 def weight_dtypes(module: Any) -> list[torch.dtype]:
     """Return the floating-point dtypes of a module's parameters and buffers, or of a frozen module's constants."""
     tensors = [*module.parameters(), *module.buffers()]
-    if not tensors and isinstance(module, torch.jit.ScriptModule):
+    if not tensors and is_script(module):
         constants = (node.output().toIValue() for node in module.graph.findAllNodes("prim::Constant"))
         tensors = [value for value in constants if isinstance(value, torch.Tensor) and value.dim()]
     return [tensor.dtype for tensor in tensors if tensor.is_floating_point()]
@@ -98,7 +127,7 @@ def input_dtype(module: Any) -> torch.dtype | None:
 
 def uses_autograd(module: Any) -> bool:
     """Return whether a TorchScript module computes gradients in `forward`."""
-    if not isinstance(module, torch.jit.ScriptModule):
+    if not is_script(module):
         return False
     graph = module.inlined_graph
     return any(graph.findAllNodes(operator) for operator in ("aten::grad", "aten::backward"))
@@ -229,7 +258,7 @@ def _is_tensor(node: torch.fx.Node) -> bool:
 
 def with_tf32(module: Any, *, tf32: bool) -> Callable[..., Any]:
     """Wrap a module so that each call sets the TF32 flags, which are global to a process with several members."""
-    forward = module.forward if isinstance(module, torch.jit.ScriptModule) else module
+    forward = module.forward if is_script(module) else module
     matrices, cudnn = torch.backends.cuda.matmul, torch.backends.cudnn
 
     def compute(*inputs: torch.Tensor) -> Any:

@@ -27,7 +27,10 @@ from ensemble_runtime.backends.torch.graph import (
     cast_weights,
     enable_dropout,
     has_switchable_dropout,
+    has_torchscript,
     input_dtype,
+    is_script,
+    load_script,
     retarget_trace,
     suppress_warnings,
     uses_autograd,
@@ -81,6 +84,8 @@ class TorchModel:
     """A torch callable with numpy inputs and outputs. On CPU in FP32, it copies neither."""
 
     framework = "torch"
+    ignores_precision = False
+    """Whether an engine computes in FP32, although the member asks for a reduced precision."""
 
     def __init__(
         self,
@@ -106,7 +111,7 @@ class TorchModel:
         """
         self._arguments = forward, signature, member, inputs, outputs, device
         # Calling `forward` directly saves the microseconds that a ScriptModule spends checking for hooks.
-        self._forward = forward.forward if isinstance(forward, torch.jit.ScriptModule) else forward
+        self._forward = getattr(forward, "forward", forward) if is_script(forward) else forward
         self._run_arrays: Callable[[Sequence[Array]], list[Array]] | None = getattr(forward, "run_arrays", None)
         self.module: Any = forward
         """The torch module, which engines transform."""
@@ -328,7 +333,7 @@ def load_torch(
 
 def takes_image_list(module: Any) -> bool:
     """Return whether a module takes a list of images in place of a batch, as torchvision's detectors do."""
-    if not isinstance(module, torch.jit.ScriptModule):
+    if not is_script(module):
         return False
     schema = module.forward.schema
     takes_list = any(str(argument.type) == "List[Tensor]" for argument in schema.arguments[1:2])
@@ -354,6 +359,12 @@ def load_as_script(
         Exception: Any error that torch raises on a graph that it cannot compile.
     """
     return as_script(_load_module(member, path, inputs, target)[0])
+
+
+def load_fp32_module(member: Member, path: Path, inputs: tuple[TensorSpec, ...]) -> Any:
+    """Load a member's file on CPU in FP32, whatever its precision, as TorchScript if this torch has it."""
+    module = _load_module(member.model_copy(update={"precision": Precision.FP32}), path, inputs, _CPU)[0]
+    return as_script(module) if has_torchscript() else module
 
 
 def _load_module(
@@ -383,8 +394,7 @@ def _differs(found: Array, expected: Array) -> bool:
 
 
 def _load_script(member: Member, path: Path, target: torch.device, precision: torch.dtype) -> Any:
-    with suppress_warnings():
-        module = torch.jit.load(path, map_location=target)
+    module = load_script(path, target)
     if getattr(module, "training", False) and not member.dropout and has_switchable_dropout(module):
         logger.warning(
             "member '%s' was saved in training mode, and its dropout is switched off; set the member's "

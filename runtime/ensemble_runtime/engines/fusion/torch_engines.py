@@ -11,6 +11,7 @@ import torch
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.torch.graph import (
     freeze_module,
+    has_torchscript,
     optimize_for_cpu,
     retarget_trace,
     suppress_warnings,
@@ -18,9 +19,10 @@ from ensemble_runtime.backends.torch.graph import (
 )
 from ensemble_runtime.backends.torch.model import TorchModel, load_as_script
 from ensemble_runtime.config import Precision
-from ensemble_runtime.engines.base import Engine
+from ensemble_runtime.engines.base import Engine, ModelTarget
 from ensemble_runtime.engines.channels_last import optimize_convolutions
 from ensemble_runtime.engines.fusion.group import FusionGroup
+from ensemble_runtime.engines.registry import open_artifacts
 from ensemble_runtime.engines.torch_stacking import StackedModule
 
 _CPU = torch.device("cpu")
@@ -35,7 +37,8 @@ class MergedTorchEngine(Engine[FusionGroup, Model]):
     def applies(self, target: FusionGroup) -> bool:
         """See `Engine.applies`."""
         models = [model for model in target.models if isinstance(model, TorchModel)]
-        return len(models) == len(target.models) and len({model.input_layout for model in models}) == 1
+        has_same_inputs = len(models) == len(target.models) and len({model.input_layout for model in models}) == 1
+        return has_same_inputs and has_torchscript()
 
     def build(self, target: FusionGroup) -> Model:
         """See `Engine.build`."""
@@ -60,7 +63,12 @@ class StackedTorchEngine(Engine[FusionGroup, Model]):
     def applies(self, target: FusionGroup) -> bool:
         """Require fixed shapes, because a trace may be valid only for the lengths that it was traced with."""
         is_fixed = all(spec.fixed for spec in (*target.inputs, *target.outputs))
-        return isinstance(target.models[0], TorchModel) and is_fixed and target.can_gain_from_stacking
+        return (
+            isinstance(target.models[0], TorchModel)
+            and is_fixed
+            and target.can_gain_from_stacking
+            and has_torchscript()
+        )
 
     def build(self, target: FusionGroup) -> Model:
         """See `Engine.build`."""
@@ -85,13 +93,16 @@ class _ExportFusionEngine(Engine[FusionGroup, Model]):
     def build(self, target: FusionGroup) -> Model | None:
         """See `Engine.build`."""
         from ensemble_runtime.backends.onnx.graph import constants_to_initializers
-        from ensemble_runtime.engines.torch_onnx import ExportedGraph, OnnxSession, export_to_onnx
+        from ensemble_runtime.engines.torch_onnx import ExportedGraph, OnnxSession, export_member, store_export
 
         first = _first_model(target)
         if "exports" not in target.scratch:
-            target.scratch["exports"] = [
-                export_to_onnx(script, first.example_inputs(), first.dynamic_axes()) for script in _load_scripts(target)
-            ]
+            target.scratch["exports"] = []
+            for member, path in zip(target.members, target.paths, strict=True):
+                artifacts = open_artifacts(member, path, (*target.inputs, *target.outputs), target.device)
+                each = ModelTarget(member, first, path, target.inputs, target.outputs, target.device, {}, artifacts)
+                target.scratch["exports"].append(export_member(each, reload=True))
+                store_export(each)
         exports = target.scratch["exports"]
         if None in exports:
             return None
