@@ -132,7 +132,16 @@ def _select_engine(target: ModelTarget, candidates: list[Candidate[Model]], cach
     elif persists and size >= _LARGE_MODEL_BYTES and member.precision.full and PROVISIONAL_VARIABLE in os.environ:
         logger.info("%s: autotuning is postponed until the full profile", subject)
         return target.model
-    choices = autotune(subject, target.model, candidates, benchmark, cache=cache, known=known)
+    building: set[str] = set()  # an engine whose build raises stays here, and gets another chance at the next start
+
+    def build(candidate: Candidate[Model]) -> Model | None:
+        building.add(candidate.name)
+        result = candidate.build()
+        building.remove(candidate.name)
+        return result
+
+    watched = [replace(each, build=partial(build, each)) for each in candidates]
+    choices = autotune(subject, target.model, watched, benchmark, cache=cache, known=known)
     choice = next(iter(choices.values()))
     model = benchmark.guard(subject, [choice], choice.result, target.model, cache)
     if choice.engine != REFERENCE and target.artifacts.is_enabled:
@@ -140,7 +149,7 @@ def _select_engine(target: ModelTarget, candidates: list[Candidate[Model]], cach
             load_engine(choice.engine).store(target, choice.result)
         except Exception as error:  # the engine serves all the same
             logger.info("%s: cannot cache the compiled model: %s", subject, summarize_error(error))
-    if persists and known is None and not cache.list_demoted():
+    if persists and known is None and not building and not cache.list_demoted():
         target.artifacts.write(name, json.dumps([choice.engine, benchmark.scales]).encode())
     return model
 

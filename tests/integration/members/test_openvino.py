@@ -12,6 +12,7 @@ import onnx
 import pytest
 from onnx import TensorProto, helper, numpy_helper
 
+from ensemble_runtime.backends.onnx.graph import read_graph_with_weights
 from ensemble_runtime.config import Datatype, ModelFormat, Precision
 from ensemble_runtime.engines import autotune, base, openvino, registry
 from ensemble_runtime.engines.guard import GuardedModel, unwrap_engine, unwrap_reference
@@ -160,6 +161,19 @@ def test_cached_loss_does_not_build_the_engine(dense, folder, timings, monkeypat
     built = []
     monkeypatch.setattr(openvino, "compile_session", lambda *args: built.append(args))
     assert not is_openvino(dense()[0]) and not built
+
+
+def test_failed_build_is_not_stored_as_a_decision(dense, folder, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(openvino, "compile_session", None)
+        assert not is_openvino(dense()[0])
+    assert is_openvino(dense()[0])
+
+
+def test_hard_linked_external_data_is_read(dense, tmp_path):
+    dense(save_as_external_data=True, location="data")
+    (tmp_path / "link").hardlink_to(tmp_path / "data")
+    assert len(read_graph_with_weights(tmp_path / "model").graph.initializer[0].raw_data) == 4 * WIDTH**2
 
 
 def test_cache_separates_weights_and_precisions(dense, folder):

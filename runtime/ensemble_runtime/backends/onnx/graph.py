@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import onnx
 from onnx import TensorProto, helper, numpy_helper
-from onnx.external_data_helper import load_external_data_for_model
+from onnx.external_data_helper import _get_all_tensors, uses_external_data
 
 from ensemble_runtime.backends.base import SumTerms
 from ensemble_runtime.storage.external_data import external_data_files, external_data_folder
@@ -38,8 +38,15 @@ def read_graph_with_weights(path: Path) -> Any:
         Exception: Any error of `onnx`.
     """
     model = read_graph(path)
-    if external_data_files(path):
-        load_external_data_for_model(model, str(external_data_folder(path)))
+    # onnx's own loader rejects hard and symbolic links, which model stores use. The digest covers these files.
+    files = {name: external_data_folder(path) / name for name in external_data_files(path)}
+    for tensor in filter(uses_external_data, _get_all_tensors(model)) if files else ():
+        place = {entry.key: entry.value for entry in tensor.external_data}
+        with files[place["location"]].open("rb") as file:
+            file.seek(int(place.get("offset", 0)))
+            tensor.raw_data = file.read(int(place.get("length", 0)) or -1)
+        tensor.data_location = TensorProto.DEFAULT
+        del tensor.external_data[:]
     return model
 
 
