@@ -179,8 +179,8 @@ spec:
                           pattern: ^[a-z][a-z0-9+.-]*://.+
                           type: string
                         format:
-                          description: ONNX, TorchExport, TorchScript, Python or a plug-in; in `prepare`, ONNX, Python or
-                            Tokenizer.
+                          description: ONNX, TorchExport, TorchScript, XGBoost, LightGBM, CatBoost, SKLearn, Python or a plug-in;
+                            in `prepare`, ONNX, Python or Tokenizer.
                           maxLength: 63
                           pattern: ^[A-Za-z][A-Za-z0-9]*$
                           type: string
@@ -409,8 +409,8 @@ spec:
                           pattern: ^[a-z][a-z0-9+.-]*://.+
                           type: string
                         format:
-                          description: ONNX, TorchExport, TorchScript, Python or a plug-in; in `prepare`, ONNX, Python or
-                            Tokenizer.
+                          description: ONNX, TorchExport, TorchScript, XGBoost, LightGBM, CatBoost, SKLearn, Python or a plug-in;
+                            in `prepare`, ONNX, Python or Tokenizer.
                           maxLength: 63
                           pattern: ^[A-Za-z][A-Za-z0-9]*$
                           type: string
@@ -972,7 +972,8 @@ spec:
                         pattern: ^[a-z][a-z0-9+.-]*://.+
                         type: string
                       format:
-                        description: ONNX, TorchExport, TorchScript, Python or a plug-in; in `prepare`, ONNX, Python or Tokenizer.
+                        description: ONNX, TorchExport, TorchScript, XGBoost, LightGBM, CatBoost, SKLearn, Python or a plug-in;
+                          in `prepare`, ONNX, Python or Tokenizer.
                         maxLength: 63
                         pattern: ^[A-Za-z][A-Za-z0-9]*$
                         type: string
