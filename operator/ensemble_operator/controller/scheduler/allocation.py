@@ -365,7 +365,7 @@ class _Allocator:
         intact = index in request.up_to_date and len(held.devices) == len(request.held[index].devices)
         if get_share(held.devices):
             return self._plan_on_share(state, index, held, intact=intact)
-        if request.constraints.sharing and not intact and index not in request.starting:
+        if request.constraints.sharing and not (intact or request.on_cpu or index in request.starting):
             limited = self._limit_to_quota(request)
             if (placed := place_share(limited, self._free, state.siblings, {}, self._solve)) is not None:
                 return placed
@@ -631,6 +631,8 @@ class _Allocator:
     def _rebalance(self, state: _EnsembleState) -> None:
         """Move one replica of an ensemble that shares GPUs, if it has outgrown its devices or could free a GPU."""
         request = state.request
+        if request.on_cpu:
+            return
         if any(get_share(placed.devices) is None for placed in state.placed.values()):
             state.sharing_note = _NOT_SHARED
         is_settled = len(request.live_pods) <= sum(len(placed.devices) for placed in state.placed.values())
