@@ -23,6 +23,7 @@ from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.inventory.slices import parse_slice
 from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
 from ensemble_operator.manifests import labels
+from ensemble_operator.planner.scaling import Scale
 from support.sample_objects import A100, IMAGES, cluster_state, ensemble, make_object, node, profile
 from support.testbed.kwok import resource_slice
 
@@ -47,7 +48,7 @@ class Cluster:
             body["metadata"]["namespace"] = namespace
             body["spec"]["points"] = [point | costs for point in body["spec"]["points"]]
         self.ensembles, self.pods, self.rates, self.claims, self.configs, self.others = {}, {}, {}, {}, {}, []
-        self.log = []
+        self.log, self.targets = [], {}
         self.restart()
 
     def restart(self):
@@ -72,6 +73,7 @@ class Cluster:
             *self.others,
             slices={("", body["metadata"]["name"]): parse_slice(body) for body in self.slices},
             claims=self.claims,
+            scale_targets=self.targets,
             priority_classes={("", "high"): PriorityClass(1000)},
             traffic={f"uid-{name}": rate for name, rate in self.rates.items()},
         )
@@ -228,6 +230,21 @@ def test_new_pod_gets_a_share_that_fits_the_current_profile():
     cluster.pods.clear()
     cluster.settle()
     assert cluster.configs["a"]["devices"][0]["memoryBytes"] == (1500 + 512) * MIB
+
+
+def test_autoscaled_replicas_are_shares():
+    cluster = started("a", gpus=3)
+    cluster.apply("b", objective={"p99Ms": 200}, autoscaling={"maxDevices": 4})
+    for _ in range(20):  # sizing has a time limit per cycle
+        if not cluster.decide()["b"].is_sizing:
+            break
+    cluster.settle()
+    assert cluster.groups() == ["ab"]
+    cluster.targets, cluster.rates = {"uid-b": Scale(2, 1)}, {"b": 60}
+    assert cluster.settle() == [("create", "b")] and cluster.groups() == ["ab", "b"]
+    cluster.targets, cluster.rates = {"uid-b": Scale(1, 1)}, {"b": 1}
+    cluster.settle()
+    assert cluster.groups() == ["ab"]
 
 
 def test_rollout_surges_on_the_same_gpu():
