@@ -44,7 +44,7 @@ class Cluster:
     async def find_by_name(self, *_: object) -> None:
         return None
 
-    async def apply(self, body: Body) -> Body:
+    async def apply(self, body: Body, **_: object) -> Body:
         self.record_request("apply", body["kind"])
         return self.store(body)
 

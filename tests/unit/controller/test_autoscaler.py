@@ -13,7 +13,16 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.status import EnsembleStatus
 from ensemble_operator.controller.autoscaler import Autoscaler, PodCounters, compute_sample
 from ensemble_operator.controller.kube.cache import ObjectCache
-from ensemble_operator.controller.kube.resources import CONFIG_MAPS, ENSEMBLES, HPAS, NODES, PODS, PROFILES, QUOTAS
+from ensemble_operator.controller.kube.resources import (
+    CONFIG_MAPS,
+    ENSEMBLES,
+    HPAS,
+    NODES,
+    PODS,
+    PROFILES,
+    QUOTAS,
+    SLICES,
+)
 from ensemble_operator.controller.metrics import Metrics
 from ensemble_operator.controller.reconciler import Reconciler
 from ensemble_operator.controller.scheduler import scaling
@@ -26,8 +35,9 @@ from ensemble_operator.manifests.revision import dump_versioned_fields, restore_
 from ensemble_operator.planner import objectives
 from support.memory_cluster import Cluster, InProcessScheduler
 from support.sample_objects import ensemble, make_object, node, pool, profile
+from support.testbed.kwok import resource_slice
 
-SOURCES = dict.fromkeys((ENSEMBLES, NODES, PODS, PROFILES, QUOTAS, HPAS, CONFIG_MAPS), "")
+SOURCES = dict.fromkeys((ENSEMBLES, NODES, PODS, PROFILES, QUOTAS, HPAS, CONFIG_MAPS, SLICES), "")
 WINDOW = 30
 ONE_GPU = 650
 """Rows per second that one GPU serves of one member within 100 ms, rounded down."""
@@ -301,6 +311,18 @@ def test_rollback_keeps_autoscaling_only_for_a_revision_with_a_target():
     )
 
     assert [spec.autoscaling for spec in restored] == [present.autoscaling, None]
+
+
+def test_replicas_on_shared_gpus_follow_the_load(start):
+    bed = start(autoscaled(devices={"sharing": "Namespace"}), resource_slice("node", count=4), gpus=0)
+    assert labels.parse_devices(bed.pods()[0]["metadata"]["annotations"])[0].share is not None
+
+    bed.run(2 * ONE_GPU, 30)
+    assert bed.status["autoscaling"]["capacity"] >= 2 * ONE_GPU and bed.reason("Planned") == "Planned"
+    assert len(bed.pods()) == bed.status["autoscaling"]["replicas"] > 1
+    bed.run(1, 4 * WINDOW)
+
+    assert len(bed.pods()) == 1
 
 
 def test_turning_autoscaling_on_and_off_keeps_serving(start):
