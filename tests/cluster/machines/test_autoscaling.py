@@ -1,8 +1,11 @@
-"""The example's HorizontalPodAutoscaler scales replicas up and down on the runtime's metrics."""
+"""The built-in autoscaler and the example's HorizontalPodAutoscaler scale replicas up and down."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -41,6 +44,40 @@ def foreseen(rows: Rows, answer: Rows) -> bool:
     """Return whether a response is that of a simulated member, which depends only on the row."""
     mean = rows.mean(axis=1, dtype=np.float64)[:, None] + np.arange(answer.shape[1]) / answer.shape[1]
     return np.allclose(answer, mean, atol=1e-4)
+
+
+def test_rising_and_falling_load_scales_up_and_down_without_a_failed_request(served: Callable[..., Served]) -> None:
+    """A replica serves about 40 rows/s within the target. Half of the clients keep their connections."""
+    digits = served(
+        "scaled",
+        1,
+        devices={"simulated": [{"type": A100, "memoryMib": 40_960}]},
+        combination={"rule": "Mean", "predictions": "Values"},
+        objective={"p99Ms": 400},
+        autoscaling={"maxDevices": 2, "scaleDownSeconds": 10},
+    )
+    digits.manifest["spec"]["members"][0]["batchSizes"] = [1]
+    digits.profiles(A100, seconds=0.02)
+    digits.apply()
+    digits.has(1)
+    (first,) = digits.pods()
+    namespace = digits.space.namespace
+    url = f"{digits.cluster.url(namespace, digits.name)}/v2/models/{digits.name}/infer"
+    with Load(url, foreseen, clients=4, per_second=24) as peak:
+        digits.has(2)
+    (second,) = (pod for pod in digits.pods() if pod["metadata"]["uid"] != first["metadata"]["uid"])
+    with Load(url, foreseen, clients=8, per_second=3) as rest:  # these clients connect to both replicas
+        wait_for(lambda: answered(second) > 0, "a response from the new replica")
+        digits.has(1)
+        rest.more(8)
+
+    assert not peak.failures and not rest.failures, (peak.summary(), rest.summary())
+    assert digits.pods()[0]["metadata"]["uid"] == first["metadata"]["uid"]
+    assert {"ScaledUp", "ScaledDown"} <= {event["reason"] for event in digits.space.events()}
+    command = [Path(sys.executable).with_name("ensemblectl"), "explain", digits.name, "--namespace", namespace]
+    environment = {"KUBECONFIG": str(digits.cluster.plane.kubeconfig())}
+    explained = subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout
+    assert "Autoscaling: 1 replica" in explained and "ScaledUp" in explained and "ScaledDown" in explained
 
 
 @pytest.mark.usefixtures("custom_metrics")
