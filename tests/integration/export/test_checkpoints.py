@@ -98,7 +98,7 @@ def test_lightning_folds_of_own_module_equal_torch(nets, export, predict):
         fold(3 * x)  # updates the statistics of the batch normalization
         Path(f"fold{i}").mkdir()
         torch.save(lightning_checkpoint(fold), f"fold{i}/best.ckpt")
-    export("fold0/best.ckpt", "fold1", *CUSTOM)
+    assert "criterion.weight: taken as the state of a loss" in export("fold0/best.ckpt", "fold1", *CUSTOM)
     assert sorted(path.name for path in Path("exported").iterdir()) == ["fold0", "fold1"]
     np.testing.assert_allclose(predict(x, "--task", "multi-class")["output"], mean_softmax(folds, x), atol=1e-5)
 
@@ -154,6 +154,7 @@ def test_second_copy_of_weights_needs_prefix(nets, export, built):
     ("change", "options", "message"),
     [
         (lambda m: prefixed("body.", m) | prefixed("head.", nn.Linear(3, 2)), CUSTOM, "would drop: head.bias"),
+        (lambda m: {"net": m.state_dict(), "centres": torch.ones(2, 3)}, CUSTOM, "drop: centres.*--prefix net"),
         (lambda m: m[:4].state_dict(), CUSTOM, "no weights for 4.bias, 4.weight"),
         (lambda m: m.state_dict() | {"4.bias": torch.ones(5)}, CUSTOM, r"4.bias: got shape \[5\], expected \[3\]"),
         (lambda m: m.state_dict() | {"4.bias": torch.full((3,), torch.nan)}, CUSTOM, "NaN"),

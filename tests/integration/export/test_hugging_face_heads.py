@@ -113,6 +113,18 @@ def test_lora_adapter_equals_peft(bert, tokenizer, export, predict, options):
 
 
 @pytest.mark.slow
+def test_decoder_adapter_equals_peft_on_single_texts(tokenizer, export, predict):
+    config = transformers.LlamaConfig(vocab_size=len(WORDS), initializer_range=0.3, **SIZES)
+    transformers.LlamaForCausalLM(config).save_pretrained("base")
+    adapted = save_adapter(transformers.LlamaForSequenceClassification.from_pretrained("base"), "SEQ_CLS")
+    tokenizer.model_input_names = ["input_ids", "attention_mask"]
+    tokenizer.save_pretrained("adapter")
+    export("adapter")
+    expected = [adapted(tokenizer(x, return_tensors="pt")["input_ids"]).logits[0].softmax(0) for x in TEXTS]
+    np.testing.assert_allclose(predict(ROWS, "--text")["logits"], expected, atol=1e-4)
+
+
+@pytest.mark.slow
 def test_image_adapter_without_task_type_equals_peft(export, predict):
     transformers.ViTModel(transformers.ViTConfig(image_size=16, patch_size=8, **SIZES)).save_pretrained("base")
     transformers.ViTImageProcessor(size=16).save_pretrained("base")

@@ -74,3 +74,22 @@ def test_damaged_file_gives_one_line(export):
         path.write_bytes(content)
         with pytest.raises(EnsembleError, match=r"^net.keras: [^\n]*corrupt[^\n]*$"):
             export("net.keras")
+
+
+@pytest.mark.slow
+def test_masked_tokens_equal_keras(export, predict):
+    body = [layers.Embedding(9, 4, "normal", mask_zero=True), layers.Bidirectional(layers.LSTM(4))]
+    model = keras.Sequential([keras.Input((4,)), *body, layers.Dense(2)])
+    model.save("net.keras")
+    export("net.keras")
+    x = np.array([[3, 8, 0, 0], [0, 0, 5, 1], [7, 6, 5, 4]], np.float32)
+    np.testing.assert_allclose(predict(x, "--task", "regression")["output"], model.predict(x, verbose=0), atol=1e-6)
+
+
+@pytest.mark.slow
+def test_mixed_precision_is_exported_as_fp32(export, predict):
+    model = keras.Sequential([keras.Input((4,)), *(layers.Dense(8, dtype="mixed_bfloat16") for _ in range(2))])
+    model.save("net.keras")
+    export("net.keras")
+    x, (first, _, second, _) = RANDOM.normal(size=(3, 4)).astype(np.float32), model.get_weights()
+    np.testing.assert_allclose(predict(x, "--task", "regression")["output"], x @ first @ second, atol=1e-5)

@@ -17,7 +17,7 @@ from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.backends.tokenizer import TOKEN_TENSORS
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.tools.export.job import ExportJob, Tensors, format_keys, make_examples, name_outputs
-from ensemble_runtime.tools.export.state_dict import find_tensor, match_weights, read_checkpoint
+from ensemble_runtime.tools.export.state_dict import LOSS_STATE, find_tensor, match_weights, read_checkpoint
 
 _ARCH_FORMS = "timm:NAME, torchvision:NAME or MODULE:FUNCTION"
 _MAX_CHANNELS = 16
@@ -54,6 +54,8 @@ def export_checkpoint(job: ExportJob, path: Path) -> None:
         model, config = _build_custom(library, name), {}
     model.load_state_dict(match_weights(model, tensors), strict=False)
     model.float().eval()
+    if ignored := [key for key in tensors if LOSS_STATE.search(key)]:
+        job.notes.append(f"{format_keys(ignored)}: taken as the state of a loss or a metric")
     if config:
         _export_image_model(job, model, arch, config)
     else:
@@ -75,9 +77,9 @@ def _export_image_model(job: ExportJob, model: Any, arch: str, config: dict[str,
 
     job.write_model(model, run, make_examples({input_name: shape}))
     job.warn(
-        f"the file does not record its preprocessing or loss. Assuming the input {list(shape)} (--shape), the mean "
-        f"{list(images['mean'])} and std {list(images['std'])} of {arch} (init --normalize), and class logits "
-        "(init --task)"
+        f"the file does not record its preprocessing or loss. Assuming the input {list(shape)} (--shape); the "
+        f"cropping, mean {list(images['mean'])} and std {list(images['std'])} of {arch} (init --normalize); and class "
+        "logits (init --task)"
     )
 
 

@@ -33,6 +33,9 @@ def export_keras(job: ExportJob, path: Path) -> None:
                 "`model.export('model.onnx', format='onnx')`"
             ) from error
         raise ModelInvalidError(f"is corrupt, or Keras cannot load it: {summarize_error(error)[:200]}") from error
+    for layer in model._flatten_layers():  # `layers` omits the layers within a layer
+        if layer.dtype_policy.name.startswith("mixed_"):
+            layer.dtype_policy = "float32"
     # Keras counts its default names up within a process, so those of folds would differ.
     inputs = {f"input_{i}" if x.name.startswith("input_layer") else x.name: x for i, x in enumerate(model.inputs)}
     if unknown := request.shapes.keys() - inputs.keys():

@@ -20,9 +20,9 @@ from ensemble_runtime.tools.export.job import Tensors, format_keys
 from ensemble_runtime.util.model_files import identify_unsupported
 
 _MAX_DEPTH = 3
-_TRAINING_STATE = re.compile(r"^opt$|optim|sched|scaler|callbacks|loops|rng|metric|hyper_param|hparams")
+_TRAINING_STATE = re.compile(r"^opt$|optim|sched|scaler|callbacks|loops|rng|metrics$|hyper_param|hparams")
 """Entries of a checkpoint that hold no weights of the model."""
-_LOSS_STATE = re.compile(r"(^|\.)(criterion|loss(_f\w+|_module)?|\w*metrics?)\.|(^|\.)n_averaged$")
+LOSS_STATE = re.compile(r"(^|\.)(criterion|loss(_f\w+|_module)?|\w*metrics?)\.|(^|\.)n_averaged$")
 """Buffers that a training module has beside its network."""
 _ARCHITECTURE_ENTRY = re.compile(r"(model_)?(arch(itecture)?|name)|model|(backbone|encoder)(_name)?", re.IGNORECASE)
 _USE_BUILDER = "pass --arch MODULE:FUNCTION with a function that builds the whole model"
@@ -107,7 +107,7 @@ def _load_weights_only(path: Path) -> Any:
 
 
 def _find_tensors(content: Any, depth: int = 0) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield the tensors of all state_dicts. A tensor beside a state_dict, such as the last loss, is not a weight."""
+    """Yield the tensors of all state_dicts. A scalar beside a state_dict, such as the last loss, is not a weight."""
     if not isinstance(content, Mapping) or depth > _MAX_DEPTH:
         return
     nested = [
@@ -118,7 +118,7 @@ def _find_tensors(content: Any, depth: int = 0) -> Iterator[tuple[str, torch.Ten
     ]
     own = [(str(key), value) for key, value in content.items() if isinstance(value, torch.Tensor)]
     yield from nested
-    yield from ((key, value) for key, value in own if not nested or "." in key)
+    yield from ((key, x) for key, x in own if not nested or (x.ndim and not _TRAINING_STATE.search(key)))
 
 
 def _find_names(content: Any, depth: int = 0) -> Iterator[str]:
@@ -154,7 +154,7 @@ def match_weights(model: Any, tensors: Tensors) -> Tensors:
         raise ModelInvalidError(f"holds several copies of the model; choose with --prefix {' or '.join(complete)}")
     prefix = min(missing, key=lambda x: len(missing[x]))
     weights = {key: tensors[prefix + key] for key in own if prefix + key in tensors}
-    unused = [key for key in tensors.keys() - {prefix + key for key in own} if not _LOSS_STATE.search(key)]
+    unused = [key for key in tensors.keys() - {prefix + key for key in own} if not LOSS_STATE.search(key)]
     if missing[prefix]:
         instead = f", but has {format_keys(unused)}" if unused else ""
         raise ModelInvalidError(f"has no weights for {format_keys(missing[prefix])}{instead}; {_USE_BUILDER}")
