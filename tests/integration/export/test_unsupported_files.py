@@ -78,3 +78,10 @@ def test_loading_names_file(file, model_format):
     specs = (TensorSpec(name="x", datatype=Datatype.FP32, shape=(4,)),)
     with pytest.raises(EnsembleError, match=f"^member 'm': .*{message}"):
         load_member(member, path, specs, specs, default_cpu_device())
+
+
+def test_truncated_onnx_file_is_named():
+    torch.onnx.export(torch.nn.Linear(4, 3), torch.ones(1, 4), path := Path("a.onnx"), dynamo=False)
+    path.write_bytes(path.read_bytes()[:150])
+    with pytest.raises(EnsembleError, match="truncated or corrupt"):
+        CliRunner().invoke(app, ["init", str(path)], catch_exceptions=False)

@@ -52,7 +52,8 @@ class OnnxBackend(ModelBackend):
         try:
             graph = onnx.load(path, load_external_data=False).graph
         except Exception as error:  # the exception class depends on the serialization that onnx infers
-            raise ModelInvalidError(NOT_A_MODEL) from error
+            hint = "; if it is ONNX, it is truncated or corrupt" if path.suffix == ".onnx" else ""
+            raise ModelInvalidError(NOT_A_MODEL + hint) from error
         if not graph.output:
             raise ModelInvalidError(NOT_A_MODEL)
         weights = {tensor.name for tensor in graph.initializer} | {t.values.name for t in graph.sparse_initializer}
