@@ -44,8 +44,8 @@ from ensemble_runtime.util.tables import DataError
 _MIN_SAMPLE_ROWS, _MAX_SAMPLE_ROWS, _SAMPLE_DIVISOR = 32, 256, 16
 """Calibration and search each take a sixteenth of the rows, within these limits."""
 _MAX_TIME_RATIO = 0.85
-"""A variant, and each step of the sequence, must take at most this share of the time. Less is mostly noise."""
-_MAX_STEPS = 6
+"""A variant, and a combination, must take at most this share of the time of FP32. Smaller gains are mostly noise."""
+_MAX_STEP_RATIO, _MAX_STEPS = 0.95, 16
 _TEST_SECONDS = 240
 """Unless the user sets a row limit, the test uses the rows that take this long, but at least twice the minimum."""
 _MIN_SHARD_SECONDS = 15
@@ -146,11 +146,11 @@ def order_choices(options: Sequence[Sequence[tuple[float, float]]]) -> list[tupl
         _, member, variant = min(moves)
         path.append((*path[-1][:member], variant, *path[-1][member + 1 :]))
     # Each test may fail by chance and end the sequence, so only steps that are worth it are kept.
-    ratio = min(_MAX_TIME_RATIO, (cost(path[-1]) / cost(path[0])) ** (1 / _MAX_STEPS))
+    ratio = min(_MAX_STEP_RATIO, (cost(path[-1]) / cost(path[0])) ** (1 / _MAX_STEPS))
     steps: list[tuple[int, ...]] = []
-    for choice in reversed(path):
-        if cost(choice) <= _MAX_TIME_RATIO * cost(path[0]) and (not steps or cost(steps[0]) <= ratio * cost(choice)):
-            steps.insert(0, choice)
+    for choice in (choice for choice in path if cost(choice) <= _MAX_TIME_RATIO * cost(path[0])):
+        if not steps or choice == path[-1] or cost(choice) <= ratio * cost(steps[-1]):
+            steps.append(choice)
     return steps
 
 

@@ -69,7 +69,8 @@ def run_trials(
 
     Args:
         config: The ensemble.
-        folder: For the i-th input, `i.npy` holds all values in one dimension, and `i.shapes.npy` each row's shape.
+        folder: For the i-th input, `i.npy` holds all values in one dimension, `i.shapes.npy` each row's shape, and
+            `i.nan.npy` whether it has NaN.
         trials: The trials.
         on_rows: Called with the index of a trial, and a number of rows that it has finished.
     """
@@ -198,14 +199,16 @@ def _read_batches(folder: Path, inputs: int, rows: Array, size: int) -> Iterator
     """Yield batches of rows that have the same shapes, with their positions in `rows`."""
     shapes = [np.load(folder / f"{i}.shapes.npy") for i in range(inputs)]
     starts = [np.concatenate(([0], own.prod(axis=1).cumsum())) for own in shapes]
-    groups: dict[bytes, list[int]] = {}
-    for position, row in enumerate(rows):
-        groups.setdefault(b"".join(own[row].tobytes() for own in shapes), []).append(position)
 
     def read(i: int, chosen: Array) -> Array:
         values = np.load(folder / f"{i}.npy", mmap_mode="r")  # unmapped again, so that it counts as no memory
         return np.array([values[starts[i][row] : starts[i][row + 1]].reshape(shapes[i][row]) for row in chosen])
 
+    # One NaN sends its whole batch to the FP32 reference, which would hide the errors of the other rows.
+    incomplete = np.logical_or.reduce([np.load(folder / f"{i}.nan.npy") for i in range(inputs)])
+    groups: dict[tuple[bool, bytes], list[int]] = {}
+    for position, row in enumerate(rows):
+        groups.setdefault((incomplete[row], b"".join(own[row].tobytes() for own in shapes)), []).append(position)
     for positions in (group[i : i + size] for group in groups.values() for i in range(0, len(group), size)):
         yield positions, [read(i, rows[positions]) for i in range(inputs)]
 

@@ -77,11 +77,15 @@ def read_precisions(folder: Path) -> list[str]:
 @needs_int8
 def test_int8_is_chosen_and_written(tmp_path: Path) -> None:
     write_ensemble(tmp_path, members="a")
+    x = np.load(tmp_path / "x.npy")
+    x[::4, 0, 0] = np.nan  # these must not pull the other rows of their batches into FP32
+    np.save(tmp_path / "x.npy", x)
     done = run_cli(tmp_path, "optimize", "--agreement", "0.9", "--write")
-    assert done.returncode == 0 and "95% confidence" in done.stdout, done.stderr
+    assert done.returncode == 0 and "95% confidence" in done.stdout and "have NaN" in done.stdout, done.stderr
     assert read_precisions(tmp_path) == ["INT8"] and "calibrating" in done.stderr
 
 
+@pytest.mark.extended
 def test_too_few_rows_are_rejected_with_the_number_needed(tmp_path: Path) -> None:
     write_ensemble(tmp_path, members="a")
     done = run_cli(tmp_path, "optimize", "--write")
@@ -133,5 +137,28 @@ def test_stacking_is_judged_by_its_result(tmp_path: Path) -> None:
     save_graph(tmp_path / "s.onnx", nodes, [6], {"w": np.concatenate([np.eye(3), -np.eye(3)])})
     stacking = {"rule": "Stacking", "model": {"uri": "file://./s.onnx", "format": "ONNX"}}
     write_ensemble(tmp_path, {"kind": "Regression"}, combination=stacking)
-    report = read_report(tmp_path, "optimize", "--agreement", "0.9", "--tolerance", "0.2")
+    report = read_report(tmp_path, "optimize", "--agreement", "0.9", "--tolerance", "0.1")
     assert report["speedup"] > 1 and "disagrees" in [candidate["verdict"] for candidate in report["candidates"]]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif("BF16" not in list_accelerated_precisions(), reason="needs a CPU with BF16")
+def test_torch_tagger_is_scored_on_labels_of_variable_shape(tmp_path: Path) -> None:
+    import torch
+
+    write_ensemble(tmp_path, members="a")
+    torch.manual_seed(0)
+    linear, x = torch.nn.Linear, torch.from_numpy(np.load(tmp_path / "x.npy"))
+    module = torch.nn.Sequential(linear(32, 1024), torch.nn.ReLU(), linear(1024, 1024), linear(1024, 3)).eval()
+    axes = {0: torch.export.Dim.DYNAMIC, 1: torch.export.Dim.DYNAMIC}
+    torch.export.save(torch.export.export(module, (x[:2].clone(),), dynamic_shapes=(axes,)), tmp_path / "a.pt2")
+    np.save(tmp_path / "y.npy", module(x).argmax(dim=-1).numpy())
+    manifest = yaml.safe_load((tmp_path / "m.yaml").read_text())
+    manifest["spec"]["members"][0]["model"] = {"uri": "file://./a.pt2", "format": "TorchExport"}
+    for key, width in (("inputs", 32), ("outputs", 3)):
+        manifest["spec"][key][0] |= {"shape": [-1, width], "maxLength": POSITIONS}
+    (tmp_path / "m.yaml").write_text(yaml.safe_dump(manifest))
+    report = read_report(tmp_path, "optimize", "--agreement", "0.8", "--labels", "y.npy")
+    variants = {variant["name"]: variant for variant in report["members"][0]["variants"]}
+    assert "ONNX" in variants["INT8"]["skipped"] and variants["BF16"]["secondsPerRow"] > 0
+    assert all(candidate["metric"]["fp32"] > 0.999 for candidate in report["candidates"])

@@ -64,6 +64,8 @@ def run_optimization(
         report = _run(request)
     emit(output, report, lambda: render_optimization(report))
     if write:
+        if read_manifest(file).ensemble.spec != ensemble.spec:
+            raise DataError(f"--write: {file} was edited during the run; run the command again")
         write_precisions(file, report, config.members)
     elif output is OutputFormat.TABLE and report["speedup"] > 1:
         note(f"add --write to save these precisions in {file}")
@@ -96,7 +98,7 @@ def _build_config(ensemble: InferenceEnsemble) -> RuntimeConfig:
 
 
 def _save_input(folder: Path, index: int, spec: TensorSpec, array: Any) -> None:
-    """Write the values of an input in one dimension, and the shape of each row.
+    """Write the values of an input in one dimension, and for each row its shape and whether it has NaN.
 
     Raises:
         DataError: A text is too long for the server, or the disk is full.
@@ -115,6 +117,7 @@ def _save_input(folder: Path, index: int, spec: TensorSpec, array: Any) -> None:
         values = np.array(texts, f"S{max(1, longest)}")
     try:
         np.save(folder / f"{index}.shapes.npy", shapes)
+        np.save(folder / f"{index}.nan.npy", [values.dtype.kind == "f" and np.isnan(row).any() for row in array])
         np.save(folder / f"{index}.npy", values, allow_pickle=False)
     except OSError as error:
         raise DataError(f"cannot write the rows to {folder}: {error}; set TMPDIR to a larger disk") from error

@@ -104,7 +104,7 @@ def _list_conclusions(report: Report) -> Iterator[str]:
         more = f"--max-rows {rows['given']}" if sum(rows.values()) < 2 * rows["given"] else "more rows"
         remedy = f", or perhaps {more}" if missed["agreement"] > report["targetAgreement"] else ""
         if missed["agreementLowerBound"] > 0.5:
-            yield f"{missed['speedup']:.2f}x needs --agreement {missed['agreementLowerBound']:g}{remedy}."
+            yield f"{missed['speedup']:.2f}x needs about --agreement {missed['agreementLowerBound']:g}{remedy}."
 
 
 def suggest_optimization(config: RuntimeConfig) -> str | None:
