@@ -113,7 +113,7 @@ class Comparison:
         _, warm = self._start([*command, "--data", str(self._folder / sample)], self._environment, first)
         side = Side(name, lambda rows: self._workload.request(base, rows))
         side.first_response = f"{cold:.1f}; with profiles {warm:.1f}" if name == OURS else f"with profiles {warm:.1f}"
-        side.planned = f"{plan['prediction']['throughput']:.1f}"
+        side.planned = f"{plan['rate']:.1f}"
         self.sides.append(side)
         return side
 
