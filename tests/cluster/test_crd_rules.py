@@ -132,6 +132,7 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
         "spec.members[0].partition",
         "only ONNX",
     ),
+    ({"members": members(precision="INT8")}, "spec.members[0].calibration", "required by precision INT8"),
     ({"members": model(format="Tokenizer")}, "spec.members[0].model.format", "move it to `prepare`"),
     ({"members": prepared(format="TorchExport")}, "spec.members[0].prepare.format", "expected ONNX, Python or"),
     ({"members": model(**PYTHON | {"allowCode": False})}, "spec.members[0].model.allowCode", "runs the file's code"),
