@@ -182,7 +182,8 @@ def test_fp32_inputs_are_exact_at_fp64_thresholds(tmp_path):
 @pytest.mark.parametrize("seed", range(4))
 def test_bitmask_engine_equals_the_library_at_any_batch_size(seed, tmp_path):
     random = np.random.default_rng(seed)
-    model = train("LightGBM", make_table(3000, seed), 0, num_leaves=int(random.integers(2, 257)))
+    shape = {"num_leaves": int(random.integers(2, 257)), "max_depth": seed + 2 if seed % 2 else -1}  # dense or sparse
+    model = train("LightGBM", make_table(3000, seed), 0, **shape)
     table = make_table(int(random.integers(1, 700)), seed + 10)
     check_model(model, save(model, tmp_path), table, ENGINES)
 

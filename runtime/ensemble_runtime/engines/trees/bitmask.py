@@ -8,6 +8,7 @@ number. The cost grows with the number of nodes, so it suits boosted trees and b
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 import numpy as np
@@ -17,7 +18,7 @@ from ensemble_runtime.backends.trees.forest import Transform
 from ensemble_runtime.engines.base import ModelTarget
 from ensemble_runtime.engines.trees.nodes import Nodes, TreeEngine, match_categories
 
-_MAX_LEAVES = 256
+_MAX_DIGITS = 8
 """A leaf number is one byte."""
 _BLOCK_ROWS = 256
 """Rows per pass, so that the sets stay in the CPU's cache."""
@@ -31,35 +32,79 @@ class BitmaskTreeEngine(TreeEngine):
 
     def compile(self, nodes: Nodes, target: ModelTarget) -> Transform | None:
         """See `TreeEngine.compile`."""
-        is_supported = nodes.value.shape[1] == 1 and np.bincount(nodes.tree[nodes.is_leaf]).max() <= _MAX_LEAVES
+        is_supported = nodes.value.shape[1] == 1 and np.bincount(nodes.tree[nodes.is_leaf]).max() <= 1 << _MAX_DIGITS
         return BitmaskForest(nodes).add_up if is_supported else None
 
 
+class _SparseLayout:
+    """Passes row sets down trees of any shape. Each node has a slot in one table."""
+
+    def __init__(self, nodes: Nodes, splits: Array, levels: Sequence[Array]) -> None:
+        order = np.concatenate(levels)
+        slots = np.zeros(len(nodes.tree), np.intp)  # slot 0 is the empty set
+        slots[order], self._slot_count = 1 + np.arange(len(order)), 1 + len(order)
+        self._levels = [(slots[x], splits[x]) for x in (level[~nodes.is_leaf[level]] for level in levels[:-1])]
+        leaves = np.flatnonzero(nodes.is_leaf)
+        numbers = np.arange(len(leaves)) - np.searchsorted(nodes.tree[leaves], nodes.tree[leaves])
+        self.leaves = np.zeros((1 << int(numbers.max()).bit_length(), len(nodes.roots)), np.intp)
+        """The node for each leaf number and tree."""
+        self._leaf_slots = self.leaves.copy()
+        self.leaves[numbers, nodes.tree[leaves]], self._leaf_slots[numbers, nodes.tree[leaves]] = leaves, slots[leaves]
+
+    def find_digits(self, splits: Array) -> Iterator[tuple[int, Array]]:
+        """Yield each binary digit of the leaf numbers, and the (n, trees, words) row sets in which it is 1."""
+        sets, end = np.empty((self._slot_count, splits.shape[1]), np.uint64), 1 + self.leaves.shape[1]
+        sets[0], sets[1:end] = 0, _ALL_ROWS
+        for parents, own in self._levels:
+            count = len(parents)
+            reached, left = sets.take(parents, axis=0), sets[end : end + count]
+            np.bitwise_and(reached, splits.take(own, axis=0), out=left)
+            np.bitwise_xor(reached, left, out=sets[end + count : end + 2 * count])
+            end += 2 * count
+        leaves = sets.take(self._leaf_slots, axis=0)
+        while half := len(leaves) // 2:
+            leaves, upper = leaves[:half], leaves[half:]
+            yield half.bit_length() - 1, upper
+            leaves |= upper
+
+
+class _DenseLayout:
+    """Pads nearly complete trees, such as XGBoost's. A leaf number is then the path, with a 1 for each left turn."""
+
+    def __init__(self, nodes: Nodes, splits: Array, levels: Sequence[Array]) -> None:
+        self.leaves, self._levels = nodes.roots[None], []
+        for _ in levels[1:]:
+            is_leaf = nodes.is_leaf[self.leaves]  # such a node takes any split, and is both of its children
+            self._levels.append(np.where(is_leaf, 0, splits[self.leaves]))
+            self.leaves = np.vstack([np.where(is_leaf, self.leaves, x[self.leaves]) for x in (nodes.right, nodes.left)])
+
+    def find_digits(self, splits: Array) -> Iterator[tuple[int, Array]]:
+        """See `_SparseLayout.find_digits`."""
+        sets = np.empty((*self._levels[-1].shape, splits.shape[1]), np.uint64)
+        sets[0] = _ALL_ROWS
+        for digit, own in enumerate(self._levels):
+            left, reached = splits.take(own, axis=0), sets[: len(own)]
+            left &= reached
+            yield digit, left
+            if len(own) < len(sets):
+                reached ^= left
+                sets[len(own) : 2 * len(own)] = left
+
+
 class BitmaskForest:
-    """A forest as index arrays into two tables of row sets: that of the splits, and that of the nodes."""
+    """A forest as indices into a table that holds the set of rows that go left at each split."""
 
     def __init__(self, nodes: Nodes) -> None:
         """Lay out the tables."""
         self._match_categories = partial(match_categories, nodes.tables, nodes.forest.to_code)
-        splits, trees = self._number_splits(nodes), len(nodes.roots)
-        # The node table has an empty set, the roots, and for each level the left and then the right children.
-        slots, level, end = np.zeros(len(nodes.tree), np.intp), nodes.roots, 1 + trees
-        slots[level] = np.arange(1, end)
-        self._levels: list[tuple[Array, Array]] = []
-        while len(parents := level[~nodes.is_leaf[level]]):
-            self._levels.append((slots[parents], splits[parents]))
-            level = np.concatenate((nodes.left[parents], nodes.right[parents]))
-            slots[level], end = np.arange(end, end + len(level)), end + len(level)
-        self._slot_count = end
-        leaves = np.flatnonzero(nodes.is_leaf)
-        owners = nodes.tree[leaves]
-        numbers = np.arange(len(leaves)) - np.searchsorted(owners, owners)
-        self._digits = max(1, int(numbers.max()).bit_length())
-        self._leaf_slots = np.zeros((1 << self._digits, trees), np.intp)
-        self._leaf_slots[numbers, owners] = slots[leaves]
-        self._values = np.zeros(trees << self._digits, np.float32)
-        self._values[(owners << self._digits) + numbers] = nodes.value[leaves, 0]
-        self._offsets = (np.arange(trees) << self._digits)[:, None]
+        splits, levels = self._number_splits(nodes), [nodes.roots]
+        while len(parents := levels[-1][~nodes.is_leaf[levels[-1]]]):
+            levels.append(np.concatenate((nodes.left[parents], nodes.right[parents])))
+        depth, trees = len(levels) - 1, len(nodes.roots)
+        is_dense = 0 < depth <= _MAX_DIGITS and trees << depth <= 2 * nodes.is_leaf.sum()
+        self._layout = (_DenseLayout if is_dense else _SparseLayout)(nodes, splits, levels)
+        self._values = nodes.value[self._layout.leaves.T, 0].astype(np.float32).ravel()
+        self._offsets = (np.arange(trees) * len(self._layout.leaves))[:, None]
         targets = [tree.target for tree in nodes.forest.trees]
         self._targets = np.equal.outer(np.arange(len(nodes.forest.base)), targets).astype(np.float32)
 
@@ -87,23 +132,11 @@ class BitmaskForest:
         rows, words = len(matrix), -(-len(matrix) // 64)
         columns = np.zeros((matrix.shape[1], 64 * words), matrix.dtype)
         columns[:, :rows] = matrix.T
-        splits = self._evaluate_splits(columns)
-        sets = np.empty((self._slot_count, words), np.uint64)
-        end = 1 + len(self._offsets)
-        sets[0], sets[1:end] = 0, _ALL_ROWS
-        for parents, own in self._levels:
-            count = len(parents)
-            reached, left = sets.take(parents, axis=0), sets[end : end + count]
-            np.bitwise_and(reached, splits.take(own, axis=0), out=left)
-            np.bitwise_xor(reached, left, out=sets[end + count : end + 2 * count])
-            end += 2 * count
-        leaves = sets.take(self._leaf_slots, axis=0)
         numbers = np.zeros((len(self._offsets), 8 * words), np.uint64)  # eight leaf numbers each
-        for digit in reversed(range(self._digits)):
-            lower, upper = leaves[: 1 << digit], leaves[1 << digit : 2 << digit]
-            numbers <<= np.uint64(1)
-            numbers |= np.unpackbits(np.bitwise_or.reduce(upper).view(np.uint8)).view(np.uint64).reshape(numbers.shape)
-            lower |= upper
+        for digit, sets in self._layout.find_digits(self._evaluate_splits(columns)):
+            bits = np.unpackbits(np.bitwise_or.reduce(sets).view(np.uint8)).view(np.uint64)
+            bits <<= np.uint64(digit)
+            numbers |= bits.reshape(numbers.shape)
         scores: Array = self._targets @ self._values.take(numbers.view(np.uint8)[:, :rows] + self._offsets)
         return scores.T
 
