@@ -13,9 +13,8 @@ from ensemble_runtime.backends.registry import read_signature
 from ensemble_runtime.config import ModelFormat
 from support.doc_examples import ROOT
 
-ROWS = re.findall(
-    r"^\| `(\w+)` \| `(\.\w+)` \| (.+) \|$", (ROOT / "docs" / "reference/formats.md").read_text(), re.MULTILINE
-)
+TABLE = (ROOT / "docs" / "reference/formats.md").read_text().split("\n\n")[1]
+ROWS = re.findall(r"^\| `(\w+)` \| `(\.\w+)` \| (.+) \|$", TABLE, re.MULTILINE)
 NOT_RUN = {
     "ONNX": "torch's exporter needs onnxscript, which is none of our tools; test_exporters.py has what it writes"
 }
@@ -37,9 +36,6 @@ def test_documented_expression_exports_model(kind: str, suffix: str, code: str, 
 
 
 def test_every_format_is_documented() -> None:
-    assert (
-        {kind for kind, *_ in ROWS}
-        # not a model format; see docs/how-to/text.md
-        == {kind.value for kind in ModelFormat if kind is not ModelFormat.TOKENIZER}
-        == {kind for kind, *_ in MADE} | NOT_RUN.keys()
-    )
+    listed = {name for row in TABLE.splitlines()[2:] for name in re.findall(r"`(\w+)`", row.split("|")[1])}
+    assert listed == {kind.value for kind in ModelFormat} - {"Tokenizer"}  # see docs/how-to/text.md
+    assert {kind for kind, *_ in ROWS} == {kind for kind, *_ in MADE} | NOT_RUN.keys()
