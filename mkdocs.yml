@@ -30,6 +30,7 @@ nav:
       - tutorials/first-ensemble.md
       - tutorials/kubernetes.md
       - tutorials/hugging-face.md
+      - tutorials/tabular-blend.md
   - How-to guides:
       - how-to/generate-a-manifest.md
       - how-to/write-a-manifest.md
@@ -47,6 +48,7 @@ nav:
       - how-to/python-members.md
       - how-to/export.md
       - how-to/text.md
+      - how-to/tree-models.md
       - how-to/send-requests.md
       - how-to/evaluate.md
       - how-to/optimize.md

@@ -25,8 +25,8 @@ CHECKED_IN = {
 }
 """The test file that runs or parses the console commands of each program."""
 
-FIRST_TUTORIAL, KIND_TUTORIAL, HUB_TUTORIAL = TUTORIALS = tuple(
-    f"docs/tutorials/{name}.md" for name in ("first-ensemble", "kubernetes", "hugging-face")
+FIRST_TUTORIAL, KIND_TUTORIAL, HUB_TUTORIAL, BLEND_TUTORIAL = TUTORIALS = tuple(
+    f"docs/tutorials/{name}.md" for name in ("first-ensemble", "kubernetes", "hugging-face", "tabular-blend")
 )
 INSTALLATION = ("python3 -m venv ", "source .venv/", "pip install ")
 """Prefixes of the tutorial commands that install the project, which the tests' environment replaces."""

@@ -23,6 +23,7 @@ from onnx import TensorProto, helper, numpy_helper
 from PIL import Image
 
 from support.doc_examples import (
+    BLEND_TUTORIAL,
     CHECKED_IN,
     FIRST_TUTORIAL,
     HUB_TUTORIAL,
@@ -237,6 +238,13 @@ def test_first_tutorial(empty_terminal: Terminal) -> None:
     assert (predicted == np.load(empty_terminal.folder / "held-out.npz")["digit"]).mean() > 0.95
     assert "bottleneck" in find_output(printed, "ensemblectl plan")
     assert "<svg" in (empty_terminal.folder / "evaluation.html").read_text()
+
+
+@pytest.mark.extended
+def test_tabular_blend_tutorial(empty_terminal: Terminal) -> None:
+    printed = empty_terminal.follow(BLEND_TUTORIAL)
+    assert float(find_output(printed, "expected.npy")) < 1e-6
+    assert {"accuracy", "xgb", "lgb", "cat", "net"} <= set(re.findall(r"\w+", find_output(printed, "evaluate")))
 
 
 @pytest.mark.hub
