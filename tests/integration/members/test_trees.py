@@ -292,3 +292,10 @@ def test_file_that_would_crash_the_library_is_rejected(library, pattern, replace
     path.write_text(re.sub(pattern, replacement, path.read_text(), count=1))
     with pytest.raises(ModelInvalidError, match=message):
         read_signature(path, library)
+
+
+def test_corrupt_length_does_not_fill_the_memory(tmp_path):
+    path = save(train("XGBoost", NUMERIC), tmp_path, "xgb.ubj")
+    path.write_bytes(path.read_bytes().replace(b"base_weights[$d#L\0\0\0\0\0", b"base_weights[$d#L\0\0\0\0\x7f", 1))
+    with pytest.raises(ModelInvalidError, match="bad_alloc"):
+        read_signature(path, "XGBoost")

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import mmap
+import os
 import re
+import resource
 from abc import abstractmethod
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -28,6 +30,8 @@ ALLOW_PICKLE = ContextVar("ALLOW_PICKLE", default=False)
 """Stands for `model.allowPickle` where there is no manifest yet, as in `ensemblectl init --allow-pickle`."""
 MAX_FEATURES = 65536
 _MAX_MESSAGE_BYTES = 1024
+_TRIAL_BYTES, _THREAD_BYTES, _MAX_EXPANSION = 2**29, 2**24, 200
+"""The memory of a trial load: a fixed part, a stack for each CPU, and a multiple of the file's size."""
 _SOURCE_LOCATION = re.compile(r"(\[[\d:]+\] )?\S+\.(cc|cpp|h):\d+: ")
 
 
@@ -141,6 +145,7 @@ class TabularBackend(ModelBackend):
         return self.parse(path, threads)
 
     def _try(self, path: Path) -> None:
+        _limit_memory(_TRIAL_BYTES + _THREAD_BYTES * (os.cpu_count() or 1) + _MAX_EXPANSION * path.stat().st_size)
         estimator = self.parse(path, 1)
         if not 0 < len(estimator.features) <= MAX_FEATURES:
             raise ModelInvalidError(f"got {len(estimator.features)} features, expected 1 to {MAX_FEATURES}")
@@ -160,6 +165,14 @@ def _format_class(label: object) -> str:
     """Spell a class as the index that libraries without class names use, if it is 1.0 or True."""
     is_number = isinstance(label, int | float | np.number | np.bool_)
     return f"{label:.0f}" if is_number and label == round(float(label)) else str(label)  # type: ignore[arg-type]
+
+
+def _limit_memory(further_bytes: int) -> None:
+    """Limit the growth of this process, since a corrupt length makes XGBoost fill all memory."""
+    used = int(Path("/proc/self/statm").read_text().split()[5]) * mmap.PAGESIZE
+    soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
+    if soft == resource.RLIM_INFINITY or used + further_bytes < soft:
+        resource.setrlimit(resource.RLIMIT_DATA, (used + further_bytes, hard))
 
 
 def _try_in_child(library: str, attempt: Callable[[], None]) -> None:
