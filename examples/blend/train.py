@@ -1,8 +1,10 @@
 """Trains three boosted-tree models and a neural network on scikit-learn's breast cancer data.
 
-Writes the models to models/, and the rows that none of them has seen to held-out.csv, in the current folder.
+Writes the models to models/, and the rows that none of them has seen to held-out.csv, in the given folder.
 """
 
+import os
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -27,7 +29,9 @@ cat = CatBoostClassifier(iterations=100, depth=4, thread_count=1, verbose=0, all
 net = make_pipeline(SimpleImputer(), StandardScaler(), MLPClassifier((32,), alpha=1, max_iter=1000, random_state=0))
 net.fit(x, y)
 
-Path("models").mkdir(exist_ok=True)
+folder = Path(sys.argv[1] if len(sys.argv) > 1 else ".")
+(folder / "models").mkdir(parents=True, exist_ok=True)
+os.chdir(folder)
 xgb.save_model("models/xgb.json")
 lgb.booster_.save_model("models/lgb.txt")
 cat.save_model("models/cat.cbm")
@@ -36,4 +40,4 @@ x_held_out.assign(malignant=y_held_out).to_csv("held-out.csv", index=False)
 
 blend = [lgb.predict_proba(x_held_out[sorted(x)]), *(model.predict_proba(x_held_out) for model in (xgb, cat, net))]
 np.save("expected.npy", np.mean(blend, axis=0))
-print(f"Wrote 4 models to models/, and {len(x_held_out)} rows to held-out.csv.")
+print(f"Wrote 4 models and {len(x_held_out)} held-out rows to {folder}.")
