@@ -283,7 +283,7 @@ def test_wrong_format_error_names_actual_format(saved, loaded, spec):
 @pytest.mark.parametrize("model_format", [EXPORT, SCRIPT])
 def test_state_dict_is_rejected(loaded, spec, tmp_path, model_format):
     torch.save(mlp().state_dict(), tmp_path / "weights.pt")
-    with pytest.raises(ModelInvalidError, match="expected a file from torch"):
+    with pytest.raises(ModelInvalidError, match="ensemblectl export"):
         loaded(tmp_path / "weights.pt", [spec("x", 4)], [spec("p", 3)], model_format)
 
 
