@@ -401,5 +401,5 @@ def read_process_memory(process: int | str = "self") -> dict[str, int]:
 def import_libraries(member: Member) -> None:
     """Import the libraries of the member's format. Loading the member reports any that are missing."""
     for module in preload_modules([member]):
-        with contextlib.suppress(ImportError):
+        with contextlib.suppress(ImportError, OSError):  # OSError: a shared library is missing
             importlib.import_module(module)

@@ -45,7 +45,7 @@ def run_fork_server(
         become: Runs the given prediction process in the forked child; does not return.
     """
     for module in modules:
-        with contextlib.suppress(ImportError):
+        with contextlib.suppress(ImportError, OSError):  # OSError: a shared library is missing
             importlib.import_module(module)
     gc.collect()
     gc.freeze()  # the collector would otherwise write into pages that all children share
