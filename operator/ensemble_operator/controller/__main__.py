@@ -11,12 +11,14 @@ from importlib.metadata import version
 from ensemble_operator.controller.main import run
 from ensemble_operator.controller.settings import Settings, describe_settings
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.util.optional_dependencies import reduce_garbage_collection
 
 
 def main() -> None:
     """Run the operator until SIGTERM or SIGINT, and exit with the error's code on failure."""
     _build_parser().parse_args()
-    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # for the planning process; see `extras.start`
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # for the planning process; see `run_main`
+    reduce_garbage_collection()
     try:
         asyncio.run(run(Settings.from_environment(os.environ)))
     except EnsembleError as error:

@@ -107,11 +107,13 @@ async def run(settings: Settings) -> None:
         sources = await retry_until_available(partial(discover_resources, kube, settings, namespaces))
         scopes = {resource: _find_scope(resource, settings, namespaces) for resource in sources}
         loop = Reconciler(settings, kube, cache, worker, metrics, sources, heartbeat.beat, elections, scopes)
-        restart_watches_on_error(loop.relist, scopes)
+        on_event = partial(_handle_event, cache, loop, metrics)
+        restart_watches_on_error(loop.relist, scopes, on_event)
         try:
+            worker.start()
             await _run_until_first_exit(
                 kopf.operator(
-                    registry=build_registry(sources, partial(_handle_event, cache, loop, metrics)),
+                    registry=build_registry(sources, on_event),
                     settings=kopf_settings(sources),
                     standalone=True,
                     clusterwide=True,  # `scopes` narrows each watch

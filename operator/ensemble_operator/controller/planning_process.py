@@ -19,6 +19,7 @@ from typing import Any, Generic, TypeVar
 
 from ensemble_operator.controller.decision import ClusterState, Decisions
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.util.optional_dependencies import reduce_garbage_collection
 from ensemble_runtime.util.process import die_with_spawner
 
 K = TypeVar("K", bound=Hashable)
@@ -97,6 +98,10 @@ class PlanningProcess:
         self._connection: Connection | None = None
         self._state, self._decisions = ClusterState(), Decisions()
 
+    def start(self) -> None:
+        """Start the process ahead of its first use, so that it imports the solver while the cache is filled."""
+        self._ensure_started()
+
     async def decide(self, state: ClusterState, seconds: float) -> Decisions:
         """Return the decisions for a cluster state.
 
@@ -152,6 +157,7 @@ class PlanningProcess:
 def _serve(connection: Connection, factory: Callable[[], Decide]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the operator stops this process itself
     die_with_spawner()
+    reduce_garbage_collection()
     decide, cycles = factory(), 0
     state, sent = ClusterState(), Decisions()
     while True:

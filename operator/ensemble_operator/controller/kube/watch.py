@@ -68,15 +68,19 @@ def login(**arguments: Any) -> kopf.ConnectionInfo | None:
 
 
 def restart_watches_on_error(
-    on_restart: Callable[[], None], scopes: Mapping[Resource, Sequence[str]] | None = None
+    on_restart: Callable[[], None],
+    scopes: Mapping[Resource, Sequence[str]] | None = None,
+    on_listed: EventHandler | None = None,
 ) -> None:
     """Make kopf restart a watch with exponential backoff when the server aborts it.
 
     Args:
         on_restart: Called whenever a watch ends. Deletions before the next watch starts produce no event.
         scopes: The namespaces in which to watch each resource, if kopf runs cluster-wide.
+        on_listed: Receives the initial list of each resource in `scopes`. kopf would start a task for each object.
     """
     by_plural = {resource.plural: namespaces for resource, namespaces in (scopes or {}).items()}
+    by_version = {(resource.version, resource.plural): resource for resource in scopes or ()}
     delays: dict[object, Iterator[float]] = defaultdict(lambda: iter(EndlessBackoff()))
 
     async def watch_all(**arguments: Any) -> AsyncIterator[Any]:
@@ -87,10 +91,14 @@ def restart_watches_on_error(
 
     async def watch(**arguments: Any) -> AsyncIterator[Any]:
         resource = arguments["resource"]
+        known = by_version.get((resource.version, resource.plural))
         try:
             async for event in _original_watch(**arguments):
                 if isinstance(event, dict) and event["type"] is not None:  # a live event, not part of the initial list
                     delays.pop(resource, None)
+                elif isinstance(event, dict) and on_listed is not None and known is not None:
+                    on_listed(known, event)
+                    continue
                 yield event
         except (watching.WatchingError, errors.APIError) as error:
             if isinstance(error, errors.APIError) and error.status != _GONE:
