@@ -54,7 +54,7 @@ def ended(machines: Machines, namespace: str, name: str, image: str, command: li
     ("image", "held"),
     [
         (images.OPERATOR, {"ensemble_runtime", "kopf", "kubernetes", "scipy"}),
-        (images.RUNTIME, {"ensemble_runtime", "onnxruntime", "s3fs"}),
+        (images.RUNTIME, {"ensemble_runtime", "onnxruntime", "s3fs", "scipy"}),  # the tree libraries need scipy
     ],
     ids=["operator", "runtime"],
 )
