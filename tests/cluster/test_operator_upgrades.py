@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -104,5 +105,12 @@ def test_fields_of_later_crds_are_ignored_and_reported(
         wait_for(lambda: "future" in space.ensemble("one")["spec"], "the new defaults", 30)
         space.apply("one", **ONE, replicas=2)
         space.wait("one", "UpToDate", seconds=30)
-        assert "spec.serving.future" in space.condition("one", "Accepted")[2]
+
+        def is_reported() -> bool:
+            """Send another event, since a watch that predates the new CRD prunes the fields for a few seconds."""
+            mark = f"example.com/time={time.monotonic()}"
+            space.plane.kubectl("annotate", "--overwrite", "inferenceensemble/one", mark, namespace=space.namespace)
+            return "spec.serving.future" in space.condition("one", "Accepted")[2]
+
+        wait_for(is_reported, "the report of the unknown fields", 60)
         assert {*before} < {pod["metadata"]["uid"] for pod in space.pods()}
