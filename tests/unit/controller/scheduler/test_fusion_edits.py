@@ -82,6 +82,7 @@ def cells(plan):
 )
 def test_member_edit_changes_at_most_one_cell(gpus, mib, spare, edit):
     there = [node("n0", gpus=gpus + spare), *profiles(mib)]
+    there[0]["status"]["allocatable"] |= {"memory": "512Gi", "cpu": "64"}  # only the GPUs limit the placement
     old, new = (folds(letters, devices={"max": gpus}) for letters in ("abcdef", EDITS[edit]))
     before = decide_on(old, *there)
     after = decide_on(new, serving(before, old), *there)
