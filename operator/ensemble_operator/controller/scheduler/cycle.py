@@ -528,7 +528,8 @@ class _SchedulingCycle:
 
     def _assign_profiling_devices(self, left: Ledger) -> None:
         """Assign a free device, if there is one, to each missing profile."""
-        assigner, desired = ProfilingDevices(left), dict[ObjectKey, NodeConstraints]()
+        missing = (one for decision in self._decisions.values() for one in decision.missing)
+        assigner, desired = ProfilingDevices(left, missing), dict[ObjectKey, NodeConstraints]()
         for key, decision in self._decisions.items():
             spec = self._cache.parse_spec(self._cluster.state.ensembles[key])
             if isinstance(spec, str) or spec.devices.simulated or not (decision.missing or decision.background):

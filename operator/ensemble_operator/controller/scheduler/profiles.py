@@ -199,9 +199,11 @@ def find_free_pairs(left: Ledger, constraints: NodeConstraints) -> dict[str, Dev
 class ProfilingDevices:
     """Assigns free devices to profiling pods, one to one."""
 
-    def __init__(self, left: Ledger) -> None:
-        """Assign from `left`, the devices that are neither allocated nor reserved."""
+    def __init__(self, left: Ledger, missing: Iterable[MissingProfile]) -> None:
+        """Assign from `left`, the devices that are neither allocated nor reserved, for the `missing` profiles."""
         self._left = left.clone()
+        self._busy_types = {one.key[1] for one in missing if one.measuring and one.problem is None}
+        """The device types on which a profiling pod runs or starts, and which therefore become free soon."""
         self._chosen: dict[ObjectKey, Device] = {}
         self._pairs: dict[ObjectKey, DevicePair] = {}
 
@@ -219,9 +221,11 @@ class ProfilingDevices:
         if pod_key not in self._chosen and (device := self._free(key[1], constraints)) is not None:
             self._left.take([device])
             self._chosen[pod_key] = device
+            self._busy_types.add(device.type)
+        if key[1] in self._busy_types:  # a pod that is pinned to a full node would miss the device that becomes free
+            return self._chosen.get(pod_key)
         # Pods rarely request all the memory of their cores, so kube-scheduler may still find capacity.
-        cores = (d for d in samples if d.type == key[1] and d.kind is DeviceKind.CPU)
-        return self._chosen.get(pod_key) or next(cores, None)
+        return next((d for d in samples if d.type == key[1] and d.kind is DeviceKind.CPU), None)
 
     def spare(self, key: ProfileKey, constraints: NodeConstraints) -> Device | None:
         """Return a free device of an existing node for background profiling, or None."""

@@ -153,6 +153,14 @@ def test_cpu_profiling_prefers_a_node_with_free_cores(scheduler):
     assert crowded.device.node == "first"  # kube-scheduler decides
 
 
+def test_cpu_profiling_waits_for_the_cores_of_other_profiling_pods(scheduler):
+    members = [{"name": name, "model": {**MODEL, "sha256": name * 64}} for name in "bcd"]
+    body = ensemble(members=members, devices={"kinds": ["CPU"], "max": 1})
+
+    missing = decide_on(scheduler, body, small("first")).missing
+    assert [one.device is not None for one in missing] == [True, True, False]
+
+
 def test_fusion_costs_are_profiled_in_the_background_one_at_a_time(scheduler):
     """The profiles come from an operator version without fusion."""
     digests = {name: letter * 64 for name, letter in (("a", "a"), ("b", "b"))}
