@@ -77,7 +77,7 @@ class _Variant:
     member: Member
     name: str
     skipped: str | None = None
-    """Why the variant is no option."""
+    """The reason why the variant cannot be used."""
     outputs: dict[str, Outputs] = field(default_factory=dict)
     """By the name of the rows' set."""
     runs: list[tuple[int, TrialResult]] = field(default_factory=list)
@@ -215,7 +215,7 @@ class _Optimization:
         return tuple(references)
 
     def _measure_variants(self, reference: _Choice) -> list[list[_Variant]]:
-        """Return all variants of each member, the reference first, with the reason for those that are no option."""
+        """Return all variants of each member, the reference first, with the reason for those that cannot be used."""
         variants = [[own] for own in reference]
         for own in variants:
             for precision in (Precision.BF16, Precision.FP16, Precision.INT8):

@@ -51,7 +51,7 @@ def _find_sources(text: str, *, has_arch: bool) -> list[str]:
 
 
 def _name_folders(sources: Sequence[str]) -> Sequence[str]:
-    """Name each model after its repository or file. Local models with one name are told apart by their folders."""
+    """Name each model after its repository or file. Local models that share a name are distinguished by folder."""
     paths = [Path(x).absolute() if Path(x).exists() else Path(x.partition("@")[0]) for x in sources]
     names = [path.stem.removesuffix(".pth") if path.is_file() else path.name for path in paths]
     return derive_member_names(paths) if len(set(names)) < len(names) and all(map(Path.exists, paths)) else names

@@ -190,7 +190,7 @@ class _Allocator:
             self._claim_held(state)
         for position, state in enumerate(serving):
             self._place_replicas(state, serving[position + 1 :])
-            # A share that was given up stays in use until its pod is gone, and no scheduler would protect its memory.
+            # A released share stays in use until its pod is gone, and no scheduler would protect its memory.
             old = (d for replica in state.request.held.values() for d in replica.devices if d.share is not None)
             self._free.claim(d for d in old if (d.node, d.name) in state.request.charged)
         for state in serving:
