@@ -11,7 +11,7 @@ GPU_READY := $(VENV)/.gpu-installed
 COMPILE := $(BIN)/uv pip compile --quiet --python-version 3.11 --generate-hashes --no-annotate --custom-compile-command 'make lock'
 LOCK := $(COMPILE) --python-platform linux
 LOCK_HERE := $(COMPILE) --universal pyproject.toml requirements/build.in
-IMAGE_EXTRAS := $(addprefix --extra ,azure grpc openvino otel s3 tokenizers trees)
+IMAGE_EXTRAS := $(addprefix --extra ,azure cli-core data grpc openvino otel s3 tokenizers trees)
 INSTALL := $(BIN)/python -m pip install --disable-pip-version-check
 # Builds Kubernetes and the images where they are missing, then runs a command where real nodes may start.
 ENCLOSED = $(BIN)/python tests/support/testbed/enclosure.py
