@@ -1,0 +1,219 @@
+"""In-place updates: the versions of its configuration that a runtime can switch between while it serves.
+
+The operator or `ensemblectl up --watch` writes an `Update` to the file that `ensemble-runtime serve --updates` watches,
+and reads the `UpdateState` from the key ``update`` of the statistics. A version holds only the fields that can change
+in place, so it cannot alter a member's format, its Secret, or its opt-ins for pickle and code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Annotated, Any, Self
+
+from pydantic import Field, StringConstraints, ValidationError
+
+from ensemble_runtime.config.analysis import Analysis, AnalysisSums
+from ensemble_runtime.config.base import MAX_MEMBERS, DeviceKind, Name, Schema, format_path
+from ensemble_runtime.config.combination import Cascade
+from ensemble_runtime.config.fusion import expand_fused_groups
+from ensemble_runtime.config.member import Member
+from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.runtime_config import RuntimeConfig
+from ensemble_runtime.config.serving import Quorum
+from ensemble_runtime.config.sharding import shard_summed_members
+from ensemble_runtime.config.sizes import batches_in_flight
+from ensemble_runtime.errors import ManifestError
+
+MAX_UPDATE_BYTES = 2**20
+"""The maximum size of the file that holds an `Update`."""
+
+VersionId = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", max_length=63)]
+
+_SERVING_FIELDS = ("quorum", "timeout_ms", "member_timeout_ms")
+_ESTIMATES = {"predicted_rows_per_second", "under_load_requests"}
+"""Fields that the plan derives. A runtime keeps those that it started with."""
+
+
+class MemberVersion(Schema):
+    """The fields of a member that can change in place. `Version.apply` validates them."""
+
+    weight: float
+    shadow: bool = False
+    uri: str
+    sha256: str | None = None
+    calibration: str | None = None
+
+
+class Version(Schema):
+    """The fields of a `RuntimeConfig` that can change in place."""
+
+    id: VersionId = Field(description="Chosen by the writer, and returned in responses as the parameter `revision`.")
+    members: dict[Name, MemberVersion] = Field(max_length=MAX_MEMBERS)
+    cascade: Cascade | None = None
+    quorum: Quorum | None = None
+    timeout_ms: float
+    member_timeout_ms: float | None = None
+
+    @classmethod
+    def of(cls, config: RuntimeConfig, id: str) -> Self:
+        """Return the version that a configuration describes."""
+        members = {
+            m.name: MemberVersion(
+                weight=m.weight, shadow=m.shadow, uri=m.model.uri, sha256=m.model.sha256, calibration=m.calibration
+            )
+            for m in config.members
+        }
+        serving = {name: getattr(config.serving, name) for name in _SERVING_FIELDS}
+        return cls(id=id, members=members, cascade=config.combination.cascade, **serving)
+
+    def apply(self, config: RuntimeConfig) -> RuntimeConfig:
+        """Return a configuration with the fields of this version.
+
+        Raises:
+            ManifestError: The version has other members, or the result is invalid.
+        """
+        names = [member.name for member in config.members]
+        if set(self.members) != set(names):
+            raise ManifestError(f"members: got {', '.join(self.members)}, expected {', '.join(names)}")
+        document = config.model_dump()
+        for member in document["members"]:
+            own = self.members[member["name"]]
+            member |= {"weight": own.weight, "shadow": own.shadow, "calibration": own.calibration}
+            member["model"] |= {"uri": own.uri, "sha256": own.sha256}
+        document["combination"]["cascade"] = self.cascade
+        document["serving"] |= {name: getattr(self, name) for name in _SERVING_FIELDS}
+        try:
+            return RuntimeConfig.model_validate(document)
+        except ValidationError as error:
+            raise ManifestError(_summarize(error)) from None
+
+
+class Update(Schema):
+    """The desired state of a runtime. To promote the candidate, write it unchanged as `current`."""
+
+    current: Version = Field(description="Serves clients once its models are loaded. A runtime starts with it.")
+    candidate: Version | None = Field(None, description="Is loaded beside `current`, and serves no client.")
+    analysis: Analysis | None = Field(None, description="Compare the candidate with `current` on live requests.")
+
+    @classmethod
+    def parse(cls, text: bytes) -> Self:
+        """Parse the content of an update file.
+
+        Raises:
+            ManifestError: It is too large or invalid.
+        """
+        if len(text) > MAX_UPDATE_BYTES:
+            raise ManifestError(f"the update is larger than {MAX_UPDATE_BYTES} bytes")
+        try:
+            return cls.model_validate_json(text)
+        except ValidationError as error:
+            raise ManifestError(_summarize(error)) from None
+
+
+class UpdatePhase(StrEnum):
+    """The progress of a version that does not serve clients."""
+
+    LOADING = "Loading"
+    READY = "Ready"
+    """Every cell has loaded and warmed up its models. An analysis runs in this phase."""
+    FAILED = "Failed"
+    """The version is not tried again until it has left the `Update`, or the runtime restarts."""
+
+
+class UpdateState(Schema):
+    """The observed state of a runtime."""
+
+    current: VersionId | None = Field(None, description="The version that serves; None until there is an `Update`.")
+    candidate: VersionId | None = Field(
+        None, description="`Update.current` until it serves, and then `Update.candidate`. None for an invalid file."
+    )
+    phase: UpdatePhase | None = Field(None, description="The phase of `candidate`.")
+    reason: str = Field("", description="The cause of the phase Failed.")
+    analysis: AnalysisSums | None = Field(None, description="The sums of the candidate's analysis in this runtime.")
+
+
+@dataclass(frozen=True, slots=True)
+class InPlaceChange:
+    """The result of `check_in_place`."""
+
+    reason: str = ""
+    """Why the change needs a restart; empty if it can be made in place."""
+    loads: tuple[str, ...] = ()
+    """The members that are in memory twice during the change: those with a new model, and their fused groups."""
+
+
+def check_in_place(running: RuntimeConfig, desired: RuntimeConfig) -> InPlaceChange:
+    """Return whether a runtime can switch to another configuration while it serves.
+
+    The caller checks that the devices have memory for `loads`, and that the runtime can read the new files.
+    """
+    try:
+        reachable = Version.of(desired, "desired").apply(running)
+    except ManifestError as error:
+        return InPlaceChange(str(error))
+    dumps = (config.model_dump(by_alias=True, exclude=_ESTIMATES) for config in (reachable, desired))
+    if (path := next(_find_differences(*dumps), None)) is not None:
+        return InPlaceChange(f"{format_path(path)} cannot change in place")
+    pairs = list(zip(running.members, desired.members, strict=True))
+    replaced = [new for old, new in pairs if model_identity(old) != model_identity(new)]
+    reasons = [
+        *_check_settings(running, desired, has_new_shadows=any(old.shadow != new.shadow for old, new in pairs)),
+        *(f"member '{member.name}' {reason}" for member in replaced for reason in _check_replacement(desired, member)),
+    ]
+    if reasons:
+        return InPlaceChange(reasons[0])
+    return InPlaceChange(loads=expand_fused_groups(desired, (member.name for member in replaced)))
+
+
+def model_identity(member: Member) -> tuple[str, str | None]:
+    """Return a key that differs between two versions of a member if they need different models."""
+    return member.model.sha256 or member.model.uri, member.calibration
+
+
+def _check_settings(running: RuntimeConfig, desired: RuntimeConfig, *, has_new_shadows: bool) -> Iterator[str]:
+    old, new = (config.combination.cascade for config in (running, desired))
+    if (old and old.stages) != (new and new.stages):
+        yield "combination.cascade.stages cannot change in place"
+    rule = desired.combination.rule
+    if has_new_shadows and (rule_traits(rule).needs_model or running.combined_outputs != desired.combined_outputs):
+        yield f"`shadow` cannot change in place, because rule {rule} depends on the number of members"
+    if shard_summed_members(running) != shard_summed_members(desired):
+        yield "`shadow` cannot change in place for a member whose output a shard adds to those of others"
+
+
+def _check_replacement(config: RuntimeConfig, member: Member) -> Iterator[str]:
+    if member.model.sha256 is None:
+        yield "has no `model.sha256`"
+    if member.model.secret_name is not None:
+        yield "is downloaded with a Secret, which the serving container does not have"
+    if member.partition is not None:
+        yield "is partitioned"
+    devices = {device.name: device for device in config.devices}
+    for cell in (config.cells[index] for index in config.cells_of(member.name)):
+        if config.shard is not None or cell.device not in devices:
+            yield "runs on a shard"
+        elif cell.limit_bytes is not None:
+            yield "has a memory limit on a shared GPU"
+        elif devices[cell.device].kind is DeviceKind.GPU and batches_in_flight(config, cell) == 1:
+            yield "is on a GPU whose batches do not overlap, as with variable shapes or `hosting: Isolated`"
+
+
+def _find_differences(old: Any, new: Any, path: tuple[str | int, ...] = ()) -> Iterator[tuple[str | int, ...]]:
+    """Yield the path of each field in which two dumped documents differ."""
+    if old == new:
+        return
+    if isinstance(old, dict) and isinstance(new, dict):
+        for key in old | new:
+            yield from _find_differences(old.get(key), new.get(key), (*path, key))
+    elif isinstance(old, tuple) and isinstance(new, tuple) and len(old) == len(new):
+        for index, (before, after) in enumerate(zip(old, new, strict=True)):
+            yield from _find_differences(before, after, (*path, index))
+    else:
+        yield path
+
+
+def _summarize(error: ValidationError) -> str:
+    first = error.errors()[0]
+    return f"{format_path(first['loc'])}: {first['msg'].removeprefix('Value error, ')}".removeprefix(": ")[:400]
