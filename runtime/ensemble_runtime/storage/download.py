@@ -19,6 +19,8 @@ from urllib3 import BaseHTTPResponse
 from urllib3.exceptions import HTTPError, InvalidHeader, MaxRetryError, NewConnectionError, ReadTimeoutError
 
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
+from ensemble_runtime.util.filesystems import StorageError, resolve_filesystem
+from ensemble_runtime.util.filesystems import redact_uri as redact_uri
 
 READ_TIMEOUT_SECONDS = 60.0
 """A download fails if the server sends nothing for this long."""
@@ -33,7 +35,6 @@ _BLOCK = 2**20
 _PRIVATE_REPOSITORY = "the repository is private, or does not exist"
 """Hugging Face does not distinguish the two cases for unauthorised clients."""
 _PRIVATE_ERROR_CODES = frozenset({"RepoNotFound", "GatedRepo"})
-_EXTRAS = {"s3": "s3", "gs": "gcs", "gcs": "gcs", "hf": "hf", "az": "azure", "abfs": "azure", "abfss": "azure"}
 _MAX_DOCUMENT_BYTES = 2**22
 _MODEL_SUFFIXES = (".onnx", ".pt2", ".pt")
 _STORE_ERRORS: dict[type, str] = {
@@ -92,7 +93,7 @@ def open_remote(uri: str) -> Iterator[tuple[Readable, int | None]]:
             yield file, file.size
         return
     try:
-        with _open_with_credentials(uri, scheme) as stored:
+        with _open_with_credentials(uri) as stored:
             yield stored, getattr(stored, "size", None)
     except (ModelUnavailableError, DigestMismatchError, OSError):
         raise
@@ -101,14 +102,6 @@ def open_remote(uri: str) -> Iterator[tuple[Readable, int | None]]:
             raise PermissionError from None
         cause = str(error).strip().partition("\n")[0]
         raise ModelUnavailableError(f"model {redact_uri(uri)}: {type(error).__name__}: {cause}") from error
-
-
-def redact_uri(uri: str) -> str:
-    """Remove the user, password, query and fragment, which may hold secrets and must not be logged."""
-    parts = urllib.parse.urlsplit(uri)
-    user, _, host = parts.netloc.rpartition("@")
-    is_container = parts.scheme in ("abfs", "abfss") and ":" not in user  # abfs://CONTAINER@ACCOUNT...
-    return urllib.parse.urlunsplit((parts.scheme, parts.netloc if is_container else host, parts.path, "", ""))
 
 
 def describe_io_error(error: OSError) -> str:
@@ -383,15 +376,15 @@ def _wrapped_error(error: BaseException) -> BaseException | None:
     return next((arg for arg in error.args if isinstance(arg, BaseException)), error.__cause__)
 
 
-def _open_with_credentials(uri: str, scheme: str) -> Any:
+def _open_with_credentials(uri: str) -> Any:
     """Open a file in an object store with the environment's credentials, or anonymously if there are none."""
     try:
-        return _open_fsspec(uri, scheme)
+        return _open_fsspec(uri)
     except Exception as error:
         if type(error).__name__ != "NoCredentialsError":  # from botocore, which is installed only for s3://
             raise
     try:
-        return _open_fsspec(uri, scheme, anon=True)
+        return _open_fsspec(uri, anon=True)
     except PermissionError as error:
         raise ModelUnavailableError(
             f"model {redact_uri(uri)}: it is not public, and there are no credentials; set AWS_ACCESS_KEY_ID and "
@@ -399,27 +392,11 @@ def _open_with_credentials(uri: str, scheme: str) -> Any:
         ) from error
 
 
-def _open_fsspec(uri: str, scheme: str, **options: bool) -> Any:
-    import fsspec
-
+def _open_fsspec(uri: str, **options: bool) -> Any:
     try:
-        filesystem, path = fsspec.core.url_to_fs(uri, **options)
-    except ImportError as error:
-        extra = _EXTRAS.get(scheme)
-        hint = f"pip install 'ensemblectl[{extra}]'" if extra else str(error)
-        raise ModelUnavailableError(
-            f"model {redact_uri(uri)}: reading {scheme}:// needs an additional package: {hint}"
-        ) from error
-    except ValueError as error:
-        if _EXTRAS.get(scheme) == "azure":  # its message may quote the connection string
-            raise ModelUnavailableError(
-                f"model {redact_uri(uri)}: the Azure settings are missing or invalid; set "
-                "AZURE_STORAGE_CONNECTION_STRING, or AZURE_STORAGE_ACCOUNT_NAME and its credentials"
-            ) from None
-        raise ModelUnavailableError(
-            f"model {redact_uri(uri)}: {scheme}:// is not supported; "
-            "expected file://, http://, https://, oci://, s3://, gs://, az:// or hf://"
-        ) from error
+        filesystem, path = resolve_filesystem(uri, "file://, http://, https://, oci://", **options)
+    except StorageError as error:
+        raise ModelUnavailableError(f"model {error}") from error
     try:
         file = filesystem.open(path, "rb")
     except (FileNotFoundError, IsADirectoryError):

@@ -11,9 +11,10 @@ import io
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from itertools import chain, islice
+from typing import IO, TYPE_CHECKING, Any
 
 from ensemble_runtime.errors import EnsembleError
 
@@ -96,6 +97,22 @@ def decode_text(raw: bytes, source: str, encoding: str | None = None) -> str:
         ) from error
     fenced = _CODE_FENCE.fullmatch(text)  # pasted from a Markdown code block
     return unicodedata.normalize("NFC", fenced[1] if fenced else text)  # macOS stores accents as combining characters
+
+
+def decode_lines(file: IO[bytes], source: str, encoding: str | None = None) -> Iterator[str]:
+    """Decode a seekable file line by line, as `decode_text` does."""
+    head = file.read(_SNIFF_BYTES)
+    mark, name = next((bom for bom in _BOMS if head.startswith(bom[0])), (b"", encoding or _guess_encoding(head)))
+    file.seek(len(mark))
+    try:
+        for line in io.TextIOWrapper(file, name, newline=""):
+            yield unicodedata.normalize("NFC", line)
+    except LookupError as error:
+        raise DataError(f"--encoding: got '{encoding}', expected an encoding such as cp1252") from error
+    except UnicodeDecodeError as error:
+        raise DataError(
+            f"{source}: not valid {name}; save the file as UTF-8", "its encoding, e.g. --encoding cp1252"
+        ) from error
 
 
 def _guess_encoding(raw: bytes) -> str:
@@ -270,24 +287,61 @@ def read_table(
     Raises:
         DataError: The table is malformed or ambiguous; the message says how to resolve the ambiguity.
     """
-    hint = re.match(r'"?sep=(.)"?\r?\n', text)  # Excel's delimiter hint
-    delimiter = hint[1] if hint else _detect_delimiter(text, source)
-    rows = _split_rows(text, delimiter, source)
-    if hint:
-        rows = rows[1:]
-    names, rows = _split_header(rows, source, warn)
-    texts = [name is not None and is_text(name) for name in names]
-    numeric_cells = (cell for row in rows for cell, text in zip(row, texts, strict=True) if not text)
-    mark = decimal or detect_decimal_mark(numeric_cells, source, points_may_group=delimiter != ",")
-    if not rows:
+    (block,) = read_table_blocks(io.StringIO(text, newline=""), source, decimal, is_text, warn)
+    if block.malformed:
+        raise DataError(f"{source}: {next(iter(block.malformed.values()))}")
+    if not block.rows:
         raise DataError(f"{source}: the table has a header but no rows")
-    if any(_TOTAL.fullmatch(cell.text) for cell in rows[-1]):
-        raise DataError(f"{source}: line {rows[-1][0].line} holds totals; remove it")
-    return {
-        name: to_text_array([row[i].text for row in rows]) if texts[i] else parse_column([row[i] for row in rows], mark)
-        for i, name in enumerate(names)
-        if name is not None
-    }
+    return block.columns
+
+
+@dataclass(frozen=True)
+class TableBlock:
+    """Consecutive rows of a table. Rows are numbered from 0, below the header."""
+
+    columns: dict[str, NDArray[Any]]
+    rows: list[int]
+    malformed: dict[int, str]
+    """The reason for each row that is not in `columns`."""
+    decimal: str
+
+
+def read_table_blocks(
+    lines: Iterator[str], source: str, decimal: str | None, is_text: TextColumns, warn: Warn, cells: int | None = None
+) -> Iterator[TableBlock]:
+    """Parse a table in blocks of about `cells` cells, or in one block; see `read_table`."""
+    head = list(islice(lines, 10 * _SNIFF_LINES))
+    hint = re.match(r'"?sep=(.)"?\r?\n', "".join(head))  # Excel's delimiter hint
+    delimiter = hint[1] if hint else _detect_delimiter("".join(head), source)
+    rest = islice(_split_rows(chain(head, lines), delimiter, source), 1 if hint else 0, None)
+    names, first = _split_header(list(islice(rest, cells and _SNIFF_LINES)), source, warn)
+    texts, width = [name is not None and is_text(name) for name in names], len(names)
+    numbered, size = enumerate(chain(first, rest)), cells and max(1, cells // width)
+    block, evidence = dict(islice(numbered, size)), list[Cell]()
+    while True:
+        following = dict(islice(numbered, size))
+        malformed = {
+            i: f"line {row[0].line} has {len(row)} cells, the header has {width}"
+            for i, row in block.items()
+            if _width(row) > width or len(row) < width
+        }
+        rows = [row for i, row in block.items() if i not in malformed]
+        numeric = [cell for row in rows for cell, text in zip(row, texts, strict=False) if not text]
+        mark = decimal or detect_decimal_mark(chain(evidence, numeric), source, points_may_group=delimiter != ",")
+        if following:  # later blocks must have the same mark
+            other = "," if mark == "." else "."
+            certain = (c for c in numeric if mark in c.text and parse_number(c.text, other) is None)
+            evidence = evidence or list(islice((c for c in certain if parse_number(c.text, mark) is not None), 1))
+        elif rows and any(_TOTAL.fullmatch(cell.text) for cell in rows[-1]):
+            raise DataError(f"{source}: line {rows[-1][0].line} holds totals; remove it")
+        columns = {
+            name: to_text_array([r[i].text for r in rows]) if texts[i] else parse_column([r[i] for r in rows], mark)
+            for i, name in enumerate(names)
+            if name is not None
+        }
+        yield TableBlock(columns, [i for i in block if i not in malformed], malformed, mark)
+        if not (block := following):
+            return
 
 
 def _detect_delimiter(text: str, source: str) -> str:
@@ -318,22 +372,20 @@ def _is_number(cell: str) -> bool:
     return any(parse_number(cell.strip(), mark) is not None for mark in ".,")
 
 
-def _split_rows(text: str, delimiter: str, source: str) -> list[_Row]:
-    """Return the non-empty rows, with whitespace stripped from their cells."""
-    reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True)
-    rows = []
+def _split_rows(lines: Iterable[str], delimiter: str, source: str) -> Iterator[_Row]:
+    """Yield the non-empty rows, with whitespace stripped from their cells."""
+    reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True)
     try:
         for cells in reader:
             row = [Cell(text.strip(), reader.line_num) for text in cells]
             if any(cell.text for cell in row):
-                rows.append(row)
+                yield row
     except csv.Error as error:
         raise DataError(f"{source}: line {reader.line_num}: {error}") from error
-    return rows
 
 
 def _split_header(rows: list[_Row], source: str, warn: Warn) -> tuple[list[str | None], list[_Row]]:
-    """Return the column names (None for a column to drop) and the data rows, cut to the same width."""
+    """Return the column names (None for a column to drop) and the data rows."""
     widths = Counter(_width(row) for row in rows[:_SNIFF_LINES])
     if not rows:
         raise DataError(f"{source}: the file is empty; expected a header line followed by rows")
@@ -346,17 +398,12 @@ def _split_header(rows: list[_Row], source: str, warn: Warn) -> tuple[list[str |
     texts = [cell.text for cell in header[:width]] + [""] * (width - len(header))
     if all(parse_number(text, ".") is not None for text in texts) and not _is_index_sequence(texts):
         raise DataError(f"{source}: line {header[0].line} is all numbers; add a header line with column names")
-    cut = []
-    for row in below:
-        if _width(row) > width or len(row) < width:
-            raise DataError(f"{source}: line {row[0].line} has {len(row)} cells, the header has {width}")
-        cut.append(row[:width])
     if repeated := [text for text, count in Counter(texts).items() if text and count > 1]:
         raise DataError(f"{source}: two columns are named '{repeated[0]}'; rename one")
     names: list[str | None] = [text or f"column {i + 1}" for i, text in enumerate(texts)]
-    if not texts[0] and [row[0].text for row in cut] == [str(i) for i in range(len(cut))]:
+    if not texts[0] and [row[0].text for row in below] == [str(i) for i in range(len(below))]:
         names[0] = None  # the index that pandas writes
-    return names, cut
+    return names, below
 
 
 def _width(row: _Row) -> int:

@@ -45,7 +45,7 @@ _FORMULA = re.compile(r"[\t\r]|\s*(?![+-]\d+(\.\d+)?\Z)[=+@-]")
 TABLE_SUFFIXES = (".csv", ".tsv", ".parquet", ".pq", ".json", ".jsonl", ".ndjson")
 """The formats of `save_outputs` that hold named columns."""
 STDIN = Path("-")
-_FORMATS = {
+FORMATS = {
     ".npy": "npy",
     ".npz": "npz",
     ".json": "json",
@@ -58,7 +58,7 @@ _FORMATS = {
     ".tab": "table",
     ".txt": "table",
 }
-_UNSUPPORTED = {
+UNSUPPORTED = {
     ".xlsx": "workbooks are not supported; save the sheet as CSV",
     ".xls": "workbooks are not supported; save the sheet as CSV",
     ".ods": "workbooks are not supported; save the sheet as CSV",
@@ -75,7 +75,7 @@ def read_json(text: str, source: str, is_text: TextColumns = no_text_columns) ->
     Raises:
         DataError: The text is not JSON, or has none of the supported layouts.
     """
-    return _extract_arrays(_parse_json(text, source), source, is_text)
+    return extract_arrays(_parse_json(text, source), source, is_text)
 
 
 def read_json_lines(text: str, source: str, is_text: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
@@ -87,10 +87,10 @@ def read_json_lines(text: str, source: str, is_text: TextColumns = no_text_colum
     lines = [(i, line) for i, line in enumerate(text.splitlines(), 1) if line.strip()]
     if not lines:
         raise DataError(f"{source}: the file is empty; expected one row per line")
-    return _extract_arrays([_parse_json(line, f"{source}: line {i}") for i, line in lines], source, is_text)
+    return extract_arrays([_parse_json(line, f"{source}: line {i}") for i, line in lines], source, is_text)
 
 
-def _extract_arrays(value: Any, source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
+def extract_arrays(value: Any, source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
     """Convert a parsed document into arrays, reporting a malformed layout as a `DataError`."""
     try:
         return _from_any_layout(value, source, is_text)
@@ -206,7 +206,7 @@ def read_parquet(raw: bytes, source: str, is_text: TextColumns = no_text_columns
     Raises:
         DataError: pyarrow is not installed, or the file is not Parquet.
     """
-    arrow, parquet = _import_pyarrow()
+    arrow, parquet = import_pyarrow()
     try:
         table = parquet.read_table(BytesIO(raw))
     except (arrow.ArrowException, OSError) as error:
@@ -233,7 +233,7 @@ def write_parquet(path: str, names: Sequence[str], arrays: Mapping[str, NDArray[
         DataError: pyarrow is not installed.
         OSError: The file cannot be written.
     """
-    arrow, parquet = _import_pyarrow()
+    arrow, parquet = import_pyarrow()
     columns: dict[str, Any] = {"file": list(names)} if names else {}
     columns |= {
         name: values if values.ndim == 1 and not hasattr(values, "mask") else _to_lists(values)
@@ -248,7 +248,8 @@ def _to_lists(values: NDArray[Any]) -> list[Any]:
     return rows
 
 
-def _import_pyarrow() -> tuple[Any, Any]:
+def import_pyarrow() -> tuple[Any, Any]:
+    """Return the modules `pyarrow` and `pyarrow.parquet`."""
     try:
         import pyarrow
         import pyarrow.parquet
@@ -292,7 +293,7 @@ def read_raw(file: Path) -> RawFile:
     source = "standard input" if file == STDIN else str(file)
     if file.is_dir():
         return RawFile(file, source)
-    if (reason := _UNSUPPORTED.get(file.suffix.lower())) is not None:
+    if (reason := UNSUPPORTED.get(file.suffix.lower())) is not None:
         raise DataError(f"{source}: {reason}")
     try:
         return RawFile(file, source, sys.stdin.buffer.read() if file == STDIN else file.read_bytes())
@@ -314,25 +315,25 @@ def parse_rows(content: RawFile, text_format: TextFormat, is_text: TextColumns) 
     file, source, raw = content.file, content.source, content.raw
     if file.is_dir():
         return list_images(file)
-    kind = _FORMATS.get(file.suffix.lower()) or _detect_binary_format(raw)
+    kind = FORMATS.get(file.suffix.lower()) or detect_binary_format(raw)
     match kind:
         case "npy" | "npz":
-            return _read_numpy(raw, source, kind)
+            return read_numpy(raw, source, kind)
         case "parquet":
             return read_parquet(raw, source, is_text)
     text = decode_text(raw, source, text_format.encoding)
     if kind == "table" or (kind is None and not text.lstrip().startswith(("{", "["))):
         return read_table(text, source, text_format.decimal, is_text, note)
-    return (read_json_lines if _is_json_lines(text, kind) else read_json)(text, source, is_text)
+    return (read_json_lines if is_json_lines(text, kind) else read_json)(text, source, is_text)
 
 
-def _detect_binary_format(raw: bytes) -> str | None:
+def detect_binary_format(raw: bytes) -> str | None:
     """Detect a binary format by its magic bytes."""
     magic = {b"\x93NUMPY": "npy", b"PK\x03\x04": "npz", b"PAR1": "parquet"}
     return next((kind for prefix, kind in magic.items() if raw.startswith(prefix)), None)
 
 
-def _is_json_lines(text: str, kind: str | None) -> bool:
+def is_json_lines(text: str, kind: str | None) -> bool:
     """Detect JSON Lines from the content, because exporters mix up .json and .jsonl."""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     if not lines or lines[0].startswith("[{"):
@@ -341,7 +342,8 @@ def _is_json_lines(text: str, kind: str | None) -> bool:
     return is_complete and (kind == "lines" or (len(lines) > 1 and lines[1][0] == lines[0][0]))
 
 
-def _read_numpy(raw: bytes, source: str, kind: str) -> Arrays:
+def read_numpy(raw: bytes, source: str, kind: str) -> Arrays:
+    """Parse a .npy or .npz file, without pickle."""
     import numpy as np
 
     try:

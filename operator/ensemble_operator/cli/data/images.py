@@ -75,7 +75,7 @@ def list_images(folder: Path) -> ImageFolder:
     Raises:
         DataError: Pillow is not installed, or the folder has no images.
     """
-    extensions = _import_pillow().registered_extensions()
+    extensions = import_pillow().registered_extensions()
     files = [
         path
         for path in folder.rglob("*")
@@ -84,14 +84,16 @@ def list_images(folder: Path) -> ImageFolder:
     ]
     if not files:
         raise DataError(f"{folder}: the folder has no images")
-    return ImageFolder(folder, tuple(sorted(files, key=_natural_key)))
+    return ImageFolder(folder, tuple(sorted(files, key=natural_key)))
 
 
-def _natural_key(path: Path) -> list[tuple[int, str]]:
+def natural_key(path: Path | str) -> list[tuple[int, str]]:
+    """Return a sort key that puts 2 before 10."""
     return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", str(path)) if part]
 
 
-def _import_pillow() -> Any:
+def import_pillow() -> Any:
+    """Return the module `PIL.Image`."""
     try:
         from PIL import Image
     except ImportError as error:

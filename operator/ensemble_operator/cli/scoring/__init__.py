@@ -1,0 +1,1 @@
+"""Offline scoring of datasets, on one machine or as a Kubernetes Job."""

@@ -1,0 +1,95 @@
+"""Resolves paths and object store URIs to fsspec file systems, and writes files to them atomically."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import shutil
+import urllib.parse
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO, Any
+
+from ensemble_runtime.errors import EnsembleError
+
+_EXTRAS = {"s3": "s3", "gs": "gcs", "gcs": "gcs", "hf": "hf", "az": "azure", "abfs": "azure", "abfss": "azure"}
+
+
+class StorageError(EnsembleError):
+    """A disk or an object store cannot be read or written."""
+
+    exit_code = 74
+
+
+def redact_uri(uri: str) -> str:
+    """Remove the user, password, query and fragment, which may hold secrets and must not be logged."""
+    parts = urllib.parse.urlsplit(uri)
+    user, _, host = parts.netloc.rpartition("@")
+    is_container = parts.scheme in ("abfs", "abfss") and ":" not in user  # abfs://CONTAINER@ACCOUNT...
+    return urllib.parse.urlunsplit((parts.scheme, parts.netloc if is_container else host, parts.path, "", ""))
+
+
+def resolve_filesystem(uri: str, expected: str = "a path", **options: bool) -> tuple[Any, str]:
+    """Return the file system of a URI or a local path, and the path in it. `expected` names the other valid forms.
+
+    Raises:
+        StorageError: The scheme is unknown, or its package or its settings are missing.
+    """
+    import fsspec
+
+    scheme, is_uri, _ = uri.partition("://")
+    if not is_uri:
+        return fsspec.filesystem("file"), os.path.abspath(uri)  # noqa: PTH100  # links keep their names
+    try:
+        filesystem, path = fsspec.core.url_to_fs(uri, **options)
+    except ImportError as error:
+        hint = f"pip install 'ensemblectl[{_EXTRAS[scheme]}]'" if scheme in _EXTRAS else str(error)
+        raise StorageError(f"{redact_uri(uri)}: reading {scheme}:// needs an additional package: {hint}") from error
+    except ValueError as error:
+        if _EXTRAS.get(scheme) == "azure":  # its message may quote the connection string
+            raise StorageError(
+                f"{redact_uri(uri)}: the Azure settings are missing or invalid; set "
+                "AZURE_STORAGE_CONNECTION_STRING, or AZURE_STORAGE_ACCOUNT_NAME and its credentials"
+            ) from None
+        raise StorageError(
+            f"{redact_uri(uri)}: {scheme}:// is not supported; expected {expected}, s3://, gs://, az:// or hf://"
+        ) from error
+    return filesystem, path
+
+
+@contextlib.contextmanager
+def storage_errors(where: str) -> Iterator[None]:
+    """Report any failure as a `StorageError`. Each file system raises the errors of its own client library."""
+    try:
+        yield
+    except EnsembleError:
+        raise
+    except Exception as error:
+        cause = getattr(error, "strerror", None) or type(error).__name__ + ": " + str(error).strip().partition("\n")[0]
+        name = redact_uri(where) if "://" in where else where
+        raise StorageError(f"{name}: {cause}; check the location and the permissions") from error
+
+
+def publish(filesystem: Any, content: IO[bytes], path: str) -> None:
+    """Copy a file or a buffer to `path`. Readers see the old file or the whole new one, even after a crash."""
+    content.flush()
+    content.seek(0)
+    if "file" not in filesystem.protocol:  # an object appears when its upload completes
+        if isinstance(content, io.BytesIO):
+            filesystem.pipe_file(path, content.getvalue())
+        else:
+            filesystem.put_file(f"/proc/self/fd/{content.fileno()}", path)
+        return
+    target = Path(path)
+    target.parent.mkdir(parents=True, exist_ok=True)
+    partial = target.with_name(f".{target.name}.{uuid.uuid4().hex}.tmp")
+    try:
+        with partial.open("xb") as file:
+            shutil.copyfileobj(content, file)
+            file.flush()
+            os.fsync(file.fileno())
+        partial.replace(target)
+    finally:
+        partial.unlink(missing_ok=True)
