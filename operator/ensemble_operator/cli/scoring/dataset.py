@@ -104,7 +104,7 @@ class Dataset:
     def read(
         self,
         unit: WorkUnit,
-        text_format: TextFormat = TextFormat(),
+        text_format: TextFormat = TextFormat(),  # noqa: B008  # frozen
         is_text: TextColumns = no_text_columns,
     ) -> Iterator[Chunk]:
         """Read a unit that is not of images. Only .npz, .json and Fortran-order .npy files are read whole.
