@@ -15,6 +15,11 @@ class ServerRefusedError(EnsembleError):
 
     exit_code = 76
 
+    def __init__(self, message: str, status: int | None = None) -> None:
+        """Store the message, and the HTTP status of a failed inference request."""
+        super().__init__(message)
+        self.status = status
+
 
 class RuntimeEndedError(EnsembleError):
     """The runtime process exited unexpectedly. Carries its exit code; its message is already on stderr."""

@@ -51,6 +51,14 @@ class PixelRange(StrEnum):
     IMAGENET = "imagenet"
 
 
+class ScoreFormat(StrEnum):
+    """File format of scored rows."""
+
+    PARQUET = "parquet"
+    CSV = "csv"
+    JSONL = "jsonl"
+
+
 ManifestArgument = Annotated[
     Path, typer.Argument(metavar="FILE", help="The manifest: a YAML file with an InferenceEnsemble.")
 ]

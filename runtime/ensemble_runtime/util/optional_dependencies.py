@@ -10,6 +10,7 @@ from importlib import import_module
 
 EXTRAS = {
     "cli": ("kubernetes", "matplotlib", "rich", "ruamel", "scipy", "typer", "yaml"),
+    "data": ("pyarrow",),
     "operator": ("kopf",),
     "grpc": ("google", "grpc", "grpc_reflection"),
     "otel": ("opentelemetry",),

@@ -20,7 +20,7 @@ from ensemble_operator.cli.client.server import (
     format_http_error,
 )
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError
-from ensemble_runtime.config import Datatype
+from ensemble_runtime.config import Datatype, TensorSpec
 
 if TYPE_CHECKING:
     import numpy as np
@@ -319,7 +319,7 @@ async def _send_with_retries(connection: Connection, request: bytes) -> Inferenc
         if response.status not in RETRY_STATUSES:
             break
         await asyncio.sleep(min(response.retry_after or _BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS))
-    raise ServerRefusedError(format_http_error(response.status, response.body))
+    raise ServerRefusedError(format_http_error(response.status, response.body), response.status)
 
 
 def _concatenate(results: list[InferenceResult]) -> InferenceResult:
@@ -355,3 +355,25 @@ def _restore_order(result: InferenceResult, parts: Sequence[Rows]) -> InferenceR
         return result
     order = np.argsort(np.concatenate([np.asarray(part) for part in parts]))
     return InferenceResult({name: array[order] for name, array in result.outputs.items()}, result.parameters)
+
+
+def mask_nan_labels(outputs: Arrays, specs: Mapping[str, TensorSpec]) -> tuple[Arrays, NDArray[Any]]:
+    """Return the label outputs, masked in the rows whose result is NaN, and the indices of those rows."""
+    import numpy as np
+
+    combined = {name: x for name, x in outputs.items() if (name in specs if specs else "@" not in name)}
+    is_nan = {name: np.isnan(x.reshape(len(x), -1)).any(axis=1) for name, x in combined.items() if x.dtype.kind == "f"}
+    rows = np.flatnonzero(np.any(list(is_nan.values()), axis=0)) if is_nan else np.empty(0, np.intp)
+    if not len(rows):
+        return {}, rows
+    masked: dict[str, NDArray[Any]] = {}
+    for name, values in combined.items():
+        spec = specs.get(name)
+        if values.dtype.kind != "f" and (spec is None or spec.labels):
+            own = np.flatnonzero(is_nan[spec.of]) if spec and spec.of in is_nan and spec.of else rows
+            labels = np.ma.masked_array(values.copy(), False)
+            if spec is None or not spec.is_derived:  # a vote has a result even without probabilities
+                labels[own] = "" if values.dtype.kind == "U" else np.array(-1).astype(values.dtype)
+            labels[own] = np.ma.masked
+            masked[name] = labels
+    return masked, rows

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ensemble_operator.cli.client.inference import predict
+from ensemble_operator.cli.client.inference import mask_nan_labels, predict
 from ensemble_operator.cli.client.server import ServedModel, resolve_server
 from ensemble_operator.cli.data.files import TABLE_SUFFIXES, parse_rows, read_raw, save_outputs
 from ensemble_operator.cli.data.inputs import DataOptions, to_inputs
@@ -79,23 +79,9 @@ def _find_spec(name: str, specs: Mapping[str, TensorSpec]) -> TensorSpec | None:
 
 def mask_labels_of_nan_rows(outputs: Arrays, specs: Mapping[str, TensorSpec], names: Sequence[str] = ()) -> Arrays:
     """Warn about the rows whose result is NaN, and return the outputs with the labels of those rows masked."""
-    import numpy as np
-
-    combined = {name: x for name, x in outputs.items() if (name in specs if specs else "@" not in name)}
-    is_nan = {name: np.isnan(x.reshape(len(x), -1)).any(axis=1) for name, x in combined.items() if x.dtype.kind == "f"}
-    rows = np.flatnonzero(np.any(list(is_nan.values()), axis=0)) if is_nan else np.empty(0, np.intp)
+    masked, rows = mask_nan_labels(outputs, specs)
     if not len(rows):
         return outputs
-    masked = {}
-    for name, values in combined.items():
-        spec = specs.get(name)
-        if values.dtype.kind != "f" and (spec is None or spec.labels):
-            own = np.flatnonzero(is_nan[spec.of]) if spec and spec.of in is_nan and spec.of else rows
-            labels = np.ma.masked_array(values.copy(), False)
-            if spec is None or not spec.is_derived:  # a vote has a result even without probabilities
-                labels[own] = "" if values.dtype.kind == "U" else np.array(-1).astype(values.dtype)
-            labels[own] = np.ma.masked
-            masked[name] = labels
     listed = format_names(names[row] if names else str(row) for row in rows.tolist())
     note(
         f"warning: the result is NaN for {len(rows):,} of {len(next(iter(outputs.values()))):,} rows"

@@ -211,18 +211,30 @@ def read_parquet(raw: bytes, source: str, is_text: TextColumns = no_text_columns
         table = parquet.read_table(BytesIO(raw))
     except (arrow.ArrowException, OSError) as error:
         raise DataError(f"{source}: not Parquet: {error}") from error
+    return from_arrow(table, source, is_text)
+
+
+def from_arrow(table: Any, source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
+    """Convert an Arrow table or record batch; see `read_parquet`."""
     return {
-        name: _from_arrow_column(column, f"{source}: '{name}'", arrow, is_text(name))
+        name: _from_arrow_column(column, f"{source}: '{name}'", is_text(name))
         for name, column in zip(table.column_names, table.columns, strict=True)
         if not name.startswith("__index_level_")  # the pandas index
     }
 
 
-def _from_arrow_column(column: Any, source: str, arrow: Any, text: bool) -> NDArray[Any]:
-    plain = arrow.types.is_integer(column.type) or arrow.types.is_floating(column.type)
-    if plain and not text and column.null_count == 0:
-        array: NDArray[Any] = column.to_numpy()
-        return array
+def _from_arrow_column(column: Any, source: str, text: bool) -> NDArray[Any]:
+    import pyarrow.compute
+
+    kinds, kind = pyarrow.types, column.type
+    if not text and (kinds.is_integer(kind) or kinds.is_floating(kind) or kinds.is_boolean(kind)):
+        array: NDArray[Any] = column.to_numpy(zero_copy_only=False)
+        return array.astype(float) if array.dtype == object else array  # booleans with nulls
+    if not text and (kinds.is_list(kind) or kinds.is_large_list(kind) or kinds.is_fixed_size_list(kind)):
+        lengths = pyarrow.compute.list_value_length(column).unique().to_pylist()
+        if len(lengths) == 1 and lengths[0]:
+            values = _from_arrow_column(pyarrow.compute.list_flatten(column), source, text)
+            return values.reshape(len(column), lengths[0], *values.shape[1:])
     return _to_array(column.to_pylist(), source, text)
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any
 
 from ensemble_operator.cli.client.server import ServedModel
 from ensemble_operator.cli.options import PixelRange
@@ -39,34 +40,48 @@ class ImageFolder:
         Raises:
             DataError: The input is not an image, a file is corrupt or has the wrong size, or `pixels` is missing.
         """
+        decoder = ImageDecoder(server, pixels, resize=resize, source=str(self.folder))
+        return decoder.decode((file, str(file)) for file in self.files)
+
+
+class ImageDecoder:
+    """Decodes image files into a model's only input; see `ImageFolder.rows`."""
+
+    def __init__(self, server: ServedModel, pixels: PixelRange | None, *, resize: bool, source: str) -> None:
         import numpy as np
 
         if len(server.inputs) != 1:
-            raise DataError(f"{self.folder}: images require one input, but '{server.model}' has {len(server.inputs)}")
+            raise DataError(f"{source}: images require one input, but '{server.model}' has {len(server.inputs)}")
         (tensor,) = server.inputs
         is_float = np.dtype(tensor.datatype.numpy).kind == "f"
         if pixels is None and is_float:
             raise DataError(
-                f"{self.folder}: input '{tensor.name}' is float; give its value range: --pixels 0-1, "
+                f"{source}: input '{tensor.name}' is float; give its value range: --pixels 0-1, "
                 "--pixels 0-255 or --pixels imagenet (0 to 1, normalised by ImageNet's mean)"
             )
         if not is_float and pixels not in (None, PixelRange.BYTES):
-            raise DataError(f"{self.folder}: input '{tensor.name}' is {tensor.datatype.value}; remove --pixels")
+            raise DataError(f"{source}: input '{tensor.name}' is {tensor.datatype.value}; remove --pixels")
         layout = infer_layout(tensor.shape, tensor.max_length)
         if layout is None:
-            raise DataError(f"{self.folder}: input '{tensor.name}' of shape {list(tensor.shape)} cannot hold an image")
+            raise DataError(f"{source}: input '{tensor.name}' of shape {list(tensor.shape)} cannot hold an image")
+        self._name, self._layout, self._pixels, self._resize = tensor.name, layout, pixels or PixelRange.BYTES, resize
+
+    def decode(self, files: Iterable[tuple[Path | IO[bytes], str]]) -> dict[str, NDArray[Any]]:
+        """Decode files, each with its name for messages. Images of different sizes become an array of arrays."""
+        import numpy as np
+
         arrays = []
-        for file in self.files:
-            with open_image(file, str(file)) as image:
-                if not resize:
-                    layout.check_size(get_upright_size(image), str(file))
-                arrays.append(layout.convert(image, pixels or PixelRange.BYTES))
+        for file, source in files:
+            with open_image(file, source) as image:
+                if not self._resize:
+                    self._layout.check_size(get_upright_size(image), source)
+                arrays.append(self._layout.convert(image, self._pixels))
         if len({array.shape for array in arrays}) == 1:
-            return {tensor.name: np.stack(arrays)}
+            return {self._name: np.stack(arrays)}
         rows = np.empty(len(arrays), object)
         for index, array in enumerate(arrays):
             rows[index] = array
-        return {tensor.name: rows}
+        return {self._name: rows}
 
 
 def list_images(folder: Path) -> ImageFolder:

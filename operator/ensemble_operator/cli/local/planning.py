@@ -136,7 +136,7 @@ class PlanningInput:
 
 
 def prepare_planning(
-    file: Path,
+    file: Path | Manifest,
     profile_files: Sequence[Path],
     *,
     refresh: bool = False,
@@ -150,7 +150,7 @@ def prepare_planning(
     devices include the best size of CPU sets, unless the manifest sets that size or limits the devices.
 
     Args:
-        file: The manifest.
+        file: The manifest, or its file.
         profile_files: Additional ModelProfile files.
         refresh: Ignore cached profiles and measure again.
         to_evaluate: See `load_manifest`.
@@ -160,7 +160,7 @@ def prepare_planning(
     Raises:
         EnsembleError: The manifest is invalid, a model or a device is missing, or profiling failed.
     """
-    manifest = read_manifest(file, to_evaluate=to_evaluate)
+    manifest = file if isinstance(file, Manifest) else read_manifest(file, to_evaluate=to_evaluate)
     spec = manifest.ensemble.spec
     warn_about_spec(spec)
     row_bytes = spec.row_bytes

@@ -60,7 +60,7 @@ class RuntimeProcess:
         self._process = subprocess.Popen(
             command,
             stdin=subprocess.PIPE,
-            stdout=sys.stderr,
+            stdout=2,  # in a notebook, `sys.stderr` may have no descriptor
             env=os.environ | ({PROVISIONAL_VARIABLE: "1"} if is_provisional else {}),
             process_group=0,
             preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGTERM),
