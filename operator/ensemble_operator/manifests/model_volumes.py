@@ -35,10 +35,17 @@ class FetchStep:
 
 def resolve_source_in_pod(source: ModelSource) -> ModelSource:
     """Return the source as the pod sees it, with claims replaced by mount paths and without a Secret."""
-    uri = source.uri
-    if uri.startswith(_PVC):
-        uri = f"file://{_CLAIMS}/{uri.removeprefix(_PVC)}"
-    return source.model_copy(update={"uri": uri, "secret_name": None})
+    return source.model_copy(update={"uri": resolve_uri_in_pod(source.uri), "secret_name": None})
+
+
+def resolve_uri_in_pod(uri: str) -> str:
+    """Replace a claim by its mount path."""
+    return f"file://{_CLAIMS}/{uri.removeprefix(_PVC)}" if uri.startswith(_PVC) else uri
+
+
+def get_claim(uri: str) -> str | None:
+    """Return the PersistentVolumeClaim that a URI names, if any."""
+    return uri.removeprefix(_PVC).partition("/")[0] if uri.startswith(_PVC) else None
 
 
 def plan_fetch_steps(members: Iterable[Member], *, unpinned: bool = False) -> tuple[FetchStep, ...]:
@@ -61,8 +68,7 @@ def plan_fetch_steps(members: Iterable[Member], *, unpinned: bool = False) -> tu
 
 def list_claims(sources: Iterable[ModelSource]) -> tuple[str, ...]:
     """Return the PersistentVolumeClaims that hold any of the files."""
-    found = {s.uri.removeprefix(_PVC).partition("/")[0] for s in sources if s.uri.startswith(_PVC)}
-    return tuple(sorted(found))
+    return tuple(sorted({claim for source in sources if (claim := get_claim(source.uri))}))
 
 
 def list_ensemble_claims(spec: EnsembleSpec) -> tuple[str, ...]:

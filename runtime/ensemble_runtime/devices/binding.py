@@ -12,6 +12,7 @@ from threading import Barrier, BrokenBarrierError
 from typing import Any
 
 from ensemble_runtime.config import Device, DeviceKind, core_count
+from ensemble_runtime.devices import resources
 from ensemble_runtime.errors import DeviceUnavailableError
 
 _TOPOLOGY = Path("/sys/devices/system/cpu")
@@ -121,7 +122,8 @@ def _bind_gpu(device: Device) -> str:
 
 
 def _bind_cores(device: Device) -> str:
-    if not device.cores:
+    # Under a CPU quota, other containers share the allowed cores, and all would pin themselves to the lowest ones.
+    if not device.cores or resources.core_quota() < len(os.sched_getaffinity(0)):
         return f"any {thread_count(device)} cores"
     wanted = set(device.cores)
     try:

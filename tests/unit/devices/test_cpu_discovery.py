@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.devices.discovery import discover, usable_cores
 from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.errors import DeviceUnavailableError
@@ -49,3 +50,11 @@ def test_fractional_quota_gives_one_core(monkeypatch):
 def test_zero_cores_per_device_is_rejected():
     with pytest.raises(DeviceUnavailableError, match="at least 1"):
         discover(0)
+
+
+def test_worker_is_not_pinned_under_a_cpu_quota(monkeypatch):
+    monkeypatch.setattr("os.environ", {})
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(64)))
+    monkeypatch.setattr("os.sched_setaffinity", lambda *_: pytest.fail("all pods of a node would share core 0"))
+    monkeypatch.setattr("ensemble_runtime.devices.resources.core_quota", lambda: 2.0)
+    assert bind(core_sets(1)[0]) == "any 1 cores"

@@ -71,6 +71,36 @@ class Cluster:
         """List all ResourceClaims; the list is empty if the cluster does not serve that API."""
         return list(self._list("/apis/resource.k8s.io/v1/resourceclaims", optional=True))
 
+    def deployments(self, selector: str) -> list[KubeObject]:
+        """List the Deployments of all namespaces that match a label selector."""
+        return list(self._list("/apis/apps/v1/deployments", selector))
+
+    def job(self, name: str) -> KubeObject:
+        """Return a Job, or an empty mapping if it does not exist."""
+        return dict(self._get(f"{self._jobs}/{name}", optional=True))
+
+    def create_job(self, job: KubeObject) -> KubeObject:
+        return dict(self._request("POST", self._jobs, body=job))
+
+    def delete_job(self, job: KubeObject) -> None:
+        """Delete a Job and its pods, unless it has been recreated."""
+        options = {"propagationPolicy": "Background", "preconditions": {"uid": job["metadata"]["uid"]}}
+        self._request("DELETE", f"{self._jobs}/{job['metadata']['name']}", body=options, optional=True)
+
+    def warnings(self, uid: str) -> list[str]:
+        """Return the messages of an object's warning Events."""
+        query = {"fieldSelector": f"involvedObject.uid={uid},type=Warning", "limit": "10"}
+        return [x["message"] for x in self._get(f"/api/v1/namespaces/{self.namespace}/events", query)["items"]]
+
+    def log(self, pod: str, container: str, lines: int) -> str:
+        """Return the last lines of a container's log."""
+        query = {"container": container, "tailLines": str(lines)}
+        return str(self._request("GET", f"/api/v1/namespaces/{self.namespace}/pods/{pod}/log", query, is_text=True))
+
+    @property
+    def _jobs(self) -> str:
+        return f"/apis/batch/v1/namespaces/{self.namespace}/jobs"
+
     def _list(self, path: str, selector: str = "", *, optional: bool = False) -> Iterator[KubeObject]:
         query = {"limit": str(_PAGE_SIZE)} | ({"labelSelector": selector} if selector else {})
         while True:
@@ -92,13 +122,14 @@ class Cluster:
         body: KubeObject | None = None,
         *,
         optional: bool = False,
+        is_text: bool = False,
     ) -> Any:
-        patch = {"Content-Type": "application/merge-patch+json"} if body is not None else {}
+        content_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
         request = self.client.param_serialize(
             method,
             path,
             query_params=list((query or {}).items()),
-            header_params={"Accept": "application/json", **patch},
+            header_params={"Accept": "application/json"} | ({} if body is None else {"Content-Type": content_type}),
             body=body,
             auth_settings=["BearerToken"],
         )
@@ -110,9 +141,9 @@ class Cluster:
             raise ServerUnreachableError(f"cannot reach the Kubernetes API at {host}: {cause}") from error
         if response.status == 404 and optional:
             return {}
-        if response.status != 200:
+        if response.status not in (200, 201, 202):
             raise ServerRefusedError(f"the Kubernetes API returned {response.status}: {_error_message(content)}")
-        return json.loads(content)
+        return content.decode(errors="replace") if is_text else json.loads(content)
 
 
 def connect(context: str | None, namespace: str | None) -> Cluster:
