@@ -1,0 +1,53 @@
+"""The shared state of a live analysis: each gateway's mirrored request, its compute times, and the sums so far."""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Sequence
+
+from ensemble_runtime.config.analysis import AnalysisSums, pool
+from ensemble_runtime.shm.rings import BumpAllocator, SharedText
+
+_BYTES_PER_MEMBER, _BASE_BYTES = 160, 1024
+
+
+class AnalysisTable:
+    """Anonymous memory that forked processes share. A gateway mirrors one request at a time."""
+
+    def __init__(self, members: int, gateways: int) -> None:
+        size = _BASE_BYTES + members * _BYTES_PER_MEMBER
+        allocator = BumpAllocator(mmap.mmap(-1, (3 * gateways + 1) * size))
+        self.slots = allocator.words(gateways)
+        """For each gateway, the slot of its mirrored request plus one, or 0. Cells run such a request alone."""
+        self.nanoseconds = [allocator.words(members) for _ in range(gateways)]
+        """For each gateway, the time that each member has computed on that request."""
+        self._writes = allocator.words(gateways)
+        self._sums = [[SharedText(allocator.bytes(size)) for _ in range(2)] for _ in range(gateways)]
+
+    def count_batch(self, slots: Sequence[int]) -> int:
+        """Return how many leading entries can form a batch in which no mirrored request has company."""
+        mirrored = self.slots.tolist()
+        return next((max(1, i) for i, slot in enumerate(slots) if slot + 1 in mirrored), len(slots))
+
+    def record_time(self, slot: int, members: Sequence[int], nanoseconds: int) -> None:
+        """Record the compute time of each of these members, if the request is a mirrored one."""
+        for gateway, mirrored in enumerate(self.slots):
+            for member in members if mirrored == slot + 1 else ():
+                self.nanoseconds[gateway][member] = nanoseconds
+
+    def add(self, gateway: int, key: str, sums: AnalysisSums) -> None:
+        """Add to a gateway's sums of the analysis `key`. Two buffers alternate, so that no reader sees half a write."""
+        text = f"{key} {pool([self._read(gateway, key), sums]).model_dump_json()}"
+        self._sums[gateway][(self._writes[gateway] + 1) % 2].set(text)
+        self._writes[gateway] += 1
+
+    def read(self, key: str) -> AnalysisSums:
+        """Return the sums of all gateways."""
+        return pool(self._read(gateway, key) for gateway in range(len(self._writes)))
+
+    def _read(self, gateway: int, key: str) -> AnalysisSums:
+        while True:
+            writes = self._writes[gateway]
+            found, _, text = self._sums[gateway][writes % 2].get().partition(" ")
+            if writes == self._writes[gateway]:
+                return AnalysisSums.model_validate_json(text) if found == key else AnalysisSums()

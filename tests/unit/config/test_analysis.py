@@ -1,0 +1,88 @@
+"""The confidence bounds and the verdict of a live analysis."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Callable
+
+import numpy as np
+import pytest
+
+from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, Share, judge, pool
+
+RUNS = 4000
+LOOKS = np.arange(10, 3001, 10)
+
+
+def share(passed: int, total: int) -> Share:
+    return Share(total=total, passed=passed)
+
+
+def simulate_agreeing_rows(agreement: float) -> np.ndarray:
+    """Return the agreeing rows of each run at each look."""
+    return np.random.default_rng(0).binomial(10, agreement, (RUNS, len(LOOKS))).cumsum(axis=1)
+
+
+def find_least_counts(holds: Callable[[int, int], bool]) -> np.ndarray:
+    """Return for each look the least number of agreeing rows for which a monotonic condition holds."""
+    return np.array([bisect_left(range(n + 1), True, key=lambda k: holds(k, n)) for n in LOOKS.tolist()])
+
+
+@pytest.mark.parametrize("truth", [0.5, 0.97, 0.995])
+def test_bounds_hold_at_all_looks_at_once(truth: float) -> None:
+    counts = simulate_agreeing_rows(truth)
+    too_high = find_least_counts(lambda k, n: share(k, n).find_bounds(0.95)[0] > truth)
+    high_enough = find_least_counts(lambda k, n: share(k, n).find_bounds(0.95)[1] >= truth)
+    assert 0 < ((counts >= too_high) | (counts < high_enough)).any(axis=1).mean() <= 0.05
+    # The interval for a fixed sample size is wrong far more often on the same runs.
+    is_outside = abs(counts / LOOKS - truth) > 1.96 * np.sqrt(truth * (1 - truth) / LOOKS)
+    assert is_outside.any(axis=1).mean() > 0.25
+
+
+def test_polling_rarely_passes_a_candidate_below_the_limit_and_passes_a_good_one() -> None:
+    analysis = Analysis(min_rows=100, min_agreement=0.97)
+    passing = find_least_counts(lambda k, n: judge(analysis, AnalysisSums(rows=share(k, n))).outcome is Outcome.PASSED)
+    assert (simulate_agreeing_rows(0.9699) >= passing).any(axis=1).mean() <= 0.05
+    assert (simulate_agreeing_rows(0.99) >= passing).any(axis=1).mean() >= 0.99
+
+
+GOOD = {"rows": share(2000, 2000), "timings": share(60, 60)}
+
+
+@pytest.mark.parametrize(
+    ("sums", "seconds", "outcome", "reason"),
+    [
+        (GOOD, 0, "Passed", "ChecksPassed"),
+        (GOOD, 3600, "Passed", "ChecksPassed"),
+        ({}, 3599, "Undecided", "TooFewRows"),
+        ({}, 3600, "Failed", "AnalysisTimeout"),
+        (GOOD | {"rows": share(1999, 1999)}, 0, "Undecided", "TooFewRows"),
+        (GOOD | {"rows": share(1945, 2000)}, 0, "Undecided", "Inconclusive"),
+        (GOOD | {"timings": share(35, 60)}, 0, "Undecided", "Inconclusive"),
+        (GOOD | {"timings": Share()}, 0, "Undecided", "Inconclusive"),
+        (GOOD | {"timings": share(2, 60)}, 0, "Failed", "TooSlow"),
+        (GOOD | {"failed_rows": 1}, 0, "Failed", "CandidateError"),
+        (GOOD | {"members": {"a": share(3, 2000)}}, 0, "Failed", "LowMemberAgreement"),
+        ({"rows": share(3, 20)}, 0, "Failed", "LowAgreement"),
+    ],
+)
+def test_verdict(sums: dict[str, object], seconds: float, outcome: str, reason: str) -> None:
+    analysis = Analysis(min_rows=2000, min_agreement=0.97, max_slowdown=1.2)
+    verdict = judge(analysis, AnalysisSums.model_validate(sums), seconds)
+    assert (verdict.outcome, verdict.reason) == (outcome, reason)
+
+
+def test_optional_checks_can_be_disabled() -> None:
+    sums = AnalysisSums(rows=share(2000, 2000), members={"a": share(0, 2000)}, timings=share(0, 60))
+    assert judge(Analysis(min_member_agreement=0), sums).outcome is Outcome.PASSED
+
+
+def test_pooled_sums_give_the_figures_of_all_pods() -> None:
+    one = AnalysisSums(rows=share(90, 100), members={"a": share(1, 2)}, timings=share(1, 1), log_slowdown=math.log(8))
+    other = AnalysisSums(rows=share(300, 300), members={"a": share(3, 4), "b": share(5, 6)}, timings=share(2, 2))
+    pooled = pool([one, AnalysisSums(failed_rows=2), other])
+    assert (pooled.members, pooled.failed_rows) == ({"a": share(4, 6), "b": share(5, 6)}, 2)
+    verdict = judge(Analysis(), pooled)
+    assert (verdict.rows, verdict.agreement, verdict.slowdown) == (400, 0.975, 2.0)
+    assert verdict.agreement_lower_bound < 0.975 < verdict.agreement_upper_bound
