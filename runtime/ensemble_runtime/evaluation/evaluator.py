@@ -130,8 +130,10 @@ class _Evaluation:
         }
         if obstacle is not None:
             return found | {"subsetsSkipped": obstacle}
-        found["frontier"] = self._frontier()
-        if len(self._names) > 1 and can_cascade(self._rule, self._outputs[0]):
+        has_costs = any(self._costs)  # a prediction log is evaluated without profiles
+        if has_costs:
+            found["frontier"] = self._frontier()
+        if has_costs and len(self._names) > 1 and can_cascade(self._rule, self._outputs[0]):
             found["cascade"] = self._cascade()
             search = CascadeSearch(self._members, self._member_costs, self._truth)
             staged = (self._describe_cascade(search.find(agreement), agreement) for agreement in _AGREEMENTS)

@@ -1,31 +1,34 @@
-"""`ensemblectl evaluate`: serves an ensemble temporarily and evaluates its members on held-out data."""
+"""`ensemblectl evaluate`: evaluates an ensemble's members on held-out data, or on its prediction log."""
 
 from __future__ import annotations
 
 import math
 import tempfile
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.client.inference import InferenceResult, predict
+from ensemble_operator.cli.client.inference import predict
 from ensemble_operator.cli.client.server import ServedModel
 from ensemble_operator.cli.command_errors import DataError
+from ensemble_operator.cli.data.files import import_pyarrow
 from ensemble_operator.cli.data.inputs import DataOptions
 from ensemble_operator.cli.data.labels import (
     HeldOutSet,
     check_zero_based,
     encode_text_output,
+    evaluated_output,
     has_class_scores,
     match_member_spelling,
     read_held_out,
 )
 from ensemble_operator.cli.local.measured_plans import load_measured_plan
-from ensemble_operator.cli.local.models import fetch_missing, members_to_load
-from ensemble_operator.cli.local.planning import find_best_plans, prepare_planning
+from ensemble_operator.cli.local.models import fetch_digests, fetch_missing, members_to_load
+from ensemble_operator.cli.local.planning import PlanningInput, find_best_plans, prepare_planning
 from ensemble_operator.cli.local.serving import serve_privately
 from ensemble_operator.cli.manifest_editor import set_cascade, set_weights, to_flow_yaml
 from ensemble_operator.cli.manifest_file import read_manifest, read_text, replace_content
@@ -36,7 +39,7 @@ from ensemble_operator.cli.reports.evaluation import (
     render_evaluation,
     render_evaluation_html,
 )
-from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import Cascade, Certainty, OutputKind, SameAnswer, TensorSpec
 from ensemble_runtime.config.combination import check_cascade
@@ -45,12 +48,14 @@ from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import ManifestError
 
 _ROWS_PER_REQUEST = 256
+_Outputs = Mapping[str, Any]
+"""The arrays of the combined outputs by name, and of the members' as `<output>@<member>`."""
 
 
 def run_evaluation(
     file: Path,
     profiles: Sequence[Path],
-    data: Path,
+    data: Path | str,
     *,
     labels: str | None,
     options: DataOptions,
@@ -63,6 +68,7 @@ def run_evaluation(
 ) -> None:
     """Evaluate an ensemble on the rows of a file, and print each member's contribution.
 
+    If `data` is a string, it is the location of a prediction log, and `labels` is a file with request IDs.
     If `agreement` is given, or the manifest sets one, also tune the stages and thresholds of a cascade. `metric`
     replaces the main metric of the output's kind, and `target` names the output if there are several.
 
@@ -72,17 +78,30 @@ def run_evaluation(
     ensemble = read_manifest(file, to_evaluate=True).ensemble
     requested = _requested_cascade(ensemble.spec, agreement)
     metric = None if metric is None else parse_metric(metric)
-    held_out = read_held_out(ensemble, data, labels, options, target)
-    _check_output(ensemble.spec, held_out.output, is_chosen=target is not None)
-    prepared = prepare_planning(file, profiles, to_evaluate=True)
-    uncascaded = prepared.ensemble.model_copy(update={"spec": _without_cascade(prepared.ensemble.spec)})
-    prepared = replace(prepared, ensemble=uncascaded)
-    measured = load_measured_plan(prepared)
-    plan = measured.plan if measured else find_best_plans(prepared.problem)[0]
-    fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
-    with serve_privately(prepared, plan) as server:
-        result = _predict_with_members(server, held_out)
-    report = _evaluate(prepared.ensemble.spec, plan, result, held_out, requested, metric)
+    evaluated = evaluated_output(ensemble.spec, target)
+    _check_output(ensemble.spec, evaluated, is_chosen=target is not None)
+    if isinstance(data, Path):
+        held_out = read_held_out(ensemble, data, labels, options, target)
+        prepared, planned = _plan_without_cascade(file, profiles)
+        fetch_missing(members_to_load(prepared.ensemble, prepared.digests, planned))
+        with serve_privately(prepared, planned) as server:
+            result = _predict_with_members(server, held_out)
+        plan: Plan | None = planned
+        report = _evaluate(prepared.ensemble.spec, plan, result, held_out, requested, metric)
+    else:
+        import_pyarrow()
+        from ensemble_operator.cli.data.prediction_log import join_log
+
+        spec = _without_cascade(ensemble.spec)
+        joined = join_log(ensemble, data, Path(labels or ""), options.text_format, evaluated, _find_digests(spec))
+        held_out, result = joined.held_out, joined.outputs
+        # Only a cascade needs the members' costs, and profiling them would run the models.
+        requested = requested if write or agreement is not None else None
+        plan = None if requested is None else _plan_without_cascade(file, profiles)[1]
+        # The log may have been served with other weights than the manifest's.
+        reweighted = not rule_traits(spec.combination.rule).per_row
+        report = _evaluate(spec, plan, result, held_out, requested, metric, reweighted=reweighted)
+        report["log"] = joined.counts
     if report["nanRows"]:
         note(
             f"warning: {report['nanRows']:,} of {report['rows'] + report['nanRows']:,} rows have a NaN result, "
@@ -103,6 +122,24 @@ def run_evaluation(
             write_cascade(file, report, requested)
 
 
+def _find_digests(spec: EnsembleSpec) -> dict[str, str | None]:
+    """Return the digest of each combined member's model file if it is pinned or local, and otherwise None."""
+    members = [member for member in spec.members if not member.shadow]
+    digests = {member.name: member.model.sha256 for member in members}
+    if local := [member for member in members if not member.model.sha256 and member.model.uri.startswith("file://")]:
+        with suppress(RuntimeCommandError):  # the files need not be on this machine
+            digests |= fetch_digests(local)
+    return digests
+
+
+def _plan_without_cascade(file: Path, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
+    prepared = prepare_planning(file, profiles, to_evaluate=True)
+    uncascaded = prepared.ensemble.model_copy(update={"spec": _without_cascade(prepared.ensemble.spec)})
+    prepared = replace(prepared, ensemble=uncascaded)
+    measured = load_measured_plan(prepared)
+    return prepared, measured.plan if measured else find_best_plans(prepared.problem)[0]
+
+
 def _check_output(spec: EnsembleSpec, output: TensorSpec, *, is_chosen: bool) -> None:
     """Check that the output can be evaluated, and name it if there are others to choose from.
 
@@ -121,11 +158,11 @@ def _check_output(spec: EnsembleSpec, output: TensorSpec, *, is_chosen: bool) ->
         note(f"evaluating output '{output.name}'; use --target for {format_names(others)}")
 
 
-def _has_undeclared_logits(spec: EnsembleSpec, held_out: HeldOutSet, result: InferenceResult) -> bool:
+def _has_undeclared_logits(spec: EnsembleSpec, held_out: HeldOutSet, result: _Outputs) -> bool:
     """Warn if a float output without a kind is scored as a regression on 0/1 labels; return whether it has logits."""
     import numpy as np
 
-    output, predictions = held_out.output, result.outputs[held_out.output.name]
+    output, predictions = held_out.output, result[held_out.output.name]
     if output.kind is not None or not output.datatype.fractions or has_class_scores(spec, output):
         return False
     if (targets := held_out.targets(spec, predictions)) is None or not np.isin(targets, (0, 1)).all():
@@ -184,7 +221,7 @@ def _has_thresholds(cascade: Cascade | None) -> bool:
     return cascade is not None and (cascade.agreement is not None or cascade.under_load is not None)
 
 
-def _predict_with_members(server: ServedModel, held_out: HeldOutSet) -> InferenceResult:
+def _predict_with_members(server: ServedModel, held_out: HeldOutSet) -> _Outputs:
     with progress() as bar:
         task = bar.add_task("predicting", detail="")
         result = predict(
@@ -198,13 +235,13 @@ def _predict_with_members(server: ServedModel, held_out: HeldOutSet) -> Inferenc
         )
     if missing := result.parameters.get("members_missing"):
         raise DataError(f"cannot evaluate partial responses; these members failed or timed out: {missing}")
-    return result
+    return result.outputs
 
 
 def _evaluate(
     spec: EnsembleSpec,
-    plan: Plan,
-    result: InferenceResult,
+    plan: Plan | None,
+    result: _Outputs,
     held_out: HeldOutSet,
     requested: Cascade | None,
     metric: str | None,
@@ -217,27 +254,24 @@ def _evaluate(
     dependents = [other for other in spec.outputs if other.of == output.name]
     combination = spec.combination.of(output, spec.outputs)
     members = [member for member in spec.members if not member.shadow]
-    predictions = result.outputs[output.name]
-    arrays = {"answers": predictions, "members": np.stack([result.outputs[f"{output.name}@{m.name}"] for m in members])}
+    predictions = result[output.name]
+    arrays = {"answers": predictions, "members": np.stack([result[f"{output.name}@{m.name}"] for m in members])}
     if variance := next((other.name for other in dependents if other.kind is OutputKind.VARIANCE), None):
-        arrays["variances"] = result.outputs[variance]
-        arrays["memberVariances"] = np.stack([result.outputs[f"{variance}@{m.name}"] for m in members])
+        arrays["variances"] = result[variance]
+        arrays["memberVariances"] = np.stack([result[f"{variance}@{m.name}"] for m in members])
     if (targets := held_out.targets(spec, predictions)) is not None:
         arrays["truth"] = match_member_spelling(targets, arrays["members"]) if output.text else targets
         if has_class_scores(spec, output) and targets.shape == predictions.shape[:-1] and output.scores:
             check_zero_based(targets, predictions)
     if output.text:
         output, arrays = encode_text_output(output, arrays)
-    costs = plan.seconds_per_row
     request: dict[str, Any] = {
         "output": output.model_dump(mode="json", by_alias=True),
         "dependents": [other.model_dump(mode="json", by_alias=True) for other in dependents],
         "metric": metric,
         "reweighted": reweighted,
         "combination": combination.model_dump(mode="json", by_alias=True),
-        "members": [
-            {"name": m.name, "weight": m.weight, "seconds": costs[m.name]} | _batch_costs(plan, m.name) for m in members
-        ],
+        "members": [{"name": m.name, "weight": m.weight} | _get_costs(plan, m.name) for m in members],
     }
     if requested is not None:
         under_load = requested.under_load.agreement if requested.under_load else None
@@ -251,14 +285,17 @@ def _evaluate(
     return {"output": output.name, **({"kind": output.kind.value} if output.kind else {}), **report}
 
 
-def _batch_costs(plan: Plan, member: str) -> dict[str, Any]:
-    """Return a member's largest planned batch size, and its time for a single-row batch on that device."""
+def _get_costs(plan: Plan | None, member: str) -> dict[str, Any]:
+    """Return a member's time per row (0 without a plan), its largest batch size, and its time for a single row."""
+    if plan is None:
+        return {"seconds": 0.0}
     cells = [(size, device.type) for device, name, size in plan.cells if name == member]
     size, device_type = max(cells)
     known = next(m for m in plan.problem.members if m.name == member)
     profile = known.profiles.get(device_type) or known.pairs.get(device_type)
     point = profile.at(1) if profile else None
-    return {} if point is None else {"batchSeconds": point.device_seconds, "batchSize": size}
+    batches = {} if point is None else {"batchSeconds": point.device_seconds, "batchSize": size}
+    return {"seconds": plan.seconds_per_row[member], **batches}
 
 
 def write_weights(file: Path, report: Mapping[str, Any]) -> bool:

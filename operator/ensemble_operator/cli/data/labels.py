@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     Arrays = Mapping[str, Array]
 
 
-_MAX_OUTPUT_BYTES = 4 * 2**30
+MAX_OUTPUT_BYTES = 4 * 2**30
 """Limit on the total size of the members' outputs, which are held in memory twice."""
 _BINARY_WORDS = (("false", "true"), ("no", "yes"), ("n", "y"), ("negative", "positive"), ("neg", "pos"), ("-1", "1"))
 """Common names of the negative and the positive class."""
@@ -393,13 +393,23 @@ def read_held_out(
     if labels is not None and output.kind is OutputKind.DETECTION:
         parsed, found = read_box_labels(parsed, labels, options.text_format, output.classes)
     elif labels is not None:
-        width = _count_label_columns(output)
+        width = count_label_columns(output)
         parsed, found = split_labels(parsed, labels, options.text_format, output.classes, width=width)
     server = _expected_server(ensemble)
     arrays, rows = validate_inputs(server, to_inputs(parsed, server, options)[0])
     _check_size(spec, arrays, rows)
     if found is None or isinstance(found, BoxLabels):
         return HeldOutSet(arrays, found, True, output)
+    return keep_labelled_rows(spec, output, arrays, found)
+
+
+def keep_labelled_rows(spec: EnsembleSpec, output: TensorSpec, arrays: Arrays, found: Array) -> HeldOutSet:
+    """Return the rows that have a label in `found`, with their targets.
+
+    Raises:
+        DataError: No row has a label, or a label is invalid.
+    """
+    rows = len(next(iter(arrays.values())))
     known = labelled_rows(found, rows, _missing_label_values(output))
     arrays = {name: array[known] for name, array in arrays.items()}
     if not output.fixed:
@@ -410,7 +420,7 @@ def read_held_out(
     return HeldOutSet(arrays, targets[known], True, output)
 
 
-def _count_label_columns(output: TensorSpec) -> int:
+def count_label_columns(output: TensorSpec) -> int:
     """Return the number of columns in a table with one column for each label or value of a row."""
     size = math.prod(output.shape) if output.fixed else 1
     has_extra_axis = output.kind in (OutputKind.QUANTILES, OutputKind.MEAN_VARIANCE)
@@ -462,6 +472,6 @@ def _check_size(spec: EnsembleSpec, arrays: Arrays, rows: int) -> None:
     longest = max((size for array in arrays.values() for size in getattr(array[0], "shape", ())), default=math.inf)
     outputs = (x.model_copy(update={"max_length": min(x.max_length, longest)}) for x in spec.outputs)
     held = rows * len(spec.members) * sum(output.row_bytes for output in outputs)
-    if held > _MAX_OUTPUT_BYTES:
-        most = rows * _MAX_OUTPUT_BYTES // held
+    if held > MAX_OUTPUT_BYTES:
+        most = rows * MAX_OUTPUT_BYTES // held
         raise DataError(f"data: got {rows:,} rows, but the members' outputs for only {most:,} fit in 4 GiB; use fewer")

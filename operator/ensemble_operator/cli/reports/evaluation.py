@@ -159,7 +159,7 @@ def _conclusions(report: Report) -> Iterator[str]:
     if "rows" in report["disagreement"] and report.get("kind") not in ("Segmentation", "Detection"):
         yield f"All members agree on {1 - report['disagreement']['rows']:.1%} of the rows."
     yield from _describe_cascades(report)
-    if "frontier" in report and count > 1:
+    if any("without" in member for member in report["members"]):
         yield "A score marked ~ is within two standard errors of the full ensemble's."
 
 
@@ -193,6 +193,8 @@ def _members_table(report: Report) -> Table:
         scores, without = _scores(report, entry), _format_variant(report, entry.get("without"))
         cells = (format_score(name, scores[name]) if name in scores else "" for name in names)
         rows.append([entry["name"], *cells, without, format_number(entry["secondsPerRow"] * 1e6)])
+    if not report["ensemble"]["secondsPerRow"]:
+        columns, rows = columns[:-1], [row[:-1] for row in rows]
     return (
         f"Scores on {report['rows']:,} rows" + ("" if report["labelled"] else ", against the ensemble"),
         columns,
