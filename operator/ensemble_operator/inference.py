@@ -1,0 +1,145 @@
+"""Runs an ensemble from Python. This module is public; see docs/reference/python-api.md."""
+
+from __future__ import annotations
+
+import os
+import threading
+import warnings
+from collections.abc import Mapping, Sequence
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NoReturn, Protocol, Self
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from ensemble_operator.cli.client.inference import is_ragged, mask_nan_labels, predict
+from ensemble_operator.cli.data.files import from_arrow
+from ensemble_operator.cli.scoring.columns import find_input_columns
+from ensemble_operator.cli.scoring.server import OfflineServer, read_offline_manifest
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.util.columns import map_columns, text_columns_for
+from ensemble_runtime.util.tables import DataError
+
+__all__ = ["DataFrame", "Ensemble"]
+
+_ROWS_PER_REQUEST = 2048
+
+
+class DataFrame(Protocol):
+    """A table that converts to Arrow, such as those of pandas, Polars and pyarrow."""
+
+    def __arrow_c_stream__(self, requested_schema: Any = None) -> object:
+        """Export the table."""
+
+
+class Ensemble:
+    """An ensemble that runs in child processes of this one. Create it with `load`; `predict` is thread-safe."""
+
+    def __init__(self, server: OfflineServer) -> None:
+        self._server = server
+
+    @classmethod
+    def load(cls, manifest: str | os.PathLike[str], *, profiles: Sequence[str | os.PathLike[str]] = ()) -> Self:
+        """Plan an ensemble for throughput on this machine, start it, and wait until it is ready.
+
+        Args:
+            manifest: A YAML file with an InferenceEnsemble.
+            profiles: Files with ModelProfiles. Missing profiles are measured and cached.
+
+        Raises:
+            EnsembleError: The manifest, a model or a device is invalid or missing.
+        """
+        return cls(OfflineServer(read_offline_manifest(Path(manifest)), [Path(file) for file in profiles]))
+
+    def predict(
+        self,
+        rows: ArrayLike | Mapping[str, ArrayLike] | DataFrame,
+        *,
+        members: bool = False,
+        disagreement: bool = False,
+    ) -> dict[str, NDArray[Any]]:
+        """Return the outputs by name, with one row for each input row.
+
+        Args:
+            rows: An array of shape (rows, ...) for the only input, arrays by input or column name, or a table.
+            members: Also return each member's outputs, as `OUTPUT@MEMBER`.
+            disagreement: Also return the signals `disagreement.*`.
+
+        Raises:
+            EnsembleError: The rows do not match the inputs, a member failed, or the ensemble is closed.
+        """
+        if self._server.is_closed:
+            raise EnsembleError("the ensemble is closed; call Ensemble.load again")
+        model, inputs, ended = self._server.model, self._to_inputs(rows), threading.Event()
+
+        def check_ended(*_: int) -> None:
+            if ended.is_set():
+                raise CancelledError
+
+        # The client runs an event loop, and so may this thread, as in a notebook.
+        with ThreadPoolExecutor(1) as pool:
+            try:
+                outputs = (
+                    pool.submit(
+                        predict,
+                        model,
+                        inputs,
+                        rows_per_request=_ROWS_PER_REQUEST,
+                        parameters={"return_members": members, "disagreement": disagreement},
+                        on_progress=check_ended,
+                    )
+                    .result()
+                    .outputs
+                )
+            finally:
+                ended.set()  # after Ctrl-C, send no further requests
+        labels, nan_rows = mask_nan_labels(outputs, model.outputs)
+        if len(nan_rows):
+            warnings.warn("the result is NaN for some rows; check them for missing values", stacklevel=2)
+        return {name: np.asarray(values) for name, values in {**outputs, **labels}.items()}
+
+    def _to_inputs(self, rows: Any) -> Mapping[str, NDArray[Any]]:
+        model = self._server.model
+        try:
+            if isinstance(rows, Mapping):
+                table = {str(name): np.asarray(values) for name, values in rows.items()}
+            elif hasattr(rows, "columns"):
+                table = _to_arrow(rows)
+            else:
+                table = {model.inputs[0].name: np.asarray(rows)}
+        except (ValueError, TypeError) as error:
+            raise DataError(f"rows: {error}; expected an array, a dict of arrays or a DataFrame") from error
+        if isinstance(table, dict):
+            if any(values.ndim == 0 for values in table.values()):
+                raise DataError("rows: got a single value, expected a sequence of rows")
+            if table.keys() == {x.name for x in model.inputs} and all(
+                x.ndim > 1 or is_ragged(x) for x in table.values()
+            ):
+                return table
+        names = find_input_columns(model, table, lambda message: warnings.warn(message, stacklevel=2))
+        if not isinstance(table, dict):
+            table = from_arrow(table.select(names), "rows", text_columns_for(model.inputs))
+        return map_columns(model.inputs, table, names)
+
+    def close(self) -> None:
+        """Stop the ensemble's processes. They also stop when this object is collected or this process ends."""
+        self._server.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("an Ensemble cannot be pickled; call Ensemble.load in the worker that uses it")
+
+
+def _to_arrow(frame: Any) -> Any:
+    try:
+        import pyarrow
+    except ImportError as error:
+        raise DataError("a DataFrame requires pyarrow; pip install 'ensemblectl[data]'") from error
+    # The index of a pandas frame is not a column.
+    return pyarrow.Table.from_pandas(frame, preserve_index=False) if hasattr(frame, "iloc") else pyarrow.table(frame)
