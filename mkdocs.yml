@@ -54,6 +54,7 @@ nav:
       - how-to/optimize.md
       - how-to/cascades.md
       - how-to/shadow.md
+      - how-to/log-predictions.md
       - how-to/tune-performance.md
       - how-to/engines.md
       - how-to/operations.md

@@ -75,6 +75,11 @@ def _build_parser() -> argparse.ArgumentParser:
     fetch.add_argument("--missing", action="store_true", help="skip local and cached files without verifying them")
     fetch.set_defaults(command=_fetch)
 
+    upload = commands.add_parser("upload", help="move prediction logs to an object store until stopped")
+    upload.add_argument("spool", metavar="DIRECTORY", type=Path)
+    upload.add_argument("uri", metavar="URI")
+    upload.set_defaults(command=_upload)
+
     describe = commands.add_parser(
         "describe", help="describe the inputs and outputs of model files; prints one JSON record per line"
     )
@@ -201,6 +206,13 @@ def _fetch(options: argparse.Namespace) -> int:
         _emit({"member": member.name, "path": str(model.path), "sha256": model.sha256, "size": model.size})
     if options.cache_mib is not None:
         trim_cache(options.cache, options.cache_mib * 2**20)
+    return 0
+
+
+def _upload(options: argparse.Namespace) -> int:
+    from ensemble_runtime.storage.upload import upload_until_stopped
+
+    upload_until_stopped(options.spool, options.uri)
     return 0
 
 

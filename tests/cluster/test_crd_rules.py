@@ -154,6 +154,7 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
 CLUSTER_ONLY: list[tuple[Mapping[str, Any], str, str]] = [
     ({"members": model(uri="file://./a.onnx")}, "spec.members[0].model.uri", "relative to a manifest on a disk"),
     ({"members": model(format="Python", className="A", allowCode=True)}, "spec.members[0].model.format", "`sha256`"),
+    ({"serving": {"predictionLog": {"uri": "file:///log"}}}, "spec.serving.predictionLog.uri", "lost with it"),
     ({"members": model(uri="pvc://Claim")}, "spec.members[0].model.uri", "expected pvc://CLAIM/path"),
     (
         {"members": model(uri="pvc://claim/m", secretName="s")},
@@ -164,6 +165,7 @@ CLUSTER_ONLY: list[tuple[Mapping[str, Any], str, str]] = [
 VALID: list[Mapping[str, Any]] = [
     {},
     {"members": prepared()},
+    {"serving": {"predictionLog": {"uri": "s3://logs/a", "secretName": "s"}}},
     {"members": model(**PYTHON)},
     {"members": prepared(**PYTHON), "placement": {"image": "registry.example:5000/team/runtime:1"}},
     {"combination": {"rule": "Stacking", "model": {**TOP, "secretName": "s", "sha256": SHA}}},

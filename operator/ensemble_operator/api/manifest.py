@@ -19,6 +19,7 @@ from ensemble_operator.api.faults import explain
 from ensemble_operator.api.plugins import check_plugin_names
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_runtime.config import ModelSource, Schema, Serving
+from ensemble_runtime.config.prediction_log import PredictionLog
 from ensemble_runtime.errors import ManifestError
 
 _KINDS: dict[str, type[Schema]] = {"InferenceEnsemble": InferenceEnsemble, "ModelProfile": ModelProfile}
@@ -152,9 +153,11 @@ def _resolve_files(spec: EnsembleSpec, folder: str, faults: list[Fault]) -> Ense
     if stacker is not None:
         stacker = _resolve_uri(stacker, folder, ("spec", "combination", "model"), faults)
     combination = spec.combination.model_copy(update={"model": stacker})
-    return spec.model_copy(
-        update={"members": members, "combination": combination, "serving": _resolve_serving_files(spec.serving, folder)}
-    )
+    serving = _resolve_serving_files(spec.serving, folder)
+    if serving.prediction_log is not None:
+        log = _resolve_uri(serving.prediction_log, folder, ("spec", "serving", "predictionLog"), faults)
+        serving = serving.model_copy(update={"prediction_log": log})
+    return spec.model_copy(update={"members": members, "combination": combination, "serving": serving})
 
 
 def _resolve_serving_files(serving: Serving, folder: str) -> Serving:
@@ -168,7 +171,10 @@ def _resolve_serving_files(serving: Serving, folder: str) -> Serving:
     return serving.model_copy(update={"tls": tls, "api_keys": keys})
 
 
-def _resolve_uri(source: ModelSource, folder: str, path: Path, faults: list[Fault]) -> ModelSource:
+_Located = TypeVar("_Located", ModelSource, PredictionLog)
+
+
+def _resolve_uri(source: _Located, folder: str, path: Path, faults: list[Fault]) -> _Located:
     """Resolve ``file://./x`` and ``file://../x`` against the manifest's folder."""
     if not source.uri.startswith("file://"):
         return source

@@ -19,6 +19,7 @@ from ensemble_operator.api.profile import ModelProfileSpec
 from ensemble_operator.api.rollout import Rollout
 from ensemble_operator.api.schema import Validation
 from ensemble_runtime.config import Combination, ModelSource, Partition, Serving, TensorSpec
+from ensemble_runtime.config.prediction_log import PredictionLog
 from ensemble_runtime.config.rules import builtin_rules
 
 _EFFECTIVE_KINDS = (
@@ -219,6 +220,13 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             "!has(self.quorum) || self.quorum.deadlineMs < self.timeoutMs",
             "expected less than timeoutMs",
             ".quorum.deadlineMs",
+        ),
+    ),
+    PredictionLog: (
+        Validation(
+            "!self.uri.startsWith('file://')",
+            "the files of a pod are lost with it; a cluster needs pvc://CLAIM/path or an object store",
+            ".uri",
         ),
     ),
     Objective: (

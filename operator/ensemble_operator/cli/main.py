@@ -559,8 +559,16 @@ def predict(
 def evaluate(
     file: ManifestArgument,
     data: Annotated[
-        Path, typer.Option(help="Held-out data that no member was trained on, in any format of `predict`.")
-    ],
+        Path | None, typer.Option(help="Held-out data that no member was trained on, in any format of `predict`.")
+    ] = None,
+    log: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DIR",
+            help="Instead of --data: the directory or URI of a prediction log. No model runs, and --labels is a table "
+            "with the columns `id` and `label`.",
+        ),
+    ] = None,
     labels: Annotated[
         str | None,
         typer.Option(
@@ -624,9 +632,15 @@ def evaluate(
         ensemblectl evaluate ensemble.yaml --data rows.npz --labels y --write
 
         ensemblectl evaluate ensemble.yaml --data rows.npz --agreement 0.995 --write
+
+        ensemblectl evaluate ensemble.yaml --log predictions --labels labels.csv --write
     """
     from ensemble_operator.cli.commands.evaluate import has_tunable_cascade, run_evaluation
 
+    if (source := data or log) is None or (data and log):
+        raise typer.BadParameter("requires exactly one of them", param_hint="--data or --log")
+    if log and labels is None:
+        raise typer.BadParameter("requires --labels, a table of request IDs and labels", param_hint="--log")
     if write and labels is None and agreement is None and not has_tunable_cascade(file):
         raise typer.BadParameter(
             "requires --labels to fit weights, or --agreement to find a cascade",
@@ -636,7 +650,7 @@ def evaluate(
     run_evaluation(
         file,
         profiles or [],
-        data,
+        source,
         labels=labels,
         metric=metric,
         target=target,

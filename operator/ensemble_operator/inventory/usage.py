@@ -18,6 +18,8 @@ DEVICES = "ensembles.dev/devices"
 MANAGER = "ensemble-operator"
 CONTAINER = "runtime"
 """The name of the main container in our pods."""
+UPLOAD_CONTAINER = "upload-predictions"
+"""The name of the sidecar that uploads the prediction log."""
 _POD_OVERHEAD_BYTES = 2**30
 """The minimum memory that is planned for each pod in addition to that of its cores."""
 
@@ -102,6 +104,9 @@ def compute_injected_requests(pod: Mapping[str, Any]) -> tuple[int, int]:
     """Return the millicores and bytes that admission added to one of our pods, for example for a sidecar."""
     spec = pod.get("spec") or {}
     total, own = _compute_pod_requests(spec), _get_runtime_requests(spec)
+    for container in spec.get("initContainers") or ():
+        if container["name"] == UPLOAD_CONTAINER:
+            own += _parse_container_requests(container)
     return max(0, total.get("cpu", 0) - own["cpu"]), max(0, total.get("memory", 0) - own["memory"])
 
 

@@ -6,6 +6,7 @@ import secrets
 
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object, Owner, make_token_name
+from ensemble_operator.manifests.prediction_log import resolve_log_in_pod
 from ensemble_runtime.config import ApiKeys, Serving, Tls
 from ensemble_runtime.errors import ManifestError
 
@@ -50,7 +51,7 @@ def configure_head_serving(serving: Serving) -> Serving:
     """Return the serving settings of a head pod, with Secret names replaced by their mount paths.
 
     Raises:
-        ManifestError: TLS or API keys are configured without a Secret.
+        ManifestError: TLS or API keys are configured without a Secret, or the prediction log is a local directory.
     """
     tls, keys = serving.tls, serving.api_keys
     if tls is not None:
@@ -59,12 +60,14 @@ def configure_head_serving(serving: Serving) -> Serving:
     if keys is not None:
         _require_secret(keys.secret_name, "apiKeys")
         keys = ApiKeys(file=_API_KEYS_FOLDER, max_requests=keys.max_requests)
-    return with_default_ports(serving).model_copy(update={"tls": tls, "api_keys": keys})
+    log = resolve_log_in_pod(serving.prediction_log)
+    return with_default_ports(serving).model_copy(update={"tls": tls, "api_keys": keys, "prediction_log": log})
 
 
 def configure_shard_serving(serving: Serving) -> Serving:
-    """Return the serving settings of a shard, which has one port and neither TLS nor API keys."""
+    """Return the serving settings of a shard, which has one port and no TLS, API keys or prediction log."""
     closed: dict[str, object] = {"tls": None, "api_keys": None, "allowed_origins": (), "shared_memory": False}
+    closed["prediction_log"] = None
     return serving.model_copy(update={**closed, "grpc_port": None, "metrics_port": None, "page_port": None})
 
 

@@ -30,6 +30,7 @@ from ensemble_operator.manifests.pod import (
     build_claim_template,
     build_pod_spec,
 )
+from ensemble_operator.manifests.prediction_log import add_log_destination
 from ensemble_operator.manifests.resources import PodPlan, compute_resources, split_plan_by_pod
 from ensemble_operator.manifests.revision import (
     SPEC_REVISION_LABEL,
@@ -140,6 +141,7 @@ class _ReplicaBuilder:
         spec = add_serving_settings(spec, config.serving)
         if part.head:
             spec = mount_serving_secrets(spec, self.ensemble.spec.serving)
+            spec = add_log_destination(spec, self.ensemble.spec.serving)
         if config.remotes or config.shard:
             spec = add_shard_settings(spec, self.owner.name, name)
         cascade = config.combination.cascade

@@ -14,6 +14,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import get_resource_name
 from ensemble_operator.inventory.pools import get_pod_group
 from ensemble_operator.manifests.labels import Cell
+from ensemble_operator.manifests.prediction_log import compute_writer_bytes
 from ensemble_operator.manifests.resource_limits import CPU, MEMORY, ResourceLimits
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.profiles.profile import Point
@@ -132,7 +133,7 @@ def compute_resources(part: PodPlan, plan: Plan, config: RuntimeConfig, *, torch
     connections = CONNECTION_BYTES * sum(remote.connections for remote in config.remotes)
     gateways = config.serving.gateway_count
     bodies = gateways * _BUFFERED_BODIES * config.serving.max_body_mib * MIB
-    own = PROCESSES_BYTES + (TORCH_BYTES if torch else 0)
+    own = PROCESSES_BYTES + (TORCH_BYTES if torch else 0) + compute_writer_bytes(config.serving)
     anonymous = Counter(get_resource_name(device) for device in gpus if device.driver is None)
     return Resources(
         cpu_millis=compute_pod_millis(cores, len(gpus)) + compute_extra_gateway_millis(gateways),

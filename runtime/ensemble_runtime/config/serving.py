@@ -7,7 +7,8 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
-from ensemble_runtime.config.base import Hosting, ObjectName, Schema
+from ensemble_runtime.config.base import Hosting, ObjectName, Schema, optional
+from ensemble_runtime.config.prediction_log import PredictionLog
 from ensemble_runtime.config.rules import rule_traits
 
 MAX_GATEWAYS = 16
@@ -176,6 +177,7 @@ class Serving(Schema):
     tracing: Tracing | None = Field(
         None, description="Export a span for each request and member to an OpenTelemetry collector."
     )
+    prediction_log: PredictionLog | None = optional("Log a sample of requests, with each member's output, to Parquet.")
 
     def contradictions(self, rule: str, combined: int) -> Iterator[tuple[tuple[str | int, ...], str]]:
         """Yield the path and message of each setting that conflicts with the rule or the `combined` member count."""

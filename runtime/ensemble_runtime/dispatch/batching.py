@@ -249,6 +249,8 @@ class Batcher:
             self._shadow_agreement.compare(lease)
             if lease.sampled:
                 self._member_agreement.compare(lease)
+        if lease.on_free is not None:
+            lease.on_free(lease)
         if lease.trace is not None:
             self._traced.end(lease)
         self._requests.flags[slot] = 0

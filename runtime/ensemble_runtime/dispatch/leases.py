@@ -138,6 +138,7 @@ class RowLease:
         "done",
         "generation",
         "members",
+        "on_free",
         "released",
         "rows",
         "sampled",
@@ -166,6 +167,8 @@ class RowLease:
         self.members: Sequence[int] | None = None
         """The members that the request is sent to; None: all."""
         self.done: Callable[[Outcome], None] | None = None
+        self.on_free: Callable[[RowLease], None] | None = None
+        """Called before the rows are reused, when the shadow members have finished too."""
         self.trace: Trace | None = None
         self.released = False
         self.settled = True
@@ -186,6 +189,10 @@ class RowLease:
     def disagreement(self) -> dict[str, NDArray[np.float32]]:
         """See `port.Lease.disagreement`."""
         return self._tensors.disagreement(self)
+
+    def find_results(self) -> list[bool]:
+        """Return for each member whether it has computed all rows."""
+        return self._tensors.find_results(self)
 
 
 class TensorViews:
@@ -229,6 +236,11 @@ class TensorViews:
         """Return the disagreement signals of each row."""
         rows = self._arena.disagreement[lease.base : lease.base + lease.rows]
         return {name: rows[:, i] for i, name in enumerate(SIGNALS)}
+
+    def find_results(self, lease: RowLease) -> list[bool]:
+        """Return for each member whether it has computed all rows."""
+        status = self._arena.status[:, lease.base : lease.base + lease.rows].tolist()
+        return [codes.count(ARRIVED) == lease.rows for codes in status]
 
     def _variable(self, area: memoryview, lease: RowLease, member: int, index: int) -> NDArray[Any]:
         spec = self._config.outputs[index]

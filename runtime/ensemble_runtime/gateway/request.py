@@ -9,8 +9,9 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from secrets import token_hex
 from time import monotonic_ns, perf_counter_ns
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.dispatch.port import (
@@ -52,6 +53,9 @@ from ensemble_runtime.gateway.telemetry.history import RequestHistory
 from ensemble_runtime.gateway.telemetry.recent_errors import RecentError, RecentErrors
 from ensemble_runtime.gateway.telemetry.tracing import Tracer
 from ensemble_runtime.shm.gateway_tables import GatewayTables, SharedCounters
+
+if TYPE_CHECKING:
+    from ensemble_runtime.gateway.telemetry.prediction_log import PredictionLogger
 
 INLINE_BYTES = CHUNK_BYTES
 """JSON up to this size is decoded on the event loop, and larger JSON in a thread."""
@@ -101,6 +105,7 @@ class InferenceService:
         self.clients = ApiKeyStore(keys, tables.clients, gateway) if keys is not None else None
         self.tracer: Tracer | None = None
         """Set if traces are exported or propagated to shards."""
+        self.prediction_log: PredictionLogger | None = None
         self._cache = ParseCache[tuple[InferRequest, ResponseTemplate | None]](max_entries=1024, max_key_bytes=4096)
         self._get_cached = self._cache.get
         self.queue = AdmissionQueue()
@@ -204,6 +209,7 @@ class InferenceCall:
     Attributes:
         is_waiting: Whether the request is queued for arena rows or buffer memory. The transport should stop reading.
         on_resume: Called when the request leaves the queue, whether admitted or rejected.
+        request_id: The ID of a request that does not have it in its JSON.
     """
 
     __slots__ = (
@@ -233,6 +239,7 @@ class InferenceCall:
         "_views",
         "is_waiting",
         "on_resume",
+        "request_id",
     )
 
     _done: Callable[[Response], None]
@@ -280,6 +287,7 @@ class InferenceCall:
         self._pending: bytearray | None = None
         self.is_waiting = False
         self.on_resume: Callable[[], None] | None = None
+        self.request_id: str | None = None
         self._started = perf_counter_ns()
         self._trace = None if service.tracer is None else service.tracer.begin(trace_headers)
         self._client = client
@@ -580,7 +588,10 @@ class InferenceCall:
                     options = replace(options, age=age / 1e9)
                 if self._trace is not None:
                     options = replace(options, trace=self._trace)
-                self._service.pipeline.submit(self._lease, options, self._on_outcome)
+                on_outcome: Callable[[Outcome], None] = self._on_outcome
+                if (log := self._service.prediction_log) is not None and log.should_sample():
+                    options, on_outcome = log.watch(self._ensure_id(self._request), self._lease, options, on_outcome)
+                self._service.pipeline.submit(self._lease, options, on_outcome)
                 return
         except RequestError as error:
             self._fail(error)
@@ -589,6 +600,15 @@ class InferenceCall:
             self._fail(internal_error())
         self._done = done
         self._respond_with_error()
+
+    def _ensure_id(self, request: InferRequest) -> str:
+        """Return the client's request ID, or else generate one, which the response then holds."""
+        if given := request.id or self.request_id:
+            return given
+        generated = token_hex(16)
+        self._request = replace(request, id=generated)
+        self._template = self._template and self._service.encoder.template(self._request)
+        return generated
 
     def _stage_in_thread(self, staged: StagedInputs, done: Callable[[Response], None]) -> None:
         """Write the staged inputs in a thread. The lease is kept until it finishes, even after a cancel."""

@@ -36,6 +36,7 @@ from ensemble_runtime.gateway.telemetry.tracing import Tracer
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.gateway_tables import GatewayTables, SharedCounters
+from ensemble_runtime.storage.upload import check_destination
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
@@ -145,6 +146,10 @@ async def serve(
         else ShardService(pipeline, config.shard, tables, gateway)
     )
     service.tracer = _create_tracer(config)
+    if config.serving.prediction_log is not None:
+        from ensemble_runtime.gateway.telemetry.prediction_log import PredictionLogger  # imports PyArrow
+
+        service.prediction_log = PredictionLogger(config, config.serving.prediction_log, service.counters)
     certificate = ServerCertificate(config.serving.tls) if config.serving.tls is not None else None
     context = certificate.https if certificate is not None else None
     allowed = limits.ConnectionLimits.from_config(config)
@@ -183,6 +188,8 @@ async def serve(
         await asyncio.gather(*(server.stop() for server in other_servers), *(port.stop() for port in ports))
         sweeper.cancel()
         refresher.cancel()
+        if service.prediction_log is not None:
+            await asyncio.to_thread(service.prediction_log.close, config.serving.drain_ms / 1e3 + 1)
         if service.tracer is not None:
             await asyncio.to_thread(service.tracer.stop, _SPAN_FLUSH_SECONDS)
 
@@ -224,7 +231,7 @@ def validate_serving_files(serving: Serving) -> None:
     """Fail early on problems that would otherwise crash-loop the gateway.
 
     Raises:
-        ManifestError: The certificate or the API keys cannot be read.
+        ManifestError: The certificate or the API keys cannot be read, or the prediction log cannot be written.
         ModuleNotFoundError: The tracing packages are not installed.
     """
     if serving.tls is not None:
@@ -234,6 +241,8 @@ def validate_serving_files(serving: Serving) -> None:
         read_keys(Path(serving.api_keys.file or ""))  # a server does not start without any key
     if serving.tracing is not None:
         import_module("opentelemetry.exporter.otlp.proto.http")
+    if serving.prediction_log is not None:
+        check_destination(serving.prediction_log.uri)
 
 
 def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners, gateway: int) -> int:

@@ -18,7 +18,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sizes import CLIENT_LINES, REGIONS_BYTES
 from ensemble_runtime.shm.rings import BumpAllocator, SharedText
 
-REQUEST_WORDS = 48
+REQUEST_WORDS = 56
 """Words for a gateway's request counters, in addition to one per member."""
 MAX_RECENT_ERRORS = 10
 _ERROR_BYTES = 512

@@ -60,10 +60,21 @@ class Store:
             def do_GET(self) -> None:
                 store._answer(self, body=True)
 
+            def do_PUT(self) -> None:
+                store._store(self)
+
             def log_message(self, *_: object) -> None:
                 """Quiet."""
 
         return Handler
+
+    def _store(self, request: BaseHTTPRequestHandler) -> None:
+        name = urlsplit(request.path).path.removeprefix(f"/{BUCKET}/")
+        self.asked[name] += 1
+        content = request.rfile.read(int(request.headers["Content-Length"]))
+        if (code := _refusal(request)) is None:
+            self.objects[name] = content
+        _send(request, 403 if code else 200, _error(code) if code else b"", {}, body=True)
 
     def _answer(self, request: BaseHTTPRequestHandler, *, body: bool) -> None:
         name = urlsplit(request.path).path.removeprefix(f"/{BUCKET}/")

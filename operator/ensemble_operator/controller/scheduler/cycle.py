@@ -70,6 +70,7 @@ from ensemble_operator.inventory.slices import DriverSchema
 from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
 from ensemble_operator.manifests.fusion import has_single_gpu_process
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
+from ensemble_operator.manifests.prediction_log import list_log_claims
 from ensemble_operator.manifests.resource_limits import ResourceLimits, merge_limits
 from ensemble_operator.manifests.revision import hash_pod_revision, hash_spec_revision, restore_spec
 from ensemble_operator.planner.problem import Problem
@@ -561,6 +562,7 @@ class _SchedulingCycle:
     def _build_constraints(self, key: ObjectKey, spec: EnsembleSpec) -> NodeConstraints:
         """Return an ensemble's node constraints, from its spec and the volumes that its pods mount."""
         claims = {*list_ensemble_claims(spec), *([self._cache.cache_claim] if self._cache.cache_claim else [])}
+        claims.update(list_log_claims(spec.serving))
         found = [volume for claim in sorted(claims) if (volume := self._cluster.volumes.get((key[0], claim)))]
         reaches = [volume.reach for volume in found if volume.reach is not None]
         ready = [

@@ -22,6 +22,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Node
 from ensemble_operator.inventory.pools import get_pod_group
 from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.prediction_log import compute_uploader_requests, compute_writer_bytes
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, TORCH_BYTES, compute_extra_gateway_millis
 from ensemble_operator.manifests.revision import SPEC_REVISION_LABEL
 from ensemble_operator.planner.plan import Plan
@@ -215,8 +216,10 @@ def find_movable_replicas(spec: EnsembleSpec, pods: Iterable[AdoptedPod], nodes:
 
 
 def _pod_overhead(demand: Demand) -> tuple[int, int]:
-    """Return the millicores and bytes that a pod requests for injected containers and additional gateways."""
+    """Return the millicores and bytes that a pod requests for sidecars, logging and additional gateways."""
     (millis, size), serving = demand.injected, demand.spec.serving
+    upload_millis, upload_bytes = compute_uploader_requests(serving)
+    millis, size = millis + upload_millis, size + upload_bytes + compute_writer_bytes(serving)
     others = serving.gateway_count - 1
     return millis + compute_extra_gateway_millis(serving.gateway_count), size + others * 2 * serving.max_body_mib * MIB
 

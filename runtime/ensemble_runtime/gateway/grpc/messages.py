@@ -122,7 +122,7 @@ def to_infer_response(response: Response, request_id: str) -> Any:
     header, *tensors = response.parts
     document, raw = orjson.loads(header), map(bytes, tensors)
     message = message_class("inference.ModelInferResponse")(
-        model_name=document["model_name"], model_version=document["model_version"], id=request_id
+        model_name=document["model_name"], model_version=document["model_version"], id=document.get("id", request_id)
     )
     _write_parameters(message.parameters, document.get("parameters", {}))
     for output in document["outputs"]:

@@ -107,6 +107,7 @@ class GrpcService:
             raise InferenceError(request.error.status, request.error.message, request.error.reason)
         parts = request.parts
         call = InferenceCall(self._service, sum(map(len, parts)), len(parts[0]), client, trace)
+        call.request_id = request.id
         try:
             while parts:
                 await _feed(call, parts.popleft())

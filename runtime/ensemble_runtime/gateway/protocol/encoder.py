@@ -175,7 +175,8 @@ class ResponseEncoder:
             if choice.signal is None and self._specs[choice.index].datatype is Datatype.BF16:
                 outputs[choice.name] = round_to_bf16(outputs[choice.name])
         parameters = _hint_parameters(request) | self._parameters(outcome)
-        parts = v1.encode_predictions(key, outputs, {"parameters": parameters} if parameters else {})
+        extra = {name: value for name, value in (("id", request.id), ("parameters", parameters)) if value}
+        parts = v1.encode_predictions(key, outputs, extra)
         is_large = sum(map(len, parts)) > LARGE_BODY_BYTES
         return Response(200, (join_buffers(parts) if is_large else b"".join(parts),))
 

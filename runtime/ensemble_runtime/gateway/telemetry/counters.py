@@ -27,7 +27,7 @@ _REJECTION_REASONS = {
 }
 """The `reason` label of the rejection metric for each HTTP status."""
 
-# Counter layout: scalars, latency buckets, failures by reason, rejections, and missing counts by member.
+# Counter layout: scalars, latency buckets, failures by reason, rejections, log results, and missing counts by member.
 _ROWS, _PARTIAL, _RECEIVE, _PIPELINE, _ENCODE, _FAILED_NS, _LAST, _COMBINATION, _BUCKETS = range(9)
 _FAILED = _BUCKETS + len(LATENCY_BOUNDS_SECONDS) + 1
 _REASONS = {reason: _FAILED + index for index, reason in enumerate(FailureReason)}
@@ -35,8 +35,11 @@ _REJECTIONS = {
     labels: _FAILED + len(_REASONS) + index
     for index, labels in enumerate(product(("http", "grpc"), dict.fromkeys(_REJECTION_REASONS.values())))
 }
+_LOG_RESULTS = ("buffered", "written", "storage_full", "write_failed", "gateway_died", "buffer_full")
+"""The states of a sampled request. Each buffered request later reaches one of the next four."""
+_LOGGED = {result: max(_REJECTIONS.values()) + 1 + index for index, result in enumerate(_LOG_RESULTS)}
 _MISSING = REQUEST_WORDS
-assert max(_REJECTIONS.values()) < _MISSING
+assert max(_LOGGED.values()) < _MISSING
 
 
 class RequestCounters:
@@ -85,6 +88,20 @@ class RequestCounters:
         """Count the members that were missing from a request, whether or not it succeeded."""
         for member in members:
             self._own[self._member_indices[member]] += 1
+
+    def record_logged(self, result: str, requests: int) -> None:
+        """Count requests that were sampled for the prediction log."""
+        self._own[_LOGGED[result]] += requests
+
+    def record_lost_samples(self) -> None:
+        """Count the requests that were in the prediction log's buffer when this gateway's predecessor died."""
+        buffered, *ended = (self._own[_LOGGED[result]] for result in _LOG_RESULTS[:-1])
+        self.record_logged("gateway_died", buffered - sum(ended))
+
+    @property
+    def logged(self) -> dict[str, int]:
+        """The number of sampled requests that were written, and of those that were dropped, by reason."""
+        return {result: self._total(_LOGGED[result]) for result in _LOG_RESULTS[1:]}
 
     @property
     def succeeded(self) -> int:

@@ -43,6 +43,7 @@ class EnsembleCollector(Collector):
         yield from self._remotes(health)
         yield from self._processes(health)
         yield from self._per_client()
+        yield from self._prediction_log()
         yield CounterMetricFamily(
             "ensemble_lost_wakeups",
             "Timed waits that expired with work queued and no wake-up sent; should stay 0.",
@@ -220,6 +221,16 @@ class EnsembleCollector(Collector):
             requests.add_metric([client.name], client.requests)
             pending.add_metric([client.name], client.in_flight)
         yield from (requests, pending) if self._clients else ()
+
+    def _prediction_log(self) -> Iterator[Metric]:
+        if self._pipeline.config.serving.prediction_log is None:
+            return
+        counts = self._counters.logged
+        yield self._counter("logged_requests", "Requests written to the prediction log.", counts.pop("written"))
+        dropped = self._family("log_dropped_requests", "Sampled requests that were not logged.", "reason")
+        for reason, count in counts.items():
+            dropped.add_metric([*self._model.values(), reason], count)
+        yield dropped
 
     def _family(self, name: str, text: str, label: str) -> CounterMetricFamily:
         return CounterMetricFamily(f"ensemble_inference_{name}", text, labels=[*self._model, label])
