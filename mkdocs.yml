@@ -50,6 +50,7 @@ nav:
       - how-to/text.md
       - how-to/tree-models.md
       - how-to/send-requests.md
+      - how-to/score-a-dataset.md
       - how-to/evaluate.md
       - how-to/optimize.md
       - how-to/cascades.md
@@ -80,6 +81,7 @@ nav:
       - reference/inference-api.md
       - reference/formats.md
       - reference/data-files.md
+      - reference/python-api.md
       - reference/metrics.md
       - reference/pods.md
       - runtime.md

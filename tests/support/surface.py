@@ -30,6 +30,7 @@ MODULES = (
     "ensemble_runtime.config",
     "ensemble_runtime.errors",
     "ensemble_operator.api",
+    "ensemble_operator.inference",
     "ensemble_operator.planner",
     "ensemble_operator.profiles.profile",
     "ensemble_operator.inventory.device",

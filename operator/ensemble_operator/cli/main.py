@@ -30,6 +30,7 @@ from ensemble_operator.cli.options import (
     ProfilesOption,
     ResizeOption,
     SampleOption,
+    ScoreFormat,
     parse_assignments,
     parse_device_changes,
     parse_image_size,
@@ -53,10 +54,11 @@ app = typer.Typer(
         "Serve an ensemble of models from one manifest.\n\n"
         "`ensemblectl init FILES...` generates the manifest, `ensemblectl plan FILE` shows the placement of members, "
         "and `ensemblectl up FILE` serves it. `predict` and `bench` send requests, and `evaluate` scores the members. "
-        "`doctor` checks this machine. "
+        "`score` runs a whole dataset through the ensemble. `doctor` checks this machine. "
         "`status`, `inventory`, `explain` and `restart` work on a Kubernetes cluster. Results go to stdout, and "
         "messages to stderr.\n\n"
-        "Exit codes: 0 success, 2 usage error, 65 invalid manifest or data, 66 model unavailable, 67 digest mismatch, "
+        "Exit codes: 0 success, 2 usage error, 3 scored except for bad rows, "
+        "65 invalid manifest or data, 66 model unavailable, 67 digest mismatch, "
         "68 invalid model, 69 device unavailable, 70 out of memory, 71 shared memory error, 72 port in use, 73 startup "
         "failure, 74 server unreachable, 76 request rejected, 78 no usable kubeconfig, 130 interrupted."
     ),
@@ -553,6 +555,59 @@ def predict(
     show_predictions(
         address, port, data, options=options, rows_per_request=rows, parameters=parameters, save=save, output=output
     )
+
+
+@app.command()
+def score(
+    file: ManifestArgument,
+    data: Annotated[
+        list[str],
+        typer.Option(
+            metavar="PATH|URL",
+            help="A file, folder or quoted glob, local or in an object store, in any format of `predict`. Repeatable.",
+        ),
+    ],
+    out: Annotated[str, typer.Option(metavar="PATH|URL", help="The output folder. An unfinished run in it resumes.")],
+    ids: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--id", metavar="COLUMN", help="A column to copy to the output. Repeatable. Default: row numbers."
+        ),
+    ] = None,
+    members: Annotated[bool, typer.Option("--members", help="Also write each member's outputs.")] = False,
+    disagreement: Annotated[bool, typer.Option("--disagreement", help="Also write the members' disagreement.")] = False,
+    file_format: Annotated[
+        ScoreFormat, typer.Option("--format", case_sensitive=False, help="Format of the output files.")
+    ] = ScoreFormat.PARQUET,
+    max_errors: Annotated[
+        int, typer.Option(min=0, max=1_000_000, help="Stop after more than this many bad rows or corrupt images.")
+    ] = 100,
+    profiles: ProfilesOption = None,
+    columns: ColumnsOption = "",
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
+    pixels: PixelsOption = None,
+    resize: ResizeOption = False,
+    shard: Annotated[str | None, typer.Option(metavar="I/N", hidden=True)] = None,
+    output: OutputOption = OutputFormat.TABLE,
+) -> None:
+    """Run a whole dataset through an ensemble, and write the outputs to a folder.
+
+    Plans for throughput, starts the runtime, streams the data through it, and stops. After an interruption, run the
+    same command again. Bad rows are listed in _errors.jsonl in the output folder, and make the exit code 3.
+
+    [bold]Examples[/]
+
+        ensemblectl score ensemble.yaml --data 's3://bucket/rows/*.parquet' --id customer --out scores/
+
+        ensemblectl score ensemble.yaml --data photos/ --disagreement --out scores/
+    """
+    from ensemble_operator.cli.commands.score import score_dataset
+    from ensemble_operator.cli.scoring.pipeline import ScoreOptions
+
+    reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
+    options = ScoreOptions(reading, tuple(ids or ()), members, disagreement, file_format, max_errors)
+    sys.exit(score_dataset(file, data, out, options=options, profiles=profiles or [], shard=shard, output=output))
 
 
 @app.command()
