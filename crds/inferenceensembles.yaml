@@ -1346,6 +1346,60 @@ spec:
                         type: number
                     required:
                     - endpoint
+                  predictionLog:
+                    description: Log a sample of requests, with each member's output, to Parquet.
+                    type: object
+                    x-kubernetes-validations:
+                    - rule: '!self.uri.startsWith(''file://'')'
+                      message: the files of a pod are lost with it; a cluster needs pvc://CLAIM/path or an object store
+                      reason: FieldValueInvalid
+                      fieldPath: .uri
+                    properties:
+                      uri:
+                        description: 'The directory of the files: s3://, gs:// or az://; locally file:///path or file://./path;
+                          in a cluster pvc://CLAIM/path.'
+                        maxLength: 2048
+                        pattern: ^(file|pvc|s3|gs|az|abfss?)://.+
+                        type: string
+                      sampleRatio:
+                        default: 0.01
+                        description: The fraction of requests that is logged.
+                        exclusiveMinimum: true
+                        maximum: 1
+                        minimum: 0
+                        type: number
+                      includeInputs:
+                        default: false
+                        description: Also log the inputs, which may hold personal data.
+                        type: boolean
+                      flushSeconds:
+                        default: 60
+                        description: Maximum time between a request and its file.
+                        maximum: 3600
+                        type: number
+                        x-kubernetes-validations:
+                        - rule: self >= 0.1
+                          message: expected at least 0.1
+                          reason: FieldValueInvalid
+                      bufferMib:
+                        default: 32
+                        description: Memory per gateway for unwritten requests. Further requests are dropped.
+                        maximum: 1024
+                        minimum: 1
+                        type: integer
+                      maxSizeMib:
+                        description: 'For file:// and pvc://, the size of the directory at which requests are dropped. Default:
+                          unlimited.'
+                        minimum: 1
+                        type: integer
+                      secretName:
+                        description: In a cluster, a Secret whose keys become environment variables of the container that
+                          uploads the files.
+                        maxLength: 253
+                        pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                        type: string
+                    required:
+                    - uri
               devices:
                 default: {}
                 description: Devices that may serve the ensemble.
