@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 import numpy.typing as npt
@@ -32,6 +33,11 @@ _MAX_LATENCY_EVALUATIONS = 150
 """Maximum matrices scored by latency. Each costs about ten throughput evaluations."""
 _P99_TAIL = 0.01
 """Fraction of requests that a p99 ignores."""
+_LIKELY_UTILIZATION = 0.88
+"""If a simulation at this load meets the target, lower rates are skipped. Their small batches take the longest."""
+_MAX_CACHED_SIMULATIONS = 2048
+_simulations: dict[Hashable, float] = {}
+"""Simulated p99s by input, because the operator evaluates each plan again once it runs."""
 
 
 @dataclass(frozen=True)
@@ -64,8 +70,10 @@ def solve_for_latency(search: Search) -> Answer:
     Raises:
         EnsembleError: No matrix sustains the rate, or meets the p99 at any rate.
     """
-    results = [result for cap in _latency_caps(search) if (result := _solve_with_cap(search, cap)) is not None]
     objective = search.whole.problem.objective
+    seconds = _single_request_seconds(search.fine, objective.request_rows)
+    caps = {(seconds > cap).tobytes(): cap for cap in _latency_caps(search)}.values()  # distinct in their effect
+    results = [result for cap in caps if (result := _solve_with_cap(search, cap)) is not None]
     if objective.goal is Goal.LATENCY:
         feasible = [a for a in results if a.end.steady.rate > (objective.rate or 0.0)]
         if not feasible:
@@ -76,7 +84,7 @@ def solve_for_latency(search: Search) -> Answer:
         return min(feasible, key=lambda a: a.p99_seconds or 0.0)
     best = max(results, key=lambda a: a.goodput or 0.0, default=None)
     if best is None or not best.goodput:
-        fastest = _single_request_seconds(search.fine, objective.request_rows).min(axis=0).max()
+        fastest = seconds.min(axis=0).max()
         raise EnsembleError(
             f"objective.p99Ms: found no plan that meets {objective.p99_ms:g} ms at any rate; a single request takes "
             f"{fastest * 1000:.1f} ms on the fastest devices. Raise p99Ms, or add faster devices"
@@ -113,9 +121,10 @@ def evaluate(fine: Instance, end: Scored) -> Answer:
         return Answer(fine, end, p99_seconds=_simulated_p99(fine, end, objective.rate or 0.0))
     if objective.goal is not Goal.GOODPUT:
         return Answer(fine, end)
-    goodput = _max_rate(lambda rate: _simulated_p99(fine, end, rate) <= limit, end.steady.rate, steps=8)
-    p99 = _simulated_p99(fine, end, goodput) if goodput > 0 else None
-    return Answer(fine, end, p99_seconds=p99, goodput=goodput)
+    p99_at, likely = partial(_simulated_p99, fine, end), _LIKELY_UTILIZATION * end.steady.rate
+    low = likely if p99_at(likely) <= limit else 0.0
+    goodput = _max_rate(lambda rate: rate <= low or p99_at(rate) <= limit, end.steady.rate, steps=8)
+    return Answer(fine, end, p99_seconds=p99_at(goodput) if goodput > 0 else None, goodput=goodput)
 
 
 def _single_request_seconds(fine: Instance, rows: int) -> Floats:
@@ -301,7 +310,15 @@ def _modeled_p99(instance: Instance, end: Scored, rate: float, rows: int) -> flo
 def _simulated_p99(instance: Instance, end: Scored, rate: float) -> float:
     drawn = pipeline(instance, end.matrix, end.steady)
     rows = instance.problem.objective.request_rows
-    return poisson(drawn, rate=rate, request_rows=rows, requests=SIMULATED_REQUESTS).quantile(0.99)
+    cells = tuple((c.device, c.member, c.limit, c.copying, hash(c.seconds.tobytes())) for c in drawn.cells)
+    key = cells, drawn.loads, rate, rows, SIMULATED_REQUESTS
+    if (p99 := _simulations.get(key)) is None:
+        if len(_simulations) >= _MAX_CACHED_SIMULATIONS:
+            _simulations.clear()
+        p99 = _simulations[key] = poisson(drawn, rate=rate, request_rows=rows, requests=SIMULATED_REQUESTS).quantile(
+            0.99
+        )
+    return p99
 
 
 # Released aliases.

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import heapq
-from collections import deque
-from dataclasses import dataclass
+from bisect import bisect_right
+from collections import Counter
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -47,6 +48,18 @@ def saturated(pipeline: Pipeline, *, clients: int, request_rows: int, requests: 
     return _Simulation(pipeline, request_rows, random).run([0.0] * min(clients, requests), clients=requests)
 
 
+@dataclass(slots=True)
+class _Queue:
+    """All entries so far for the members of a stage that split requests alike. Each member has its own position."""
+
+    segment: int
+    """Maximum rows per entry."""
+    members: int
+    requests: list[int] = field(default_factory=list)
+    rows: list[int] = field(default_factory=lambda: [0])
+    """The total rows before each entry, and after the last."""
+
+
 class _Simulation:
     """The state of one simulation. A device runs one batch at a time, for the member with the longest queue.
 
@@ -55,19 +68,26 @@ class _Simulation:
 
     def __init__(self, pipeline: Pipeline, request_rows: int, random: np.random.Generator) -> None:
         self.cells, self.rows, self.stages, self.random = pipeline.cells, request_rows, pipeline.stages, random
-        self.of_device: list[list[int]] = [[] for _ in range(pipeline.devices)]
-        self.segment = segment = [request_rows] * pipeline.members
-        """Maximum rows per entry in each member's queue."""
-        for i, cell in enumerate(self.cells):
-            self.of_device[cell.device].append(i)
-            segment[cell.member] = min(segment[cell.member], cell.limit)
-        self.queue: list[deque[tuple[int, int]]] = [deque() for _ in segment]
-        self.waiting = [0] * pipeline.members
+        self.seconds = [cell.seconds.tolist() for cell in self.cells]
+        self.queue: dict[int, _Queue] = {}
+        self.of_stage: list[list[_Queue]] = []
+        for _, members in self.stages:
+            segments = {m: min(request_rows, *(c.limit for c in self.cells if c.member == m)) for m in members}
+            queues = {segment: _Queue(segment, count) for segment, count in Counter(segments.values()).items()}
+            self.queue |= {member: queues[segment] for member, segment in segments.items()}
+            self.of_stage.append(list(queues.values()))
+        self.head = [0] * pipeline.members
+        """By member: its first waiting entry."""
+        self.hosts = [{c.device for c in self.cells if c.member == member} for member in range(pipeline.members)]
+        self.of_device = [
+            [(i, c.member, self.queue[c.member].rows) for i, c in enumerate(self.cells) if c.device == device]
+            for device in range(pipeline.devices)
+        ]
         self.idle = dict.fromkeys(device for device, cells in enumerate(self.of_device) if cells)
         """Idle devices, longest idle first."""
-        self.held: list[list[tuple[int, int]]] = [[] for _ in self.cells]
+        self.held: list[list[int]] = [[] for _ in self.cells]
         self.left: list[int] = []
-        """By request: rows still pending in its current stage, summed over members."""
+        """By request: entries still pending in its current stage, summed over members."""
         self.at: list[tuple[int, int]] = []
         """By request: its next stage, and the row count of the previous stage."""
         self.ends: list[tuple[float, int]] = []
@@ -109,50 +129,44 @@ class _Simulation:
         stage, rows = self.at[request]
         if stage == len(self.stages):
             return False
-        load, members = self.stages[stage]
+        load = self.stages[stage][0]
         before = self.stages[stage - 1][0] if stage else 1.0
         left = rows if load == before else int(self.random.binomial(rows, load / before))
         if not left:
             return False
         self.at[request] = stage + 1, left
-        self.left[request] = left * len(members)
-        for member in members:
-            size = self.segment[member]
-            entries = [size] * (left // size) + [left % size] * (left % size > 0)
-            self.queue[member].extend((request, rows) for rows in entries)
-            self.waiting[member] += left
+        for queue in self.of_stage[stage]:
+            for start in range(0, left, queue.segment):
+                queue.requests.append(request)
+                queue.rows.append(queue.rows[-1] + min(queue.segment, left - start))
+                self.left[request] += queue.members
         return True
 
     def _start_batch(self, now: float, device: int) -> None:
-        """Start a batch on an idle device, for the member with the most queued rows, if any."""
-        able = [c for c in self.of_device[device] if self.waiting[self.cells[c].member]]
-        if able:
-            cell = max(able, key=lambda c: self.waiting[self.cells[c].member])
-            self._fill_batch(cell)
-            del self.idle[device]
-            rows = sum(taken for _, taken in self.held[cell])
-            heapq.heappush(self.ends, (now + float(self.cells[cell].seconds[rows]), cell))
+        """Start a batch on an idle device, for the member with the most queued rows, if any.
 
-    def _fill_batch(self, cell: int) -> None:
-        """Fill the cell's batch up to its limit, leaving a fair share for the member's other idle cells."""
-        worker = self.cells[cell]
-        queue, held, space = self.queue[worker.member], self.held[cell], worker.limit
-        idle_cells = sum(any(self.cells[c].member == worker.member for c in self.of_device[d]) for d in self.idle)
-        for _ in range(-(-len(queue) // idle_cells)):
-            if queue[0][1] > space:
-                return
-            request, rows = queue.popleft()
-            held.append((request, rows))
-            space -= rows
-            self.waiting[worker.member] -= rows
+        The batch is filled up to the cell's limit, leaving a fair share for the member's other idle cells.
+        """
+        most, chosen = 0, 0
+        for cell, member, rows in self.of_device[device]:
+            if (waiting := rows[-1] - rows[self.head[member]]) > most:
+                most, chosen = waiting, cell
+        if most:
+            worker = self.cells[chosen]
+            queue, first = self.queue[worker.member], self.head[worker.member]
+            idle_cells = len(self.idle.keys() & self.hosts[worker.member])
+            fair = first - (first - len(queue.requests)) // idle_cells
+            end = bisect_right(queue.rows, queue.rows[first] + worker.limit, first, fair + 1) - 1
+            self.head[worker.member], self.held[chosen] = end, queue.requests[first:end]
+            del self.idle[device]
+            heapq.heappush(self.ends, (now + self.seconds[chosen][queue.rows[end] - queue.rows[first]], chosen))
 
     def _complete_batch(self, cell: int) -> list[int]:
         """Complete a batch and return the requests that have finished their stage."""
-        complete = []
-        for request, rows in self.held[cell]:
-            self.left[request] -= rows
-            if not self.left[request]:
+        complete, left = [], self.left
+        for request in self.held[cell]:
+            left[request] -= 1
+            if not left[request]:
                 complete.append(request)
-        self.held[cell].clear()
         self.idle[self.cells[cell].device] = None
         return complete
