@@ -45,6 +45,7 @@ from ensemble_operator.planner.scaling import (
     choose_scale,
     estimate_gpus,
     limit_replicas,
+    needs_larger_sizes,
     observe,
 )
 from ensemble_runtime.config import DeviceKind
@@ -274,7 +275,8 @@ class Autoscaler:
         decisions = state.report.decisions
         if event is not None:
             decisions = (*decisions, (format_now(), event.reason, event.message))[-MAX_SCALING_DECISIONS:]
-        target = scale if is_new or state.report.target is not None else None
+        has_target = is_new or state.report.target is not None or needs_larger_sizes(state.history, options, settings)
+        target = scale if has_target else None  # a target also makes the scheduler solve all sizes
         state.report = ScalingReport(target, state.report.rate, reason, message, decisions)
         return event
 

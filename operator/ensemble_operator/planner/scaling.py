@@ -34,6 +34,8 @@ _SIZE_LOADS = tuple(0.5 + step / 16 for step in range(13))
 """Multiples of that peak over which sizes are compared, so that no size wins by a lucky rounding."""
 _SIZE_TOLERANCE = 1.1
 """Sizes within this factor of the best count as equally efficient."""
+_SIZING_LOAD = 0.5
+"""Load of the smallest scale at which other sizes are solved. None can win below `1 / max(_SIZE_LOADS)`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +70,8 @@ class ScalingOptions:
     """Throughput of a CPU replica."""
     is_settled: bool = True
     """Whether the desired replicas are ready, and no others remain."""
+    has_all_sizes: bool = True
+    """If false, `goodput` has only the smallest size and the running ones."""
 
     def get_capacity(self, scale: Scale) -> float:
         """Return the rate that a scale serves."""
@@ -225,6 +229,9 @@ def choose_scale(history: LoadHistory, options: ScalingOptions, settings: Autosc
         return devices * sum(max(settings.min_replicas, count) for count in counts)
 
     size = None if current.idle else current.devices
+    if needs_larger_sizes(history, options, settings):  # a better size must still find free devices in a few seconds
+        scale = fit(demand, size or min(options.goodput))
+        return replace(scale, replicas=max(held, min(scale.replicas, 2 * max(current.replicas, settings.min_replicas))))
     sizes = [
         s for s in options.goodput if s == size or options.obtainable.get(s, MAX_REPLICAS) >= settings.min_replicas
     ]
@@ -237,6 +244,12 @@ def choose_scale(history: LoadHistory, options: ScalingOptions, settings: Autosc
         if costs[size] <= _SIZE_TOLERANCE * fewest or not (is_growing or (options.is_settled and not is_held)):
             return replace(current, replicas=max(fit(demand, size).replicas, held))
     return fit(demand, min(s for s in served if served[s] == most and costs[s] <= _SIZE_TOLERANCE * fewest))
+
+
+def needs_larger_sizes(history: LoadHistory, options: ScalingOptions, settings: Autoscaling) -> bool:
+    """Return whether a size that is not solved yet may soon be the best one."""
+    smallest = settings.min_replicas * options.goodput[min(options.goodput)]
+    return not options.has_all_sizes and history.peak_demand > _SIZING_LOAD * smallest
 
 
 def limit_replicas(scale: Scale, settings: Autoscaling) -> Scale:
