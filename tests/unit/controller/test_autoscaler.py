@@ -200,6 +200,28 @@ def test_idle_members_start_on_one_gpu_and_are_resized_without_a_gap(start):
     assert bed.status["autoscaling"]["capacity"] >= 600 and bed.status["devices"] <= 8
 
 
+def test_larger_sizes_are_solved_only_when_the_load_approaches_the_capacity(start, monkeypatch):
+    bed = start(autoscaled("ab"))
+    pods, capacity = bed.pods(), bed.status["autoscaling"]["capacity"]
+
+    def list_sizes():
+        ((_, _, decision),) = bed.reconciler.list_ensembles()
+        return list(decision.scaling.goodput), decision.is_sizing
+
+    bed.run(0.2 * capacity)
+    assert list_sizes() == ([1], False)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(scaling, "_SIZING_SECONDS", 0.0)
+        bed.run(0.7 * capacity)
+        assert list_sizes() == ([1], True) and bed.pods() == pods
+        bed.run(1.5 * capacity)
+        assert bed.shapes()["1 GPU"] > 1 and bed.reason("Planned") == "Planned"
+    bed.run(1.5 * capacity, 5)
+
+    assert list_sizes() == ([1, 2], False)
+
+
 def test_restart_keeps_the_replicas_for_a_window(start, monkeypatch):
     bed = start(autoscaled())
     bed.run(3 * ONE_GPU)

@@ -261,9 +261,9 @@ class _SchedulingCycle:
         def build(one: Demand, max_devices: int | None) -> DeviceRequest:
             return self._build_request(one, problem, max_devices)
 
-        if not self._scaler.size_replicas(demand, build, offer):
+        if not self._scaler.size_replicas(demand, build, offer, target):
             draft = replace(draft, is_sizing=True)
-            if (
+            if not self._scaler.has_sizes(uid) and (
                 not demand.replica_indices
                 or demand.replica_indices - demand.up_to_date
                 or demand.spec.devices.simulated

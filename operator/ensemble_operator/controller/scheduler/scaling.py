@@ -2,6 +2,9 @@
 
 A replica never changes its size. Replicas of another size are kept beside the desired ones until those can take over,
 so resizing and moving between GPUs and CPU interrupt no request.
+
+Only the smallest size and the running ones are solved at first. The others follow when the autoscaler sets a target,
+which it does before the load needs them.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
 
 _SIZING_SECONDS = 2.0
-"""Time per cycle after which no further replica size is solved. Each takes up to several seconds of simulation."""
+"""Time per cycle after which no further replica size is solved. One takes up to a few seconds."""
 _MIN_GOODPUT_RATIO = 0.1
 
 Shape = tuple[int, bool]
@@ -47,6 +50,7 @@ class _Sizes:
     """The members that these sizes run on GPUs."""
     idle_devices: int = 0
     idle_rate: float = 0.0
+    is_complete: bool = True
 
     def get_rate(self, shape: Shape) -> float | None:
         """Return the capacity of one replica, or None if no replica may have this shape."""
@@ -61,7 +65,8 @@ class _EnsembleState:
     inputs: object = None
     sizes: _Sizes = field(default_factory=_Sizes)
     steps: Iterator[None] | None = None
-    """The remaining work for `sizes`."""
+    """The remaining work, which ends by replacing `sizes`."""
+    needs_all_sizes: bool = False
     shapes: dict[int, Shape] | None = None
     """The desired and the retiring replicas. None until they are recovered from the pods."""
     scale: Scale | None = None
@@ -89,8 +94,12 @@ class ReplicaScaler:
         shapes = self._states.setdefault(uid, _EnsembleState()).shapes
         return frozenset(shapes if shapes is not None else (pod.replica for pod in pods if pod.serving))
 
-    def size_replicas(self, demand: Demand, build: BuildRequest, offer: AvailableDevices) -> bool:
-        """Continue to solve the ensemble's replica sizes, and return whether they are complete."""
+    def has_sizes(self, uid: str) -> bool:
+        """Return whether a replica size is known that meets the ensemble's latency target."""
+        return bool(self._states[uid].sizes.goodput)
+
+    def size_replicas(self, demand: Demand, build: BuildRequest, offer: AvailableDevices, target: Scale | None) -> bool:
+        """Continue to solve the replica sizes that the ensemble needs, and return whether they are complete."""
         state, spec, request = self._states[demand.record.uid], demand.spec, build(demand, None)
         assert spec.autoscaling is not None
         limit = min(request.max_devices, spec.autoscaling.max_devices // spec.autoscaling.min_replicas)
@@ -98,8 +107,10 @@ class ReplicaScaler:
         supply = min(offer.supply.devices, spec.autoscaling.max_devices)
         inputs = demand.spec_revision, request.members, types, limit, supply, spec.autoscaling.idle is None
         if inputs != state.inputs or (state.steps is None and not state.sizes.goodput):
-            state.sizes = _Sizes()
-            state.steps = self._solve_sizes(state.sizes, demand, build, limit)
+            state.sizes, state.needs_all_sizes = _Sizes(), False
+            state.steps = self._solve_sizes(state, demand, build, limit)
+        if target is not None and not target.idle and not state.needs_all_sizes:
+            state.needs_all_sizes, state.steps = True, self._solve_sizes(state, demand, build, limit)
         state.inputs = inputs
         while state.steps is not None and self._seconds_left > 0:
             started, steps, state.steps = time.monotonic(), state.steps, None
@@ -109,17 +120,21 @@ class ReplicaScaler:
             self._seconds_left -= time.monotonic() - started
         return state.steps is None
 
-    def _solve_sizes(self, sizes: _Sizes, demand: Demand, build: BuildRequest, limit: int) -> Iterator[None]:
-        """Fill `sizes`, yielding after each plan. GPUs are preferred; an ensemble that has run on them stays there."""
-        spec, request = demand.spec, build(demand, None)
+    def _solve_sizes(self, state: _EnsembleState, demand: Demand, build: BuildRequest, limit: int) -> Iterator[None]:
+        """Solve sizes, yielding after each plan. GPUs are preferred; an ensemble that has run on them stays there."""
+        spec, request, sizes = demand.spec, build(demand, None), _Sizes()
         assert spec.autoscaling is not None
-        candidates = sorted({*list_replica_sizes(limit), *(min(len(r.devices), limit) for r in demand.held.values())})
+        running = {min(len(replica.devices), limit) for replica in demand.held.values()}
+        candidates = sorted({*list_replica_sizes(limit), *running})
         can_use_gpus = DeviceKind.GPU in demand.constraints.kinds
         on_gpus = frozenset(m.name for m in spec.members if can_use_gpus and DeviceKind.GPU in m.device_kinds)
         for members in dict.fromkeys((on_gpus, on_gpus if request.accelerated else frozenset())):
             for devices in filter(None, candidates[-1:] if spec.devices.simulated else candidates):
                 if sizes.goodput and (sizes.gpu_members != members or demand.spec.devices.sharing):
                     break  # a replica on a shared GPU is as small as possible
+                if sizes.goodput and not state.needs_all_sizes and devices not in running:
+                    sizes.is_complete = False
+                    continue
                 plan = self._plan(spec, replace(build(demand, devices), accelerated={0: members}))
                 if plan is not None and (goodput := _get_goodput(spec, plan)) > sizes.goodput.get(len(plan.devices), 0):
                     sizes.goodput[len(plan.devices)], sizes.gpu_members = goodput, members
@@ -127,8 +142,9 @@ class ReplicaScaler:
         for devices in list_replica_sizes(limit) if spec.autoscaling.idle and sizes.gpu_members else ():
             if (plan := self._plan(spec, replace(build(demand, devices), on_cpu=True))) is not None:
                 sizes.idle_devices, sizes.idle_rate = len(plan.devices), plan.rate
-                return
+                break
             yield
+        state.sizes = sizes
 
     def _plan(self, spec: EnsembleSpec, request: DeviceRequest) -> Plan | None:
         """Plan one replica as if no ensemble held a device or any quota. Return None if that is infeasible."""
@@ -152,7 +168,7 @@ class ReplicaScaler:
         state, settings = self._states[demand.record.uid], demand.spec.autoscaling
         assert settings is not None
         sizes = state.sizes
-        if state.steps is not None or not sizes.goodput:
+        if not sizes.goodput:
             return _keep_replicas(demand, build, settings, is_sizing=state.steps is not None)
         serving = [pod for pod in pods if pod.serving]
         ready = {pod.replica for pod in serving} - {pod.replica for pod in serving if not pod.ready}
@@ -199,7 +215,7 @@ class ReplicaScaler:
     ) -> ScalingOptions | None:
         """Return the autoscaler's input after the allocation that left `free`, or None if no size is known."""
         state, settings = self._states.get(demand.record.uid), demand.spec.autoscaling
-        if settings is None or state is None or state.steps is not None or not state.sizes.goodput:
+        if settings is None or state is None or not state.sizes.goodput:
             return None
         assert state.scale is not None and state.shapes is not None
         sizes, scale, shapes = state.sizes, state.scale, state.shapes
@@ -212,7 +228,9 @@ class ReplicaScaler:
             existing = Counter(shapes.get(index) for index in plans)
             obtainable = {devices: existing[devices, False] + spare // devices for devices in sizes.goodput}
         goodput = {devices: ratio * rate for devices, rate in sizes.goodput.items()}
-        return ScalingOptions(scale, goodput, obtainable, sizes.idle_devices, sizes.idle_rate, state.is_settled)
+        return ScalingOptions(
+            scale, goodput, obtainable, sizes.idle_devices, sizes.idle_rate, state.is_settled, sizes.is_complete
+        )
 
     def _count_spare(self, request: DeviceRequest, free: Ledger, *, gpus: bool) -> int:
         """Count the free GPUs or CPU devices within the quota, including those that node pools can add."""
