@@ -108,6 +108,20 @@ def test_images_are_listed_in_natural_order(tmp_path: Path, capsys: pytest.Captu
         dataset.units[0].files[0].read()
 
 
+def test_no_folder_is_left_out_silently(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "day").mkdir()
+    for name in ("day/a.csv", "_b.csv", "_SUCCESS"):
+        (tmp_path / name).write_text("a\n1\n")
+    (tmp_path / "link").symlink_to(tmp_path / "day")
+    assert [chunk.file for chunk in read_all(tmp_path)] == ["day/a.csv"]
+    assert capsys.readouterr().err.endswith("skipping _b.csv, link\n")
+    monkeypatch.setattr("os.access", lambda path, _: not path.endswith("day"))  # root can read any folder
+    with pytest.raises(StorageError, match="day"):
+        read_all(tmp_path)
+
+
 def test_changed_file_changes_the_fingerprint_and_fails_the_read(tmp_path: Path) -> None:
     (file := tmp_path / "a[1].csv").write_text("a\n1\n")
     before = list_dataset([str(file)])

@@ -10,6 +10,7 @@ import glob
 import hashlib
 import json
 import math
+import os
 import posixpath
 import shutil
 import sys
@@ -35,6 +36,7 @@ _UNITS = 64
 """A dataset is split into about this many units, unless they would exceed the following sizes."""
 _UNIT_IMAGES, _UNIT_ROWS, _UNIT_BYTES = 2048, 2**17, 2**26
 _CHUNK_ROWS, _CHUNK_BYTES, _CHUNK_CELLS = 2**16, 2**23, 2**16
+_IGNORED = ("/", "/_SUCCESS", "/_metadata", "/_common_metadata", "/lost+found")
 _VERSION_KEYS = ("ETag", "etag", "blob_id", "mtime")
 
 
@@ -193,32 +195,36 @@ def _list_files(pattern: str, excluded: tuple[str, ...], **options: bool) -> tup
             is_glob = glob.has_magic(path) and ("://" in pattern or not filesystem.exists(path))
             if not is_glob and (info := filesystem.info(path))["type"] == "file":
                 return posixpath.dirname(path), [_to_file(filesystem, info, path)]
-            found = filesystem.glob(path, detail=True) if is_glob else filesystem.find(path, detail=True)
+            found = filesystem.glob(path, detail=True) if is_glob else {path: {"type": "directory"}}
             root = path
             while is_glob and glob.has_magic(root):
                 root = posixpath.dirname(root)
-            for folder in [name for name, info in found.items() if is_glob and info["type"] == "directory"]:
-                found |= {} if "**" in path else filesystem.find(folder, detail=True)
+            for folder in [name for name, info in found.items() if info["type"] == "directory"]:
+                found |= {} if "**" in path else filesystem.find(folder, withdirs=True, detail=True)
     except StorageError as error:
         if type(error.__cause__).__name__ == "NoCredentialsError" and not options:  # the bucket may be public
             return _list_files(pattern, excluded, anon=True)
         if isinstance(error.__cause__, FileNotFoundError):
             raise DataError(str(error)) from error
         raise
-    files = [
-        _to_file(filesystem, filesystem.info(name) if info.get("islink") else info, name)
-        for name, info in found.items()
-        if "/." not in name[len(root) :] and not name.startswith(excluded) and not name.endswith("/")
-        if (filesystem.isfile(name) if info.get("islink") else info["type"] == "file")
-    ]
-    if not (chosen := list(filter(_is_image, files))):
-        files = [file for file in files if "/_" not in file.path[len(root) :]]  # _SUCCESS, _metadata
-        chosen = [file for file in files if is_glob or _get_suffix(file) in formats.FORMATS]
-    if not chosen:
+    files, others = [], []
+    for name, info in found.items():
+        if "/." in name[len(root) :] or f"{name}/".startswith(excluded) or name.endswith(_IGNORED):
+            continue
+        if (info := filesystem.info(name) if info.get("islink") and filesystem.isfile(name) else info)[
+            "type"
+        ] == "file":
+            files.append(_to_file(filesystem, info, name))
+        elif info["type"] != "directory":
+            others.append(name)  # such as a link to a folder
+        elif "file" in filesystem.protocol and not os.access(name, os.R_OK | os.X_OK):  # fsspec lists it as empty
+            raise StorageError(f"{name}: the folder cannot be read; check its permissions")
+    tables = (x for x in files if "/_" not in x.path[len(root) :] and (is_glob or _get_suffix(x) in formats.FORMATS))
+    if not (chosen := list(filter(_is_image, files)) or list(tables)):
         raise DataError(f"--data: {pattern}: no images or data files match; check the path")
-    if skipped := sorted({file.path for file in files} - {file.path for file in chosen}):
+    if skipped := sorted({*others, *(file.path for file in files)} - {file.path for file in chosen}):
         kind = "images" if _is_image(chosen[0]) else "data files"
-        note(f"{pattern}: reading the {kind}, and skipping {format_names(map(posixpath.basename, skipped))}")
+        note(f"{pattern}: reading the {kind}, and skipping {format_names(name[len(root) + 1 :] for name in skipped)}")
     return root, chosen
 
 
@@ -263,9 +269,12 @@ def _read_parquet(stream: IO[bytes], unit: WorkUnit) -> Iterator[Chunk]:
     file = _open_parquet(stream, name)
     size = sum(file.metadata.row_group(i).total_byte_size for i in unit.row_groups)
     rows = max(1, min(_CHUNK_ROWS, _CHUNK_BYTES * (unit.rows or 0) // max(1, size)))
-    for batch in file.iter_batches(rows, list(unit.row_groups), use_threads=False):
-        kept = [i for i, column in enumerate(batch.schema.names) if not column.startswith("__index_level_")]
-        yield Chunk(name, np.arange(first, first := first + len(batch)), batch.select(kept))
+    try:
+        for batch in file.iter_batches(rows, list(unit.row_groups), use_threads=False):
+            kept = [i for i, column in enumerate(batch.schema.names) if not column.startswith("__index_level_")]
+            yield Chunk(name, np.arange(first, first := first + len(batch)), batch.select(kept))
+    except formats.import_pyarrow()[0].ArrowException as error:
+        raise DataError(f"{name}: not valid Parquet after row {first}: {error}") from error
 
 
 def _read_npy_header(stream: IO[bytes]) -> tuple[tuple[int, ...], np.dtype[Any]] | None:
