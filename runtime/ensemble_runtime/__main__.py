@@ -19,6 +19,7 @@ from pydantic import ValidationError
 from ensemble_runtime.config import Member, RuntimeConfig, Schema
 from ensemble_runtime.config.base import format_path
 from ensemble_runtime.config.gpu_support import FRAMEWORKS
+from ensemble_runtime.config.updates import UPDATE_FILE_VARIABLE
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelEvictedError, ModelNotCachedError
 from ensemble_runtime.util import termination_message as report
 from ensemble_runtime.util.logs import log_to_stderr
@@ -62,6 +63,13 @@ def _build_parser() -> argparse.ArgumentParser:
     serve.add_argument("document", metavar="CONFIG.json", type=Path)
     serve.add_argument(
         "--fetched", action="store_true", help="pinned models were already fetched, so report a missing one as evicted"
+    )
+    serve.add_argument(
+        "--updates",
+        type=Path,
+        default=os.environ.get(UPDATE_FILE_VARIABLE) or None,
+        metavar="PATH",
+        help=f"watch this file for new settings and models (default: ${UPDATE_FILE_VARIABLE})",
     )
     serve.set_defaults(command=_serve)
 
@@ -183,7 +191,7 @@ def _serve(options: argparse.Namespace) -> int:
         update={"devices": discovery.resolve_slots(config.devices, discovery.required_memory(config))}
     )
     try:
-        return supervisor.run(config, options.cache, serve_until_stopped)
+        return supervisor.run(config, options.cache, serve_until_stopped, options.updates)
     except ModelNotCachedError as error:
         if not options.fetched:
             raise

@@ -50,21 +50,21 @@ class Combiner:
         self._arena = arena
         config, geometry = arena.config, arena.geometry
         combined = [i for i, member in enumerate(config.members) if not member.shadow]
-        self._positions = {member: position for position, member in enumerate(combined)}
         self._ring_members = [
             [geometry.member_of[each] for each in geometry.computed[reporter]] for reporter in geometry.reporters
         ]
         remotes = {remote.name for remote in config.remotes}
         self._shared_rings = {i for i, cell in enumerate(config.cells) if cell.device in remotes} | {len(config.cells)}
         """The report rings of remotes and of the supervisor, in which every entry names its member."""
-        self._accumulators = OutputAccumulators(arena, combined, models)
-        self.streaming = self._accumulators.streaming
+        accumulators = OutputAccumulators(arena, combined, models)
+        self.streaming = accumulators.streaming
         """Whether rows are accumulated as they arrive."""
-        self._completions = CompletionTracker(arena, self._accumulators, combined)
+        self._completions = CompletionTracker(arena, accumulators)
         self._status = arena.status.reshape(-1).data
         requests = arena.requests
         self._remaining, self._shadow_remaining = requests.remaining.data, requests.shadow_remaining.data
         self._base, self._row_count = requests.base.data, requests.row_count.data
+        self._version = requests.version.data
 
     @property
     def regular(self) -> bool:
@@ -89,12 +89,15 @@ class Combiner:
         return self.publish()
 
     def process_inline(self, cell: int) -> bool:
-        """Process a cell's reports if all are successful and of single-row requests; return whether that was so."""
+        """Process a cell's reports if all are successful single rows of this version; return whether that was so."""
         reports = self._arena.reports[cell]
         if not (waiting := len(reports)):
             return True  # the combiner process got there first
         entries, row_count = reports.peek(waiting).tolist(), self._row_count
-        if any(map(len, self._arena.controls)) or any(e[CODE] != ARRIVED or row_count[e[SLOT]] != 1 for e in entries):
+        version, number = self._version, self._arena.version_number
+        if any(map(len, self._arena.controls)) or any(
+            e[CODE] != ARRIVED or row_count[e[SLOT]] != 1 or version[e[SLOT]] != number for e in entries
+        ):
             return False
         self._process_arrived(self._ring_members[cell], entries)
         reports.head += waiting
@@ -152,9 +155,12 @@ class Combiner:
     def _process(self, members: Sequence[int], entries: list[Report]) -> None:
         """Process reports that apply to all of `members`: one member, or a fused group."""
         closed, irregular = self._completions.closed, self._completions.irregular
-        arrived, others = [], []
+        version, number = self._version, self._completions.accumulators.version_number
+        arrived, others, of_other_versions = [], [], []
         for entry in entries:
-            if entry[CODE] == ARRIVED and entry[SLOT] not in closed and entry[SLOT] not in irregular:
+            if version[entry[SLOT]] != number:
+                of_other_versions.append(entry)
+            elif entry[CODE] == ARRIVED and entry[SLOT] not in closed and entry[SLOT] not in irregular:
                 arrived.append(entry)
             else:
                 others.append(entry)
@@ -166,6 +172,10 @@ class Combiner:
         for member in members:
             for entry in others:
                 self._process_irregular(member, entry)
+        if of_other_versions:
+            is_live = self._completions.use_version(of_other_versions[0][SLOT])
+            assert is_live, "a version stays published while it has requests"
+            self._process(members, of_other_versions)
 
     def _process_arrived(self, members: Sequence[int], entries: list[Report]) -> None:
         """Accumulate successful reports, and complete the requests that have all their rows.
@@ -176,12 +186,14 @@ class Combiner:
         rows = _to_rows(entries)
         for member in members:
             self._arena.status[member, rows] = ARRIVED
-        if members[0] not in self._positions:  # a shadow; shadows are never fused
+        accumulators = self._completions.accumulators
+        positions = accumulators.positions
+        if members[0] not in positions:  # a shadow; shadows are never fused
             for slot, _, count, _ in entries:
                 self._shadow_remaining[slot] -= count
             return
         remaining, row_count, started = self._remaining, self._row_count, self._completions.started
-        reported, combined = len(members), len(self._positions)
+        reported, combined = len(members), len(positions)
         seen, complete = bytearray(), []
         for entry in entries:
             slot, row, count, _ = entry
@@ -198,10 +210,10 @@ class Combiner:
                 row, count = self._base[slot], row_count[slot]
                 started[row : row + count] = bytes(count)
                 complete.append([slot, row, count, ARRIVED])
-        if self.streaming:
+        if accumulators.streaming:
             first = 1 not in seen or (0 in seen and np.frombuffer(seen, np.uint8) == 0)
             for member in members:
-                self._accumulators.add(rows, first, member, self._positions[member])
+                accumulators.add(rows, first, member, positions[member])
                 first = False
         if complete:
             slots = [entry[SLOT] for entry in complete]
@@ -211,7 +223,8 @@ class Combiner:
         """Process one report with any code, of a request in any state."""
         slot, row, count, code = entry
         self._arena.status[member, row : row + count] = code
-        (self._remaining if member in self._positions else self._shadow_remaining)[slot] -= count
+        is_combined = member in self._completions.accumulators.positions
+        (self._remaining if is_combined else self._shadow_remaining)[slot] -= count
         if slot in self._completions.closed:
             self._completions.release_settled(slot)
         else:

@@ -47,6 +47,7 @@ from ensemble_runtime.shm.codes import (
     RESPONDED,
 )
 from ensemble_runtime.shm.rings import ENTRY, view_packed_rows
+from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.storage.cache import FetchedModel, verified_path
 
 logger = logging.getLogger(__name__)
@@ -55,24 +56,29 @@ logger = logging.getLogger(__name__)
 class OutputAccumulators:
     """Applies the ensemble's rules to rows of the arena. On a shard it does nothing, because the head combines."""
 
-    def __init__(self, arena: Arena, combined: list[int], models: Mapping[str, FetchedModel]) -> None:
+    def __init__(
+        self, arena: Arena, combined: list[int], models: Mapping[str, FetchedModel], row_rule: PerRowRule | None = None
+    ) -> None:
         """Instantiate the rules.
 
         Args:
             arena: The ensemble's arena.
             combined: The members that are not shadows.
             models: Holds the rule's model, if it has one, as `COMBINATION_MODEL`.
+            row_rule: The per-row rule, if it is already loaded.
         """
         self._arena = arena
         self._config = config = arena.config
-        self._combined = combined
+        self.version_number = arena.version_number
+        self.combined = combined
+        self.positions = {member: position for position, member in enumerate(combined)}
         self._compared = compared_output(config.outputs)
         """The output for which disagreement is computed."""
         weights = [config.members[m].weight for m in combined]
         self._shares = member_shares(weights)
-        self._row_rule: PerRowRule | None = None
+        self._row_rule = row_rule
         self._rules = OutputRules(config.outputs if config.shard is None else (), config.combination, weights)
-        if rule_traits(config.combination.rule).per_row:
+        if row_rule is None and rule_traits(config.combination.rule).per_row:
             model = models.get(COMBINATION_MODEL)
             self._row_rule = make_row_rule(config, None if model is None else verified_path(model))
         self._accumulators = self._with_partial_sums(arena.partials)
@@ -90,6 +96,12 @@ class OutputAccumulators:
             self._outputs = [arena.output_rows(o) for o in outputs]
             tables = [arena.partial_rows if m in arena.partials else arena.member_rows for m in members]
             self._members = [[table(m, o) for o in outputs] for m, table in enumerate(tables)]
+
+    def at(self, version: LiveVersion) -> OutputAccumulators:
+        """Return the accumulators of another version. They share the rule's model, which no version changes."""
+        combined = [i for i, member in enumerate(version.config.members) if not member.shadow]
+        row_rule = self._row_rule if version.config.combination.model else None
+        return OutputAccumulators(self._arena.at(version), combined, {}, row_rule)
 
     def add(self, rows: Rows, first: bool | Mask, member: int, position: int) -> None:
         """Add a member's rows to the outputs. `position` is its index among the combined members."""
@@ -125,7 +137,7 @@ class OutputAccumulators:
         Raises:
             Exception: Anything that the rule raises.
         """
-        arena, positions = self._arena, [self._combined.index(m) for m in arrived]
+        arena, positions = self._arena, [self.combined.index(m) for m in arrived]
         outs = [self._output_view(slot, o, arrived[0]) for o in range(len(self._config.outputs))]
 
         def member_values(output: int) -> list[Array]:
@@ -139,21 +151,21 @@ class OutputAccumulators:
         self._rules.finish(outs, slice(None), member_values, positions)
 
     def _member_values(self, rows: Rows, output: int) -> list[Array]:
-        return [self._members[m][output][rows] for m in self._combined]
+        return [self._members[m][output][rows] for m in self.combined]
 
     def _accumulate(self, slot: int, outs: list[Array], arrived: list[int], positions: list[int]) -> None:
         arena, rows = self._arena, slice(None)
         complete_groups = [group for group in self._groups if set(group) <= set(arrived)]
-        if any(len(group) == len(self._combined) for group in complete_groups):
+        if any(group[0] not in arena.partials for group in complete_groups):
             return
         # A group in which a member failed writes the other members' own rows.
         summed = {member for group in complete_groups for member in group}
         # So does a shard for INDIVIDUAL requests, where the sum of one batch may include a member that failed another.
         if not arena.requests.flags[slot] & INDIVIDUAL:
             summed |= self._summed_by_shards
-        present = np.isin(np.arange(len(self._combined)), positions)
+        present = np.isin(np.arange(len(self.combined)), positions)
         for o, accumulator in enumerate(self._with_partial_sums(summed)):
-            members = [np.zeros_like(outs[o])] * len(self._combined)
+            members = [np.zeros_like(outs[o])] * len(self.combined)
             for m, position in zip(arrived, positions, strict=True):
                 if m not in summed:
                     members[position] = self._view(slot, o, m, arena.member_outputs[m][o])
@@ -175,7 +187,7 @@ class OutputAccumulators:
 
     def _with_partial_sums(self, members: Collection[int]) -> list[Accumulator]:
         """Return the accumulators for the case that the rows of `members` hold partial sums."""
-        positions = frozenset(map(self._combined.index, members))
+        positions = frozenset(map(self.combined.index, members))
         return [
             PartialSums(x, positions) if positions and isinstance(x, WeightedSum | ElementwiseMaximum) else x
             for x in self._rules.accumulators
@@ -211,11 +223,11 @@ def _apply_row_rule(
 class CompletionTracker:
     """Completes requests, and tracks those that cannot be completed in a batch."""
 
-    def __init__(self, arena: Arena, accumulators: OutputAccumulators, combined: list[int]) -> None:
-        """`combined` lists the members that are not shadows."""
+    def __init__(self, arena: Arena, accumulators: OutputAccumulators) -> None:
         self._arena = arena
-        self._accumulators = accumulators
-        self._combined = combined
+        self.accumulators, self._combined = accumulators, accumulators.combined
+        """Those of the version whose requests are being processed; see `use_version`."""
+        self._by_version = {accumulators.version_number: accumulators}
         requests = arena.requests
         self._flags, self._generation = requests.flags.data, requests.generation.data
         self._remaining, self._shadow_remaining = requests.remaining.data, requests.shadow_remaining.data
@@ -229,15 +241,27 @@ class CompletionTracker:
         self.completions: list[bytes] = []
         """The completion records that have not been published yet."""
 
+    def use_version(self, slot: int) -> bool:
+        """Switch to the rules of a request's version. Return False if it is gone, so that the request has ended."""
+        number = int(self._arena.requests.version[slot])
+        if number not in self._by_version:
+            live = self._arena.versions.read().live
+            if number not in live:
+                return False
+            self._by_version = {n: self._by_version.get(n) or self.accumulators.at(each) for n, each in live.items()}
+        self.accumulators = self._by_version[number]
+        self._combined = self.accumulators.combined
+        return True
+
     def complete(self, slots: Sequence[int], rows: Rows) -> None:
         """Complete requests that all combined members have reported. `rows` are the rows of those requests."""
-        if not self._accumulators.fixed or not self._accumulators.finalise(rows):
+        if not self.accumulators.fixed or not self.accumulators.finalise(rows):
             for slot in slots:
                 self.decide(slot)
             return
         for slot in slots:
             if self._flags[slot] & DISAGREE:
-                self._accumulators.write_disagreement(slot, self._combined)
+                self.accumulators.write_disagreement(slot, self._combined)
             if shadows_pending := self._shadow_remaining[slot]:
                 self.closed.add(slot)
             self.completions.append(ENTRY.pack(slot, self._generation[slot], DONE, not shadows_pending))
@@ -246,7 +270,7 @@ class CompletionTracker:
         """Take over a request from the previous combiner, while the gateway keeps writing to the request table."""
         requests = self._arena.requests
         generation = int(requests.generation[slot])
-        active = requests.flags[slot] & ACTIVE
+        active = requests.flags[slot] & ACTIVE and self.use_version(slot)
         status = self._arena.status[:, requests.rows(slot)]
         remaining = np.count_nonzero(status[self._combined] == 0)
         shadow_remaining = np.count_nonzero(status == 0) - remaining
@@ -271,7 +295,7 @@ class CompletionTracker:
         status = arena.status[:, arena.requests.rows(slot)]
         arrived = [m for m in self._combined if (status[m] == ARRIVED).all()]
         failed = [m for m in self._combined if (status[m] > ARRIVED).any()]
-        usable = arrived if self._accumulators.fixed or arena.config.shard else self._with_common_shape(slot, arrived)
+        usable = arrived if self.accumulators.fixed or arena.config.shard else self._with_common_shape(slot, arrived)
         needed = int(arena.requests.min_members[slot])
         pending = len(self._combined) - len(arrived) - len(failed)
         if not pending or (slot in self._expired and len(usable) >= needed):
@@ -298,6 +322,7 @@ class CompletionTracker:
         if operation == EXPIRE:
             self.irregular.add(slot)
             self._expired.add(slot)
+            self.use_version(slot)
             self.decide(slot)
         else:
             self._close(slot, NO_VERDICT)
@@ -318,14 +343,14 @@ class CompletionTracker:
         arena = self._arena
         try:
             if arrived:
-                self._accumulators.accumulate_again(slot, arrived)
+                self.accumulators.accumulate_again(slot, arrived)
         except Exception as error:
             arena.combiner_error.set(summarize_error(error))
             logger.error("combination failed", extra={"error": summarize_error(error)})
             self._close(slot, DONE_FAILED)
             return
         if arena.requests.flags[slot] & DISAGREE:
-            self._accumulators.write_disagreement(slot, arrived)
+            self.accumulators.write_disagreement(slot, arrived)
         arena.requests.used[slot] = 0
         arena.requests.used[slot, arrived] = 1
         self._close(slot, DONE if len(arrived) == len(self._combined) else DONE_PARTIAL)

@@ -71,5 +71,5 @@ def summed_groups(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
 
 def partial_sum_leaders(config: RuntimeConfig) -> tuple[int, ...]:
     """Return the leaders of groups that sum only some of the members. Each has its own area in the arena."""
-    combined = sum(not member.shadow for member in config.members)
-    return tuple(group[0] for group in summed_groups(config) if len(group) < combined)
+    # Shadows count, because an update may add them to the combination.
+    return tuple(group[0] for group in summed_groups(config) if len(group) < len(config.members))

@@ -162,7 +162,7 @@ def shared_memory_bound(config: RuntimeConfig) -> int:
     own_slots = min(config.serving.queue_requests, own_rows)
     rows, slots = own_rows * gateways, own_slots * gateways
     shapes = 4 * MAX_DIMENSIONS * (len(config.inputs) + members * len(config.outputs))
-    table = slots * (36 + members + shapes) + rows * (16 + members)
+    table = slots * (40 + members + shapes) + rows * (16 + members)
     # Three queues per member (one of double size), a report ring per cell, and control and completion rings. Capacities
     # are rounded up to a power of two.
     rings = (4 * members + cells + 1) * (_RING + 2 * _ENTRY * rows)

@@ -29,6 +29,9 @@ from ensemble_runtime.errors import ManifestError
 MAX_UPDATE_BYTES = 2**20
 """The maximum size of the file that holds an `Update`."""
 
+UPDATE_FILE_VARIABLE = "ENSEMBLE_UPDATE_FILE"
+"""The environment variable that is the default of `serve --updates`."""
+
 VersionId = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", max_length=63)]
 
 _SERVING_FIELDS = ("quorum", "timeout_ms", "member_timeout_ms")
@@ -131,6 +134,7 @@ class UpdateState(Schema):
     )
     phase: UpdatePhase | None = Field(None, description="The phase of `candidate`.")
     reason: str = Field("", description="The cause of the phase Failed.")
+    needs_restart: bool = Field(False, description="The version failed only because it was to be loaded in place.")
     analysis: AnalysisSums | None = Field(None, description="The sums of the candidate's analysis in this runtime.")
 
 
@@ -153,8 +157,8 @@ def check_in_place(running: RuntimeConfig, desired: RuntimeConfig) -> InPlaceCha
         reachable = Version.of(desired, "desired").apply(running)
     except ManifestError as error:
         return InPlaceChange(str(error))
-    dumps = (config.model_dump(by_alias=True, exclude=_ESTIMATES) for config in (reachable, desired))
-    if (path := next(_find_differences(*dumps), None)) is not None:
+    got, wanted = (config.model_dump(by_alias=True, exclude=_ESTIMATES) for config in (reachable, desired))
+    if (path := next(_find_differences(got, wanted), None)) is not None:
         return InPlaceChange(f"{format_path(path)} cannot change in place")
     pairs = list(zip(running.members, desired.members, strict=True))
     replaced = [new for old, new in pairs if model_identity(old) != model_identity(new)]
@@ -194,6 +198,8 @@ def _check_replacement(config: RuntimeConfig, member: Member) -> Iterator[str]:
     for cell in (config.cells[index] for index in config.cells_of(member.name)):
         if config.shard is not None or cell.device not in devices:
             yield "runs on a shard"
+        elif any(member.is_engine_pinned(f"{framework}.stream.cuda-graph") for framework in ("onnx", "torch")):
+            yield "pins CUDA graphs, which cannot be captured while the device serves"
         elif cell.limit_bytes is not None:
             yield "has a memory limit on a shared GPU"
         elif devices[cell.device].kind is DeviceKind.GPU and batches_in_flight(config, cell) == 1:

@@ -10,8 +10,9 @@ import logging
 import math
 import os
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 
@@ -55,6 +56,7 @@ from ensemble_runtime.shm.codes import (
 )
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.rings import ENTRY, pack_entries
+from ensemble_runtime.shm.versions import LiveVersion
 
 logger = logging.getLogger(__name__)
 
@@ -68,6 +70,37 @@ _DEAD_COMBINER_GRACE = 1.0
 """Seconds after which an expired deadline is sent again, in case the combiner died before reading it."""
 _QUORUM_GRACE = 0.05
 """Seconds that the combiner gets to produce a quorum response when the timeout and the deadline coincide."""
+
+
+class VersionedPipeline:
+    """A `port.Pipeline` whose requests run under one version of the configuration; see `Batcher.at`."""
+
+    def __init__(self, batcher: Batcher, arena: Arena, version: LiveVersion, gateway: int) -> None:
+        arena, tensors = arena.at(version), TensorViews(arena)
+        self.version = version
+        self.config = config = version.config
+        self.max_rows = batcher.max_rows
+        self.lease, self.cancel, self.release = batcher.lease, batcher.cancel, batcher.release
+        self.submit = partial(batcher.submit_to, self)
+        self.shadows = tuple(i for i, member in enumerate(config.members) if member.shadow)
+        self.combined = len(config.members) - len(self.shadows)
+        self.needed = required_members(config)
+        self.timeout = config.serving.timeout_ms / 1000
+        self.quorum_deadline = config.serving.quorum.deadline_ms / 1000 if config.serving.quorum else math.inf
+        self.outcomes = OutcomeReader(arena)
+        self.shadow_agreement = AgreementTracker(arena, tensors, gateway, shadows=True)
+        self.member_agreement = AgreementTracker(arena, tensors, gateway, shadows=False)
+        self._health = HealthReader(arena, self.needed)
+        self._held = arena.gateway_tables.held[gateway]
+
+    @property
+    def in_flight(self) -> int:
+        """See `port.Pipeline.in_flight`."""
+        return self._held[0]
+
+    def health(self) -> Health:
+        """See `port.Pipeline.health`."""
+        return replace(self._health.read(), shadows=self.shadow_agreement.read(), members=self.member_agreement.read())
 
 
 class Batcher:
@@ -84,13 +117,9 @@ class Batcher:
         self._loop = loop
         geometry, config = arena.geometry, arena.config
         self._tensors = TensorViews(arena)
-        self._outcomes = OutcomeReader(arena)
+        self._gateway = gateway
         self._traced = RequestTracer(arena)
-        self._shadow_agreement = AgreementTracker(arena, self._tensors, gateway, shadows=True)
-        self._member_agreement = AgreementTracker(arena, self._tensors, gateway, shadows=False)
-        self._has_shadows = len(self._shadow_agreement) > 0
-        """Whether every response is compared with the shadow members' outputs."""
-        self._next_sample = 0.0 if len(self._member_agreement) > 1 else math.inf
+        self._next_sample = 0.0
         self._all_local = not config.remotes  # remote members return only their sum by default
         self._leases: list[RowLease | None] = [None] * geometry.slots
         orphans = self._adopt_orphans(gateway)
@@ -101,10 +130,8 @@ class Batcher:
         self._held[0] = len(orphans)
         self._sender = QueueSender.of(arena, gateway)
         self._names = [member.name for member in config.members]
-        self._combined = [i for i, member in enumerate(config.members) if not member.shadow]
         self._followers = [member for member, leader in enumerate(geometry.leaders) if leader != member]
         """Members of a fused group that are served from the queue of the group's leader."""
-        self._shadows = frozenset(range(len(self._names))).difference(self._combined)
         self._fixed_inputs = all(spec.fixed for spec in config.inputs)
         self._all_outputs_fixed = all(spec.fixed for spec in config.outputs)
         self._requests = arena.requests.words()
@@ -115,15 +142,13 @@ class Batcher:
         self._pending: list[RowLease] = []
         self._priority: list[RowLease] = []
         self._subsets = SubsetRequests(arena)
-        self._timeout = config.serving.timeout_ms / 1000
-        quorum = config.serving.quorum
-        self._needed = required_members(config)
-        self._health = HealthReader(arena, self._needed)
-        self._quorum_deadline = quorum.deadline_ms / 1000 if quorum else math.inf
+        self._pipelines: dict[int, VersionedPipeline] = {}
+        self.current = self.at(arena.versions.read().current)
+        """The pipeline of the version that serves clients."""
         # Not numpy arrays, because they are written one word at a time; see `Arena`.
         self._timeouts, self._deadlines = (array("d", [math.inf] * geometry.slots) for _ in range(2))
         self._sweep: asyncio.TimerHandle | None = None
-        self._shortest = min(self._timeout, self._quorum_deadline)
+        self._shortest = math.inf
         loop.add_reader(self._doorbell, self._read_completions)
 
     def _adopt_orphans(self, gateway: int) -> list[RowLease]:
@@ -133,6 +158,7 @@ class Batcher:
         for slot in arena.active_slots(gateway).tolist():
             lease = RowLease(self._tensors, slot, *arena.requests.extent(slot), ())
             lease.generation = int(arena.requests.generation[slot])
+            lease.version = arena.versions.read().live.get(int(arena.requests.version[slot]))
             lease.state, lease.settled, lease.released = ENDED, False, True
             self._leases[slot] = lease
             orphans.append(lease)
@@ -142,6 +168,19 @@ class Batcher:
     def in_flight(self) -> int:
         """See `port.Pipeline.in_flight`."""
         return self._held[0]
+
+    def at(self, version: LiveVersion) -> VersionedPipeline:
+        """Return the pipeline of a published version. Nothing may be submitted to it once the version is retired."""
+        if version.number not in self._pipelines:
+            self._pipelines[version.number] = VersionedPipeline(self, self._arena, version, self._gateway)
+        return self._pipelines[version.number]
+
+    def drop_versions(self, numbers: Collection[int]) -> bool:
+        """Forget these versions if no request of theirs holds a lease, and return whether that is so."""
+        if any(lease and lease.version and lease.version.number in numbers for lease in self._leases):
+            return False
+        self._pipelines = {number: each for number, each in self._pipelines.items() if number not in numbers}
+        return True
 
     # -- request lifecycle ---------------------------------------------------------------------------------------------
 
@@ -163,7 +202,14 @@ class Batcher:
 
     def submit(self, lease: RowLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         """See `port.Pipeline.submit`."""
+        self.submit_to(self.current, lease, options, done)
+
+    def submit_to(
+        self, pipeline: VersionedPipeline, lease: RowLease, options: RequestOptions, done: Callable[[Outcome], None]
+    ) -> None:
+        """Submit a request under the version of `pipeline`."""
         slot, rows = lease.slot, lease.rows
+        lease.version, lease.shadows = pipeline.version, pipeline.shadows
         lease.state = WAITING
         lease.settled = False
         lease.done = done
@@ -174,24 +220,29 @@ class Batcher:
             lease.generation, requests.flags[slot] = UNSENT, 0
         # Reset first: a control message for the slot's previous request may be in transit.
         requests.generation[slot] = 0
+        requests.version[slot] = pipeline.version.number
         requests.base[slot] = lease.base
         requests.row_count[slot] = rows
-        has_deadline = options.deadline or self._quorum_deadline < math.inf
+        has_deadline = options.deadline or pipeline.quorum_deadline < math.inf
         now = self._loop.time()
         if now >= self._next_sample and options.only is None and (self._all_local or options.individually):
-            lease.sampled, self._next_sample = True, now + _SAMPLE_SECONDS
-        combined = len(self._combined)
-        needed = self._needed if options.min_members is None else min(options.min_members, combined)
+            lease.sampled, self._next_sample = len(pipeline.member_agreement) > 1, now + _SAMPLE_SECONDS
+        combined = pipeline.combined
+        needed = pipeline.needed if options.min_members is None else min(options.min_members, combined)
         requests.flags[slot] = (
             (DISAGREE if options.disagreement else 0)
-            | (INDIVIDUAL if options.individually or (self._sums and self._needs_member_outputs(lease, needed)) else 0)
+            | (
+                INDIVIDUAL
+                if options.individually or (self._sums and self._needs_member_outputs(lease, combined - needed))
+                else 0
+            )
             | (HAS_DEADLINE if has_deadline else 0)
             | (self._traced.begin(lease, options) if options.trace is not None else 0)
         )
         requests.min_members[slot] = needed
         requests.phase[slot] = OPEN
         requests.remaining[slot] = rows * combined
-        requests.shadow_remaining[slot] = rows * len(self._shadows)
+        requests.shadow_remaining[slot] = rows * len(lease.shadows)
         if not self._fixed_inputs:
             for i, shape in enumerate(lease.shapes):
                 self._arena.requests.input_shapes[slot, i, : len(shape)] = shape
@@ -199,7 +250,7 @@ class Batcher:
             self._arena.requests.output_shapes[slot] = 0
         if options.priority:
             requests.priority[slot] = options.priority
-        self._set_deadlines(slot, options, now)
+        self._set_deadlines(pipeline, slot, options, now)
         if not self._pending and not self._priority and not self._subsets.waiting:
             self._loop.call_soon(self._flush)
         if options.only is not None:
@@ -207,12 +258,12 @@ class Batcher:
         else:
             (self._priority if options.priority > 0 else self._pending).append(lease)
 
-    def _needs_member_outputs(self, lease: RowLease, needed: int) -> bool:
+    def _needs_member_outputs(self, lease: RowLease, optional: int) -> bool:
         """Return whether per-member outputs are needed: the request is sampled, or a quorum may exclude a member.
 
         A batch writes per-member outputs when a member fails, but a request's other batches would hold only sums.
         """
-        return lease.sampled or (needed < len(self._combined) and lease.rows > self._segment)
+        return lease.sampled or (optional > 0 and lease.rows > self._segment)
 
     def cancel(self, lease: RowLease) -> None:
         """See `port.Pipeline.cancel`."""
@@ -239,16 +290,15 @@ class Batcher:
 
     def health(self) -> Health:
         """See `port.Pipeline.health`."""
-        return replace(
-            self._health.read(), shadows=self._shadow_agreement.read(), members=self._member_agreement.read()
-        )
+        return self.current.health()
 
     def _free(self, lease: RowLease) -> None:
         slot = lease.slot
-        if lease.answered:
-            self._shadow_agreement.compare(lease)
+        if lease.answered and lease.version is not None:
+            pipeline = self.at(lease.version)
+            pipeline.shadow_agreement.compare(lease)
             if lease.sampled:
-                self._member_agreement.compare(lease)
+                pipeline.member_agreement.compare(lease)
         if lease.on_free is not None:
             lease.on_free(lease)
         if lease.trace is not None:
@@ -293,8 +343,8 @@ class Batcher:
             blobs[member] = b""
         for first, end in _contiguous_runs(leases):
             arena.status[:, first:end] = 0
-        for member in self._shadows:
-            if self._is_overloaded(member):
+        for member in leases[0].shadows:
+            if self._is_overloaded(member) and all(member in lease.shadows for lease in leases):
                 self._skip_shadow(member, leases)
                 blobs[member] = b""
         self._sender.send(queue, leases, blobs)
@@ -334,9 +384,10 @@ class Batcher:
 
     def _complete(self, lease: RowLease, verdict: int) -> None:
         done = lease.done
-        outcome = COMPLETE if verdict == DONE else self._outcomes.of(lease, verdict)
+        assert lease.version is not None
+        outcome = COMPLETE if verdict == DONE else self.at(lease.version).outcomes.of(lease, verdict)
         self._end(lease)
-        lease.answered = (lease.sampled or self._has_shadows) and verdict in (DONE, DONE_PARTIAL)
+        lease.answered = (lease.sampled or len(lease.shadows) > 0) and verdict in (DONE, DONE_PARTIAL)
         if verdict != DONE and not lease.settled:
             # Members that have not started the request can skip it: the response does not wait for them.
             self._requests.flags[lease.slot] |= CANCELLED
@@ -349,12 +400,12 @@ class Batcher:
 
     # -- deadlines -----------------------------------------------------------------------------------------------------
 
-    def _set_deadlines(self, slot: int, options: RequestOptions, now: float) -> None:
+    def _set_deadlines(self, pipeline: VersionedPipeline, slot: int, options: RequestOptions, now: float) -> None:
         """Set a request's deadlines; one timer checks all of them."""
         arrival = now - options.age
-        shortest = timeout = options.timeout or self._timeout
+        shortest = timeout = options.timeout or pipeline.timeout
         self._timeouts[slot] = arrival + timeout
-        deadline = options.deadline or self._quorum_deadline
+        deadline = options.deadline or pipeline.quorum_deadline
         if deadline < math.inf:
             shortest = min(deadline, timeout)  # a quorum can still respond at the timeout
             self._deadlines[slot] = arrival + shortest
@@ -383,7 +434,7 @@ class Batcher:
                 self._send_control(lease, CANCEL)
                 self._complete(lease, TIMED_OUT)
         if not np.isfinite(self._timeouts).any():
-            self._shortest = min(self._timeout, self._quorum_deadline)
+            self._shortest = min(self.current.timeout, self.current.quorum_deadline)
         elif self._sweep is None:
             self._sweep = self._loop.call_later(self._sweep_period(), self._check_deadlines)
 

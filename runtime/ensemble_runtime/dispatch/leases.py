@@ -25,6 +25,7 @@ from ensemble_runtime.shm.codes import (
     UNREACHABLE,
 )
 from ensemble_runtime.shm.rings import view_packed_rows
+from ensemble_runtime.shm.versions import LiveVersion
 
 _STRIP_ROWS = 16
 
@@ -143,10 +144,12 @@ class RowLease:
         "rows",
         "sampled",
         "settled",
+        "shadows",
         "shapes",
         "slot",
         "state",
         "trace",
+        "version",
     )
 
     def __init__(
@@ -159,6 +162,10 @@ class RowLease:
         self.shapes = shapes
         self.generation = UNSENT
         """Sequence number, assigned each time the request is sent to the members."""
+        self.version: LiveVersion | None = None
+        """The version under which the request was submitted."""
+        self.shadows: Sequence[int] = ()
+        """The shadow members of that version."""
         self.state = FILLING
         self.answered = False
         """Whether there is a combined output to compare the members with."""

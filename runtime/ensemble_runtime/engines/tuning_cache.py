@@ -40,6 +40,12 @@ class TuningCache:
         if self._store is not None:
             self._store.set(json.dumps({**self._read(), key: value}))
 
+    def move_to(self, other: TuningCache) -> None:
+        """Replace another cache's decisions with these, and write to its store from now on."""
+        decisions, self._store = self._read(), other._store
+        if self._store is not None:
+            self._store.set(json.dumps(decisions))
+
     def list_demoted(self) -> list[str]:
         """Return the engines that have crashed, failed or returned wrong results."""
         return self._list(_DEMOTED)

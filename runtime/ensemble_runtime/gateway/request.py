@@ -14,6 +14,7 @@ from time import monotonic_ns, perf_counter_ns
 from typing import TYPE_CHECKING, Any
 
 from ensemble_runtime.config import Datatype
+from ensemble_runtime.config.updates import UpdateState
 from ensemble_runtime.dispatch.port import (
     COMPLETE,
     Lease,
@@ -53,6 +54,7 @@ from ensemble_runtime.gateway.telemetry.history import RequestHistory
 from ensemble_runtime.gateway.telemetry.recent_errors import RecentError, RecentErrors
 from ensemble_runtime.gateway.telemetry.tracing import Tracer
 from ensemble_runtime.shm.gateway_tables import GatewayTables, SharedCounters
+from ensemble_runtime.shm.versions import Versions
 
 if TYPE_CHECKING:
     from ensemble_runtime.gateway.telemetry.prediction_log import PredictionLogger
@@ -84,21 +86,20 @@ class InferenceService:
         config = pipeline.config
         tables = tables or GatewayTables.alone(config)
         self._heartbeat = tables.heartbeats[gateway]
-        self.pipeline = pipeline
-        self.config = config
         self.counters = RequestCounters(
             (member.name for member in config.members), SharedCounters(tables.requests, gateway)
         )
         self.history = RequestHistory(self.counters)
         self.regions = SharedMemoryRegistry(config.serving.shared_memory, tables.regions)
-        self.encoder = ResponseEncoder(config, self.regions)
+        self.use_pipeline(pipeline)
+        self.refresh_version: Callable[[], None] | None = None
+        """Switches to the current version; set, like `versions`, if the runtime watches an update file."""
+        self.versions: Versions | None = None
         self.max_body = config.serving.max_body_mib << 20
-        self.receive_seconds = config.serving.timeout_ms / 1e3
         self.body_budget = BodyMemoryBudget(self.max_body * BUDGET_BODIES)
         self.bool_inputs = tuple(i for i, spec in enumerate(config.inputs) if spec.datatype is Datatype.BOOL)
         self.infinity = InfinityCheck(config.inputs if config.shard is None else ())  # a shard's head has checked
         self.file_executor = ThreadPoolExecutor(_FILE_THREADS, "decode")
-        self.parser = RequestParser(config, pipeline.max_rows)
         self.authorization: bytes | None = None
         """On a shard, the Authorization value that its head must send. Otherwise None."""
         keys = config.serving.api_keys
@@ -106,13 +107,27 @@ class InferenceService:
         self.tracer: Tracer | None = None
         """Set if traces are exported or propagated to shards."""
         self.prediction_log: PredictionLogger | None = None
-        self._cache = ParseCache[tuple[InferRequest, ResponseTemplate | None]](max_entries=1024, max_key_bytes=4096)
-        self._get_cached = self._cache.get
         self.queue = AdmissionQueue()
         self._overload = OverloadedError("the queue is full", 1.0)
         self._was_ready = False
         self._hints: set[str] = set()
         self._recent_errors = RecentErrors(tables.troubles, gateway)
+
+    def use_pipeline(self, pipeline: Pipeline[Any], revision: str | None = None) -> None:
+        """Send new requests to the pipeline of a version, whose responses name `revision`."""
+        self.pipeline = pipeline
+        self.config = config = pipeline.config
+        self.receive_seconds = config.serving.timeout_ms / 1e3
+        self.parser = RequestParser(config, pipeline.max_rows)
+        self.encoder = ResponseEncoder(config, self.regions, revision)
+        self._cache = ParseCache[tuple[InferRequest, ResponseTemplate | None]](max_entries=1024, max_key_bytes=4096)
+        self._get_cached = self._cache.get
+
+    def update_state(self) -> UpdateState | None:
+        """Return the state of in-place updates; None if the runtime watches no update file."""
+        if self.refresh_version is not None:
+            self.refresh_version()
+        return self.versions.state if self.versions else None
 
     def record_heartbeat(self) -> None:
         """Record for the supervisor that the event loop is running, and sample the counters. Call once a second."""
@@ -173,14 +188,19 @@ class InferenceService:
             raise bad_request(str(error)) from None
 
     def encode_response(
-        self, request: InferRequest, template: ResponseTemplate | None, outcome: Outcome, lease: Lease
+        self,
+        encoder: ResponseEncoder,
+        request: InferRequest,
+        template: ResponseTemplate | None,
+        outcome: Outcome,
+        lease: Lease,
     ) -> Response | RequestError:
         """Return the response or the error for an outcome. This may run in a thread."""
         try:
             response = None
             if template is not None and outcome.used is not None:
-                response = self.encoder.get_cascade_template(template, request, outcome).fill(lease)
-            return response or self.encoder.encode(request, outcome, lease)
+                response = encoder.get_cascade_template(template, request, outcome).fill(lease)
+            return response or encoder.encode(request, outcome, lease)
         except RequestError as error:
             return error
         except Exception:
@@ -217,6 +237,7 @@ class InferenceCall:
         "_client",
         "_commas",
         "_done",
+        "_encoder",
         "_ended",
         "_error",
         "_is_staging",
@@ -227,6 +248,7 @@ class InferenceCall:
         "_length",
         "_offset",
         "_pending",
+        "_pipeline",
         "_query",
         "_request",
         "_service",
@@ -269,6 +291,7 @@ class InferenceCall:
         self._query = query
         self._is_v1 = is_v1
         self._service = service
+        self._pipeline, self._encoder = service.pipeline, service.encoder  # those of one version
         self._length = length
         self._json_bytes = json_bytes
         self._is_streamed = json_bytes is not None and 0 < json_bytes <= INLINE_BYTES
@@ -558,7 +581,7 @@ class InferenceCall:
     def _cancel_lease(self) -> None:
         if self._lease is not None and not self._is_staging:
             lease, self._lease = self._lease, None
-            self._service.pipeline.cancel(lease)
+            self._pipeline.cancel(lease)
             self._service.queue.admit()
 
     def _submit(self, done: Callable[[Response], None], is_checked: bool = False) -> None:
@@ -582,6 +605,10 @@ class InferenceCall:
             if self._error is None and self._lease is not None and self._request is not None:
                 if self._body:
                     self._release_body()
+                if (refresh_version := self._service.refresh_version) is not None:
+                    refresh_version()
+                    if self._pipeline is not self._service.pipeline:
+                        self._request = self._change_version(self._request)
                 self._submitted = perf_counter_ns()
                 options, age = self._request.options, self._submitted - self._started
                 if age > _MIN_AGE_NS:
@@ -591,7 +618,7 @@ class InferenceCall:
                 on_outcome: Callable[[Outcome], None] = self._on_outcome
                 if (log := self._service.prediction_log) is not None and log.should_sample():
                     options, on_outcome = log.watch(self._ensure_id(self._request), self._lease, options, on_outcome)
-                self._service.pipeline.submit(self._lease, options, on_outcome)
+                self._pipeline.submit(self._lease, options, on_outcome)
                 return
         except RequestError as error:
             self._fail(error)
@@ -607,8 +634,15 @@ class InferenceCall:
             return given
         generated = token_hex(16)
         self._request = replace(request, id=generated)
-        self._template = self._template and self._service.encoder.template(self._request)
+        self._template = self._template and self._encoder.template(self._request)
         return generated
+
+    def _change_version(self, request: InferRequest) -> InferRequest:
+        """Move to a version that became current during the upload. Its shadows' outputs are left out."""
+        service = self._service
+        self._pipeline, self._encoder, self._template = service.pipeline, service.encoder, None
+        shadows = {member.name for member in service.config.members if member.shadow}
+        return replace(request, outputs=tuple(output for output in request.outputs if output.member not in shadows))
 
     def _stage_in_thread(self, staged: StagedInputs, done: Callable[[Response], None]) -> None:
         """Write the staged inputs in a thread. The lease is kept until it finishes, even after a cancel."""
@@ -648,22 +682,24 @@ class InferenceCall:
         service, template = self._service, self._template
         is_small = template is not None and not template.is_large
         if is_small and template is not None and outcome is COMPLETE and (response := template.fill(lease)) is not None:
-            service.pipeline.release(lease)
+            self._pipeline.release(lease)
             if service.queue.entries:
                 service.queue.admit()
             service.counters.record_success(request.rows, self._started, self._submitted, finished)
             self._respond(response)
-        elif not is_small and outcome.answered and service.encoder.needs_thread(request, lease):
+        elif not is_small and outcome.answered and self._encoder.needs_thread(request, lease):
             writing = asyncio.get_running_loop().run_in_executor(
-                None, service.encode_response, request, template, outcome, lease
+                None, service.encode_response, self._encoder, request, template, outcome, lease
             )
             writing.add_done_callback(lambda done: self._deliver(done.result(), outcome, lease, finished))
         else:
-            self._deliver(service.encode_response(request, template, outcome, lease), outcome, lease, finished)
+            self._deliver(
+                service.encode_response(self._encoder, request, template, outcome, lease), outcome, lease, finished
+            )
 
     def _deliver(self, response: Response | RequestError, outcome: Outcome, lease: Lease, finished: int) -> None:
         service, counters, request = self._service, self._service.counters, self._request
-        service.pipeline.release(lease)
+        self._pipeline.release(lease)
         if service.queue.entries:
             service.queue.admit()
         if self._ended:  # the client disconnected while a thread encoded the response

@@ -33,9 +33,10 @@ from ensemble_runtime.gateway.request import InferenceService
 from ensemble_runtime.gateway.response import refresh_date_header
 from ensemble_runtime.gateway.shard import ShardService
 from ensemble_runtime.gateway.telemetry.tracing import Tracer
+from ensemble_runtime.gateway.updates import VersionWatcher
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
-from ensemble_runtime.shm.gateway_tables import GatewayTables, SharedCounters
+from ensemble_runtime.shm.gateway_tables import GatewayTables
 from ensemble_runtime.storage.upload import check_destination
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
@@ -124,6 +125,7 @@ async def serve(
     tables: GatewayTables | None = None,
     gateway: int = 0,
     on_loaded: Callable[[], None] | None = None,
+    watcher: VersionWatcher | None = None,
 ) -> None:
     """Serve until `stop` is set, then drain the requests in flight for at most `serving.drainMs`.
 
@@ -136,6 +138,7 @@ async def serve(
         tables: State shared between gateways. None creates private tables.
         gateway: The index of this gateway.
         on_loaded: Called after setup, before the main port accepts connections.
+        watcher: Replaces the pipeline when another version becomes current.
     """
     closing = closing or asyncio.Event()
     config = pipeline.config
@@ -150,6 +153,8 @@ async def serve(
         from ensemble_runtime.gateway.telemetry.prediction_log import PredictionLogger  # imports PyArrow
 
         service.prediction_log = PredictionLogger(config, config.serving.prediction_log, service.counters)
+    if watcher is not None:
+        watcher.attach(service)
     certificate = ServerCertificate(config.serving.tls) if config.serving.tls is not None else None
     context = certificate.https if certificate is not None else None
     allowed = limits.ConnectionLimits.from_config(config)
@@ -260,12 +265,8 @@ def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners
         stop, closing = asyncio.Event(), asyncio.Event()
         loop.add_signal_handler(signal.SIGTERM, stop.set)
         loop.add_signal_handler(signal.SIGUSR1, closing.set)
-        pipeline: Pipeline[Any] = Batcher(arena, doorbells, loop, gateway)
-        if arena.config.combination.cascade is not None:
-            from ensemble_runtime.dispatch.cascade.pipeline import CascadePipeline  # imported on demand
-
-            pipeline = CascadePipeline(pipeline, loop, counts=SharedCounters(arena.gateway_tables.cascade, gateway))
-        await serve(pipeline, listeners, stop, closing, arena.gateway_tables, gateway, on_loaded=_freeze_gc)
+        watcher = VersionWatcher(arena, Batcher(arena, doorbells, loop, gateway), gateway)
+        await serve(watcher.pipeline, listeners, stop, closing, arena.gateway_tables, gateway, _freeze_gc, watcher)
 
     sys.setswitchinterval(_GIL_SWITCH_SECONDS)
     uvloop.run(main())

@@ -44,10 +44,14 @@ class ShardService(InferenceService):
         """
         super().__init__(pipeline, tables, gateway)
         self.authorization = read_authorization(shard.token_file)
-        self.encoder = ShardEncoder(self.config)
-        self.parser = ShardParser(self.config, pipeline.max_rows)
         # The head sends whole batches, so the arena's capacity replaces the limit for clients.
         self.max_body = pipeline.max_rows * sum(map(row_stride, self.config.inputs)) + _MAX_JSON_BYTES
+
+    def use_pipeline(self, pipeline: Pipeline[Any], revision: str | None = None) -> None:
+        """See `InferenceService.use_pipeline`."""
+        super().use_pipeline(pipeline)
+        self.encoder = ShardEncoder(self.config)
+        self.parser = ShardParser(self.config, pipeline.max_rows)
 
 
 @dataclass(frozen=True, slots=True)

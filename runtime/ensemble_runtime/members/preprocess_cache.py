@@ -50,12 +50,17 @@ class PreprocessCache:
 
     def __init__(self, area: CacheRegion, sent: NDArray[np.uint32]) -> None:
         """`sent` holds, for each arena row, the sequence number of the request that occupies it."""
+        self._area = area
         self._fd, self._locks, self._turn = area.fd, area.locks, area.turn
         self._memory = area.memory
         self._sent = sent
         self._rows = np.arange(len(sent), dtype=np.uint64)
         self._batch_keys: RowKeys | None = None
         self._tables: list[Array] = []
+
+    def clone(self) -> PreprocessCache:
+        """Return another view of the region, for a model that runs in another thread."""
+        return PreprocessCache(self._area, self._sent)
 
     def predict(self, model: Model, rows: Rows, inputs: Sequence[Array]) -> list[Array]:
         """Run a model on arena rows, with their keys available to `get_or_compute` during the call."""

@@ -6,6 +6,7 @@ function of the RuntimeConfig, so processes agree on it without communicating. C
 
 from __future__ import annotations
 
+import copy
 import errno
 import logging
 import mmap
@@ -49,6 +50,7 @@ from ensemble_runtime.shm.rings import (
     SharedText,
     view_packed_rows,
 )
+from ensemble_runtime.shm.versions import LiveVersion, VersionTable
 
 logger = logging.getLogger(__name__)
 
@@ -276,6 +278,15 @@ class Arena:
         self.gateway_tables = GatewayTables(self._allocator, config, lock)
         self.traces = TraceTable(self._allocator, config, slots, rows)
         self.size = self._allocator.offset
+        self.versions = VersionTable(config, len(geo.processes), geo.gateways)
+        self.version_number = 0
+        """The version that `config` belongs to; see `at`."""
+
+    def at(self, version: LiveVersion) -> Arena:
+        """Return a view of the same memory with the configuration of a version. All versions have the same layout."""
+        view = copy.copy(self)
+        view.config, view.version_number = version.config, version.number
+        return view
 
     @staticmethod
     def create(config: RuntimeConfig) -> Arena:

@@ -46,6 +46,7 @@ class RequestWords:
     remaining: memoryview
     shadow_remaining: memoryview
     priority: memoryview
+    version: memoryview
 
 
 class RequestTable:
@@ -70,6 +71,8 @@ class RequestTable:
         """Like `remaining`, for the shadow members."""
         self.priority = allocator.array((slots,), "u4")
         """Set only for requests with a priority: 1 goes before 2."""
+        self.version = allocator.array((slots,), "u4")
+        """The number of the version whose settings and models apply; see `versions`."""
         self.used = allocator.array((slots, members), "u1")
         """Whether a member is part of the response."""
         self.input_shapes = allocator.array((slots, inputs, MAX_DIMENSIONS), "i4")
@@ -79,7 +82,7 @@ class RequestTable:
         """Return the columns that are written for every request."""
         columns = self.generation, self.base, self.row_count, self.flags, self.min_members, self.phase
         return RequestWords(
-            *(column.data for column in (*columns, self.remaining, self.shadow_remaining, self.priority))
+            *(column.data for column in (*columns, self.remaining, self.shadow_remaining, self.priority, self.version))
         )
 
     def extent(self, slot: int) -> tuple[int, int]:

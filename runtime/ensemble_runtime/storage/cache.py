@@ -114,6 +114,12 @@ def fetch(
             raise ModelNotCachedError(str(error)) from error
 
 
+def with_lease(model: FetchedModel) -> FetchedModel:
+    """Return a model that another process has fetched, with a lease of this process on its cached files."""
+    lease = _acquire_lease(model.path) if model.stamps is None else None
+    return replace(model, lease=lease, prepare=model.prepare and with_lease(model.prepare))
+
+
 def verified_path(model: FetchedModel) -> Path:
     """Return the path of a fetched model, for parsing immediately.
 

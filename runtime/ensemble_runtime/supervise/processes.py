@@ -212,7 +212,7 @@ def find_hung_processes(arena: Arena, records: Mapping[str, ProcessRecord], *, s
     Raises:
         StartupError: A member exceeded the startup timeout during the first start.
     """
-    serving, now = arena.config.serving, time.monotonic()
+    serving, now = arena.versions.read().current.config.serving, time.monotonic()
     patience = serving.patience
     for role, record in records.items():
         if record.pid and record.stopped and now - record.stopped > patience:

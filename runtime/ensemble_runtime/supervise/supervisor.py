@@ -48,6 +48,7 @@ from ensemble_runtime.supervise.processes import (
     startup_error,
 )
 from ensemble_runtime.supervise.recovery import GatewayGroup
+from ensemble_runtime.supervise.updates import UpdateFile, Updater
 from ensemble_runtime.util.process import adopt_orphans
 from ensemble_runtime.workers.prediction_process import run_prediction
 from ensemble_runtime.workers.remote.process import run_remote
@@ -81,13 +82,14 @@ def fetch_models(config: RuntimeConfig, cache: Path) -> dict[str, FetchedModel]:
     return models
 
 
-def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain) -> int:
+def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain, updates: Path | None = None) -> int:
     """Serve an ensemble until SIGTERM or SIGINT.
 
     Args:
         config: The ensemble.
         cache: Folder for fetched models.
         gateway: Entry point of the gateway processes.
+        updates: A file to watch for in-place updates; see `config.updates`.
 
     Returns:
         0 after a graceful shutdown.
@@ -95,14 +97,15 @@ def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain) -> int:
     Raises:
         EnsembleError: The runtime could not start; no process is left behind.
     """
-    config = expand_config(config)
+    updater = None if updates is None else Updater(UpdateFile(updates, config), cache)
+    config = expand_config(config if updater is None else updater.config)
     check_rules(config)
     check_tokens(config)
     listeners = Listeners.of(config)
     models = fetch_models(config, cache)  # kept until the end: a restarted process loads its model again
     arena = Arena.create(config)
     retain_freed_memory()
-    supervisor = Supervisor(arena, models, listeners, gateway)
+    supervisor = Supervisor(arena, models, listeners, gateway, updater)
     try:
         return supervisor.run()
     finally:
@@ -117,6 +120,7 @@ class Supervisor:
     models: Mapping[str, FetchedModel]
     listeners: Listeners
     gateway: GatewayMain
+    updater: Updater | None = None
     doorbells: Doorbells = field(init=False)
     _records: dict[str, ProcessRecord] = field(init=False)
     _channel: socket.socket | None = None
@@ -146,6 +150,8 @@ class Supervisor:
             roles = [FORK_SERVER, *roles, SPARE]
         self._records = {role: ProcessRecord() for role in roles}
         self.arena.starting[0] = 1
+        if self.updater is not None:
+            self.updater.attach(self.arena, self.doorbells, self.models, self.listeners.close)
 
     @property
     def _started(self) -> bool:
@@ -169,6 +175,8 @@ class Supervisor:
             # Before exits are handled: a process that was ready once is started again.
             self._watch()
             self._reap()
+            if self.updater is not None and self._started and not self._stopping:
+                self.updater.step()
             if self._gateways.died and not self._records[COMBINER].pid:
                 self._gateways.orphan_requests(self.doorbells)
                 self._records[COMBINER].due = 0.0
@@ -203,6 +211,8 @@ class Supervisor:
     def kill_all(self) -> None:
         """Kill every process and wait until it has exited."""
         signal.set_wakeup_fd(-1)
+        if self.updater is not None:
+            self.updater.abandon()
         for record in self._records.values():
             if record.pid:
                 kill(record.pid)
@@ -378,6 +388,8 @@ class Supervisor:
         If an engine caused the exit, the process restarts without that engine.
         """
         self.arena.pids[process] = 0
+        if self.updater is not None:
+            self.updater.handle_worker_exit(process, status)
         self.arena.idle[process] = self.arena.waits_for_device[process] = self.arena.asleep_since[process] = 0
         cells = self.arena.geometry.processes[process]
         if demote_crashed_engines(self.arena, cells, status):

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,7 +26,7 @@ from ensemble_runtime.engines.cuda.executor import (
     ThreadBoundModel,
     create_compute_thread,
 )
-from ensemble_runtime.engines.cuda.memory import RequestIds
+from ensemble_runtime.engines.cuda.memory import DeviceInputs, RequestIds
 from ensemble_runtime.engines.guard import NOT_FINITE, EngineGuard
 from ensemble_runtime.members.preprocess_cache import PreprocessCache
 from ensemble_runtime.shm.arena import Arena, batch_input_shapes, read_variable_rows, write_variable_rows
@@ -103,17 +103,45 @@ class AsyncInstance(ModelInstance, Protocol):
         """
 
 
-class SyncInstance:
+class ModelStore:
+    """The models of an instance, by key. A key is a cell, or stands for a cell's model in another version."""
+
+    def __init__(self, adapters: Mapping[int, BatchAdapter]) -> None:
+        self.adapters = dict(adapters)
+        self._tables: list[dict[int, Any]] = [self.adapters]
+        """Every mapping by key."""
+
+    def compute_function(self, cell: int) -> ComputeFunction:
+        """See `ModelInstance.compute_function`."""
+        raise NotImplementedError
+
+    def model(self, cell: int) -> Model:
+        """See `ModelInstance.model`."""
+        raise NotImplementedError
+
+    def merge(self, other: ModelStore, offset: int) -> None:
+        """Take over the models of another instance of the same class, and add `offset` to their keys."""
+        for own, theirs in zip(self._tables, other._tables, strict=True):
+            own.update({cell + offset: value for cell, value in theirs.items()})
+
+    def remove(self, key: int) -> None:
+        """Drop a model that has no batch in flight."""
+        for table in self._tables:
+            table.pop(key, None)
+
+
+class SyncInstance(ModelStore):
     """Executes one batch at a time, as on a CPU, where concurrent batches would only compete for the cores."""
 
     def __init__(self, models: Mapping[int, Model], adapters: Mapping[int, BatchAdapter]) -> None:
         """Both mappings are by cell; `adapters` is empty unless all shapes are fixed."""
-        self._models = models
-        self._adapters = adapters
+        super().__init__(adapters)
+        self._models = dict(models)
+        self._tables.append(self._models)
 
     def compute_function(self, cell: int) -> ComputeFunction:
         """See `ModelInstance.compute_function`."""
-        return self._adapters[cell].compute if self._adapters else _reject_variable_shapes
+        return self.adapters[cell].compute if self.adapters else _reject_variable_shapes
 
     def model(self, cell: int) -> Model:
         """See `ModelInstance.model`."""
@@ -163,13 +191,35 @@ class VariableShapeAdapter:
         return exclude_nan_inputs(find_non_finite_rows(outputs), inputs), misfits
 
 
-class GpuInstance:
+class CellModel(NamedTuple):
+    """The model with which a cell computes the requests of one or more versions."""
+
+    key: int
+    """Its key in the instance."""
+    compute: ComputeFunction
+    model: Model
+    variable_shapes: VariableShapeAdapter | None
+    add_up: Callable[[Rows], None] | None = None
+    """Writes a fused group's sums after `AsyncInstance.begin`, if the instance has other weights."""
+
+    @staticmethod
+    def of(arena: Arena, cell: int, instance: ModelInstance, key: int) -> CellModel:
+        """Return the model that an instance holds under `key` for a cell."""
+        model, members = instance.model(key), [arena.geometry.member_of[each] for each in arena.geometry.computed[cell]]
+        is_fixed = all(spec.fixed for spec in (*arena.config.inputs, *arena.config.outputs))
+        variable = None if is_fixed else VariableShapeAdapter(arena, members, model, arena.prepared.get(cell))
+        return CellModel(key, instance.compute_function(key), model, variable)
+
+
+class GpuInstance(ModelStore):
     """Runs all cells of a GPU in one process, each with one thread that launches batches and one that awaits them.
 
     While one member waits for a transfer or for the GIL, the others compute.
     """
 
     in_order = False
+    uploads: DeviceInputs | None = None
+    """The device's copy of the inputs, which models that are loaded later share."""
 
     def __init__(
         self,
@@ -187,7 +237,7 @@ class GpuInstance:
             create_guard: Creates the guard of a cell's executor, or returns None if it needs none.
         """
         self.batches = len(adapters) + IN_FLIGHT - 1
-        self._adapters = adapters
+        super().__init__(adapters)
         self._doorbell = doorbell
         self._launch_threads = {cell: create_compute_thread(f"cell-{cell}") for cell in adapters}
         self._result_threads = {cell: ThreadPoolExecutor(1, f"cell-{cell}-results") for cell in adapters}
@@ -196,12 +246,13 @@ class GpuInstance:
         }
         self._guards = {cell: create_guard(cell, executor) for cell, executor in self._executors.items()}
         self._last: dict[int, Future[NonFiniteRows]] = {}
+        self._tables += [self._launch_threads, self._result_threads, self._executors, self._guards, self._last]
 
     def begin(self, cell: int, rows: Rows, requests: RequestIds, *, individually: bool = True) -> BatchFuture:
         """See `AsyncInstance.begin`."""
         guard, started = self._guards[cell], time.perf_counter()
         if guard is not None and guard.is_demoted:
-            guard, self._executors[cell] = None, SyncExecutor(self._adapters[cell])
+            guard, self._executors[cell] = None, SyncExecutor(self.adapters[cell])
         try:
             launch: LaunchBatch = self._executors[cell].begin(rows, requests, individually=individually)
         except Exception as error:  # it is handled in batch order, like an error of the computation
@@ -221,7 +272,7 @@ class GpuInstance:
         self, cell: int, guard: EngineGuard, finish: FinishBatch, rows: Rows, started: float, *, individually: bool
     ) -> NonFiniteRows:
         """Finish a batch, and compute it again without the executor if it failed or is due as a sample."""
-        adapter = self._adapters[cell]
+        adapter = self.adapters[cell]
         recompute = partial(self.compute_function(cell), rows, individually=individually)
         try:
             non_finite = finish()
@@ -246,14 +297,14 @@ class GpuInstance:
 
     def compute_function(self, cell: int) -> ComputeFunction:
         """See `ModelInstance.compute_function`. It bypasses the executor, on which the batch has often just failed."""
-        thread, adapter = self._launch_threads[cell], self._adapters[cell]
+        thread, adapter = self._launch_threads[cell], self.adapters[cell]
         return lambda rows, *, individually=True: thread.submit(
             adapter.compute, rows, individually=individually
         ).result()
 
     def model(self, cell: int) -> Model:
         """See `ModelInstance.model`."""
-        return ThreadBoundModel(self._adapters[cell].model, self._launch_threads[cell])
+        return ThreadBoundModel(self.adapters[cell].model, self._launch_threads[cell])
 
     def idle(self, cell: int) -> bool:
         """See `AsyncInstance.idle`. Members run concurrently, so only the cell's own batches count."""
@@ -290,7 +341,7 @@ class _PendingBatch(NamedTuple):
         return self.adapter.put(self.rows, self.answers, len(self.answers[0]))
 
 
-class SimulatedInstance:
+class SimulatedInstance(ModelStore):
     """A simulated device that pipelines upload, compute and download; each stage handles one batch at a time."""
 
     batches = IN_FLIGHT
@@ -298,14 +349,14 @@ class SimulatedInstance:
 
     def __init__(self, adapters: Mapping[int, BatchAdapter]) -> None:
         """`adapters` holds the adapter of each cell's simulated model."""
-        self._adapters = adapters
+        super().__init__(adapters)
         self._free = [0.0] * len(STAGES)
         """Time at which each stage becomes free."""
         self._ends: deque[float] = deque()
 
     def begin(self, cell: int, rows: Rows, _: RequestIds | None = None, *, individually: bool = True) -> BatchFuture:
         """See `AsyncInstance.begin`."""
-        adapter = self._adapters[cell]
+        adapter = self.adapters[cell]
         model = adapter.model
         assert isinstance(model, SimulatedModel), "nothing else is simulated"
         inputs = [table[rows] for table in adapter.inputs]
@@ -321,7 +372,7 @@ class SimulatedInstance:
 
     def model(self, cell: int) -> Model:
         """See `ModelInstance.model`."""
-        return self._adapters[cell].model
+        return self.adapters[cell].model
 
     def idle(self, _: int) -> bool:
         """See `AsyncInstance.idle`."""

@@ -17,7 +17,7 @@ from ensemble_runtime.shm.codes import CANCELLED, SLOT
 from ensemble_runtime.shm.doorbells import Doorbells, wait_for_ring_timeout
 from ensemble_runtime.shm.member_queue import QueueConsumer
 from ensemble_runtime.shm.rings import WORDS, Entries, entry_rows_from_words
-from ensemble_runtime.workers.instances import AsyncInstance, BatchFuture
+from ensemble_runtime.workers.instances import AsyncInstance, BatchFuture, CellModel
 from ensemble_runtime.workers.worker import Worker
 
 
@@ -33,6 +33,7 @@ class _InFlightBatch(NamedTuple):
     """Start time in CLOCK_MONOTONIC nanoseconds."""
     running: BatchFuture | Exception | None
     """The batch's future, or the error raised when starting it; None if it must be computed in parts."""
+    model: CellModel | None
 
     def done(self) -> bool:
         """Return whether the batch can be reported without waiting for the device."""
@@ -71,7 +72,7 @@ class OverlappingWorker(Worker):
             return False
         if self.waiting_rows() >= self._batch_size:
             return True
-        return self._instance.idle(self._cell) and self._has_waited()
+        return self._instance.idle(self._current.key) and self._has_waited()
 
     def _has_waited(self) -> bool:
         if not self._delay:
@@ -91,23 +92,25 @@ class OverlappingWorker(Worker):
         if not (count := consumer.take()):
             return
         self._free.pop()
+        self.check_versions()  # the entries may be newer than the last check
         words, now = consumer.words(count), time.monotonic_ns()
         for times in self._times:
             times.taken(words)
         if not self._in_flight:
             self._arena.batch_started[self._cell] = now
         running: BatchFuture | Exception | None = None
+        model = self._find_model(words[SLOT::WORDS])
         # Leaving cancelled requests out would send the others to the reference model, which stalls the whole device.
-        if self._variable_shapes is None and not all(self._flags[slot] & CANCELLED for slot in words[SLOT::WORDS]):
+        if model is not None and self._fixed and not all(self._flags[slot] & CANCELLED for slot in words[SLOT::WORDS]):
             try:
                 row_generations = self._arena.requests.row_generations(words)
-                wanted = self._needs_member_outputs(words[SLOT::WORDS])
+                wanted = model.add_up is not None or self._needs_member_outputs(words[SLOT::WORDS])
                 running = self._instance.begin(
-                    self._cell, entry_rows_from_words(words), row_generations, individually=wanted
+                    model.key, entry_rows_from_words(words), row_generations, individually=wanted
                 )
             except Exception as error:  # a model may raise anything; the process has to go on
                 running = error
-        self._in_flight.append(_InFlightBatch(consumer, count, words, now, running))
+        self._in_flight.append(_InFlightBatch(consumer, count, words, now, running, model))
 
     def report_done(self) -> bool:
         """Report the finished batches; return whether there were any."""
@@ -135,6 +138,8 @@ class OverlappingWorker(Worker):
             return self._failed_entries(consumer, batch.size, running)
         try:
             non_finite = running.result()
+            if batch.model is not None and batch.model.add_up is not None:
+                batch.model.add_up(entry_rows_from_words(batch.words))
         except Exception as error:  # a model may raise anything; the process has to go on
             return self._failed_entries(consumer, batch.size, error)
         return None if non_finite is None else self._non_finite_entries(consumer, batch.size, non_finite)
@@ -145,6 +150,7 @@ def serve_overlapping(
 ) -> None:
     """Serve the cells of an instance; does not return."""
     while True:
+        workers[0].check_versions()
         report_finished(workers, in_order=instance.in_order)
         in_flight = sum([worker.in_flight() for worker in workers])
         # Read before the queues: a backoff that expires in between would hide its queue and set no timeout either.

@@ -6,7 +6,7 @@ It sleeps only when all its queues are empty, so requests are batched dynamicall
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 from ensemble_runtime.backends.base import Model
@@ -21,6 +21,7 @@ from ensemble_runtime.devices.memory_limit import limit_device, limit_torch
 from ensemble_runtime.devices.resources import trim_heap
 from ensemble_runtime.engines.batch_adapter import BatchAdapter
 from ensemble_runtime.engines.cuda.executor import BatchExecutor, SyncExecutor
+from ensemble_runtime.engines.cuda.memory import DeviceInputs
 from ensemble_runtime.engines.fusion.sums import FusedSums
 from ensemble_runtime.engines.guard import EngineGuard
 from ensemble_runtime.engines.tuning_cache import REFERENCE
@@ -29,16 +30,24 @@ from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import FAILED, LOADING, WARMING
 from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, spin_wait
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
-from ensemble_runtime.workers.instances import AsyncInstance, GpuInstance, SimulatedInstance, SyncInstance
+from ensemble_runtime.workers.instances import GpuInstance, SimulatedInstance, SyncInstance
 from ensemble_runtime.workers.overlapping import OverlappingWorker, serve_overlapping
+from ensemble_runtime.workers.versions import VersionLoader, claim_tuning_caches
 from ensemble_runtime.workers.worker import Worker, wait_for_work
 
 logger = logging.getLogger(__name__)
 
+_Instance = SyncInstance | SimulatedInstance | GpuInstance
+
 
 def create_instance(
-    arena: Arena, cells: Sequence[int], device: Device, models: Mapping[str, FetchedModel], doorbells: Doorbells
-) -> SyncInstance | AsyncInstance:
+    arena: Arena,
+    cells: Sequence[int],
+    device: Device,
+    models: Mapping[str, FetchedModel],
+    doorbells: Doorbells,
+    beside: _Instance | None = None,
+) -> _Instance:
     """Load and warm up the cells' models, and return the instance that executes them.
 
     Args:
@@ -47,6 +56,7 @@ def create_instance(
         device: The device that this process is bound to.
         models: Model file of each member; simulated devices need none.
         doorbells: The doorbells of all processes.
+        beside: The instance that already serves on the device, and that will take over these models.
 
     Raises:
         EnsembleError: A model cannot be loaded, or does not match the manifest.
@@ -60,7 +70,7 @@ def create_instance(
         trim_heap()
     fixed = all(spec.fixed for spec in (*arena.config.inputs, *arena.config.outputs))
     adapters = {cell: _create_adapter(arena, cell, model) for cell, model in loaded.items()} if fixed else {}
-    instance: SyncInstance | AsyncInstance
+    instance: _Instance
     if max(arena.geometry.in_flight[cell] for cell in cells) == 1:
         instance = SyncInstance(loaded, adapters)
     elif device.kind is DeviceKind.SIMULATED:
@@ -68,7 +78,9 @@ def create_instance(
     else:
         doorbell = doorbells.descriptor(arena.geometry.hosts[cells[0]])
         create_guard = partial(_create_executor_guard, arena, adapters)
-        instance = GpuInstance(adapters, _executor_factory(arena, adapters), doorbell, create_guard)
+        uploads = beside.uploads if isinstance(beside, GpuInstance) else _create_uploads(arena, adapters)
+        instance = GpuInstance(adapters, partial(_create_executor, arena, adapters, uploads), doorbell, create_guard)
+        instance.uploads = uploads
     for cell in cells:
         arena.tuning_caches[cell].set_on_trial()
         arena.tuning_caches[cell].is_serving = True
@@ -89,30 +101,33 @@ def _create_executor_guard(
     return EngineGuard(f"member '{adapter.member}'", engines, tolerance, cache, executor.scales)
 
 
-def _executor_factory(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Callable[[int], BatchExecutor]:
-    """Return a function that creates the GPU batch executor of a cell."""
+def _create_uploads(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> DeviceInputs | None:
+    """Return a GPU's copy of the inputs, or None if it cannot be allocated."""
     from ensemble_runtime.devices.cuda import CudaContext  # deferred: only a GPU needs the driver
-    from ensemble_runtime.engines.cuda.fused import GpuFusedModel
-    from ensemble_runtime.engines.cuda.memory import DeviceInputs
-    from ensemble_runtime.engines.cuda.selection import select_executor
 
-    config = arena.config
     tables = next(iter(adapters.values())).inputs
     try:
-        is_planned = sum(table.nbytes for table in tables) <= input_mirror_bytes(config.inputs)
-        uploads = DeviceInputs(CudaContext(), tables, is_mirrored=is_planned)
+        is_planned = sum(table.nbytes for table in tables) <= input_mirror_bytes(arena.config.inputs)
+        return DeviceInputs(CudaContext(), tables, is_mirrored=is_planned)
     except EnsembleError as error:
         logger.warning("falling back to synchronous copies to the GPU: %s", error)
-        return lambda cell: SyncExecutor(adapters[cell])
+        return None
 
-    def create_executor(cell: int) -> BatchExecutor:
-        adapter, batch_size, cache = adapters[cell], config.cells[cell].batch_size, arena.tuning_caches[cell]
-        if isinstance(adapter.model, GpuFusedModel):
-            return adapter.model.select_executor(config.inputs, adapter, batch_size, uploads, cache)
-        member = config.members[arena.geometry.member_of[cell]]
-        return select_executor(member, config.inputs, adapter, batch_size, uploads, cache)
 
-    return create_executor
+def _create_executor(
+    arena: Arena, adapters: Mapping[int, BatchAdapter], uploads: DeviceInputs | None, cell: int
+) -> BatchExecutor:
+    """Create the GPU batch executor of a cell."""
+    from ensemble_runtime.engines.cuda.fused import GpuFusedModel
+    from ensemble_runtime.engines.cuda.selection import select_executor
+
+    config, adapter, cache = arena.config, adapters[cell], arena.tuning_caches[cell]
+    if uploads is None:
+        return SyncExecutor(adapter)
+    if isinstance(adapter.model, GpuFusedModel):
+        return adapter.model.select_executor(config.inputs, adapter, config.cells[cell].batch_size, uploads, cache)
+    member = config.members[arena.geometry.member_of[cell]]
+    return select_executor(member, config.inputs, adapter, config.cells[cell].batch_size, uploads, cache)
 
 
 def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> Model:
@@ -220,7 +235,7 @@ def run_prediction(arena: Arena, doorbells: Doorbells, process: int, models: Map
     device = next(d for d in config.devices if d.name == config.cells[cells[0]].device)
     try:
         arena.observed[process].set(bind(device))
-        _run_workers(arena, doorbells, process, create_instance(arena, cells, device, models, doorbells))
+        _run_workers(arena, doorbells, process, device, models)
     except EnsembleError as error:  # the supervisor requeues the in-flight work
         for cell in cells:
             arena.errors[cell].set(str(error))
@@ -229,26 +244,39 @@ def run_prediction(arena: Arena, doorbells: Doorbells, process: int, models: Map
     return 0
 
 
-def _run_workers(arena: Arena, doorbells: Doorbells, process: int, instance: SyncInstance | AsyncInstance) -> None:
-    """Serve the cells of an instance; does not return.
+def _run_workers(
+    arena: Arena, doorbells: Doorbells, process: int, device: Device, models: Mapping[str, FetchedModel]
+) -> None:
+    """Load the current version, and serve the cells of a process; does not return.
 
     Raises:
         DeviceUnavailableError: this process has lost its GPU.
     """
-    cells = [cell for cell in arena.geometry.processes[process] if arena.geometry.computed[cell]]
+    current = arena.versions.read().current
+    arena, cells = (
+        arena.at(current),
+        [cell for cell in arena.geometry.processes[process] if arena.geometry.computed[cell]],
+    )
+    for cell in cells:
+        claim_tuning_caches(arena, current, cell)
+    instance = create_instance(arena, arena.geometry.processes[process], device, current.models or models, doorbells)
+
+    def load(view: Arena, changed: Sequence[int], files: Mapping[str, FetchedModel]) -> _Instance:
+        return create_instance(view, changed, device, files, doorbells, instance)
+
+    def mark_ready(workers: Sequence[Worker]) -> None:
+        VersionLoader(arena, current, workers, instance, load, doorbells.workers[process])
+        for worker in workers:
+            worker.mark_ready()
+
     if isinstance(instance, SyncInstance):
         workers = [Worker(arena, cell, doorbells, instance) for cell in cells]
-        _mark_ready(workers)
+        mark_ready(workers)
         _serve_sequentially(arena, process, doorbells.workers[process], workers, spins=doorbells.spins)
     else:
         overlapping = [OverlappingWorker(arena, cell, doorbells, instance) for cell in cells]
-        _mark_ready(overlapping)
+        mark_ready(overlapping)
         serve_overlapping(arena, process, doorbells.descriptor(process), overlapping, instance)
-
-
-def _mark_ready(workers: Iterable[Worker]) -> None:
-    for worker in workers:
-        worker.mark_ready()
 
 
 def _serve_sequentially(arena: Arena, process: int, doorbell: Doorbell, workers: list[Worker], *, spins: bool) -> None:
@@ -259,6 +287,7 @@ def _serve_sequentially(arena: Arena, process: int, doorbell: Doorbell, workers:
 
     sched_policy, should_spin = SchedBatchPolicy(), False
     while True:
+        workers[0].check_versions()
         # The member with the largest backlog goes first; see `device_turns`.
         worker = workers[0] if len(workers) == 1 else max(workers, key=Worker.backlog)
         if worker.pause_if_redundant():

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -44,10 +44,11 @@ from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, ring, wait_for_r
 from ensemble_runtime.shm.member_queue import MemberLock, QueueConsumer
 from ensemble_runtime.shm.request_table import BEGAN, CELL_SHIFT, ENDED, TAKEN
 from ensemble_runtime.shm.rings import WORDS, Entries, entry_rows, entry_rows_from_words, group_by_input_shape
+from ensemble_runtime.shm.versions import Versions
 from ensemble_runtime.workers.consolidation import BatchConsolidator
 from ensemble_runtime.workers.device_turns import DeviceLock, is_device_shared
 from ensemble_runtime.workers.failures import FailureBackoff, split_reports_by_member
-from ensemble_runtime.workers.instances import ModelInstance, VariableShapeAdapter
+from ensemble_runtime.workers.instances import CellModel, ModelInstance
 
 logger = logging.getLogger(__name__)
 _SHORT_BATCH_SECONDS = 0.001
@@ -97,10 +98,18 @@ class Worker:
         """Create the worker for one cell of the instance."""
         config = arena.config
         self._arena = arena
-        self._cell = cell
+        self._doorbells = doorbells
+        self.cell = self._cell = cell
         self._cells = arena.geometry.computed[cell]
         """The cells whose members it computes: its own, or all of a fused group."""
-        self._compute = instance.compute_function(cell)
+        self._current = CellModel.of(arena, cell, instance, cell)
+        """The model of the current version."""
+        self._models: Mapping[int, CellModel] | None = None
+        """The model of each version; None while all versions use `_current`."""
+        self._version, self._published = arena.requests.version.data, arena.versions.sequence
+        self.sequence = 0
+        """The sequence of the versions that the cell has models for."""
+        self.on_new_versions: Callable[[], None] = lambda: None
         self._batch_size = config.cells[cell].batch_size
         self._consumer = QueueConsumer(arena, cell)
         self._member = self._consumer.member
@@ -116,12 +125,8 @@ class Worker:
         self._times = [found for each in self._cells if (found := BatchTimeRecorder.of(arena, each)) is not None]
         self._backoff = FailureBackoff(arena, doorbells, cell)
         self._inline_combiner = InlineCombiner.of(arena, doorbells, cell)
-        self._model = instance.model(cell)
         self._sums = bool(summed_groups(config)) and len(self._cells) > 1
         """Whether it sums its members, and writes per-member outputs only on request."""
-        self._variable_shapes = (
-            None if self._fixed else VariableShapeAdapter(arena, self._members, self._model, arena.prepared.get(cell))
-        )
         device = next(i for i, d in enumerate(config.devices) if d.name == config.cells[cell].device)
         # A GPU overlaps the batches of several processes; on a CPU they would only evict each other's caches.
         kind = config.devices[device].kind
@@ -146,6 +151,27 @@ class Worker:
         for cell in self._cells:
             arena.was_ready[cell], arena.exits_since_ready[cell] = 1, 0
         logger.info("cell ready", extra={"member": self._name, "device": self._arena.config.cells[self._cell].device})
+
+    def check_versions(self) -> None:
+        """Catch up with the published versions."""
+        if self._published[0] != self.sequence:
+            self.on_new_versions()
+
+    def set_models(self, models: Mapping[int, CellModel], versions: Versions) -> None:
+        """Use these models, by the number of their version."""
+        current = versions.current
+        self._current = models[current.number]
+        self._models = None if all(models.get(number) is self._current for number in versions.live) else models
+        if current.number != self._arena.version_number:
+            self._arena = self._arena.at(current)
+            self._inline_combiner = InlineCombiner.of(self._arena, self._doorbells, self._cell)
+
+    def _find_model(self, slots: list[int]) -> CellModel | None:
+        """Return the model of these requests; None if they need different ones, or one that is not loaded."""
+        if self._models is None:
+            return self._current
+        first, *others = [self._models.get(self._version[slot]) for slot in slots]
+        return first if all(other is first for other in others) else None
 
     def backoff_remaining(self) -> float:
         """Return the remaining seconds of the failure backoff."""
@@ -188,6 +214,7 @@ class Worker:
         lock, trivial = self._device_lock, self.last_batch_short and self._on_cpu and self._consumer.waiting() == 1
         with _NO_LOCK if lock is None or (trivial and not lock.has_waiters()) else lock:
             if count := self._consumer.take():
+                self.check_versions()  # the entries may be newer than the last check
                 self._run_batch(count)
 
     def _run_batch(self, count: int) -> None:
@@ -204,12 +231,12 @@ class Worker:
 
     def _compute_all(self, count: int, words: list[int]) -> Entries | None:
         """Compute the in-flight batch; return its entries with a code each, or None if all rows succeeded."""
-        if self._variable_shapes is not None or self._has_cancelled(words[SLOT::WORDS]):
+        slots = words[SLOT::WORDS]
+        model = self._find_model(slots)
+        if model is None or not self._fixed or self._has_cancelled(slots):
             return self._compute_in_parts(self._consumer, count)
         try:
-            non_finite = self._compute(
-                entry_rows_from_words(words), individually=self._needs_member_outputs(words[SLOT::WORDS])
-            )
+            non_finite = model.compute(entry_rows_from_words(words), individually=self._needs_member_outputs(slots))
         except Exception as error:  # a model may raise anything; the process has to go on
             return self._failed_entries(self._consumer, count, error)
         return None if non_finite is None else self._non_finite_entries(self._consumer, count, non_finite)
@@ -282,25 +309,30 @@ class Worker:
     # -- partial batches and errors ------------------------------------------------------------------------------------
 
     def _compute_in_parts(self, consumer: QueueConsumer, count: int) -> Entries:
-        """Compute a batch in one part per input shape, skipping cancelled requests."""
+        """Compute a batch in one part per model and input shape, skipping cancelled requests."""
         entries = _entries_as_arrived(consumer, count)
         cancelled = self._arena.requests.flags[entries[:, SLOT]] & CANCELLED
         entries[cancelled != 0, CODE] = SKIPPED
-        for group in group_by_input_shape(
-            self._arena.requests.input_shapes, entries[cancelled == 0], fixed=self._fixed
-        ):
-            self._compute_part(entries, group)
+        by_model: dict[int, list[int]] = {}
+        for index in np.flatnonzero(cancelled == 0).tolist():
+            by_model.setdefault(id(self._find_model([int(entries[index, SLOT])])), []).append(index)
+        for indices in by_model.values():
+            for group in group_by_input_shape(self._arena.requests.input_shapes, entries[indices], fixed=self._fixed):
+                self._compute_part(entries, group)
         return entries
 
     def _compute_part(self, entries: Entries, part: Entries) -> None:
         """Compute part of a batch, and write its report codes to `entries`."""
         # Restart the hang timer: many requests that fail one by one are not a hang.
         self._arena.batch_started[self._cell] = time.monotonic_ns()
+        if (model := self._find_model([int(part[0, SLOT])])) is None:  # a candidate that died with the last process
+            self._mark(entries, part, SKIPPED)
+            return
         try:
-            if self._variable_shapes is None:
-                non_finite = self._compute(entry_rows(part))
+            if model.variable_shapes is None:
+                non_finite = model.compute(entry_rows(part))
             else:
-                non_finite, misfits = self._variable_shapes.compute(part)
+                non_finite, misfits = model.variable_shapes.compute(part)
                 self._mark_misfits(entries, part[misfits])
         except Exception as error:  # a model may raise anything; the process has to go on
             self._isolate_failure(entries, part, error)
@@ -313,7 +345,7 @@ class Worker:
         Raises:
             DeviceUnavailableError: this process has lost its GPU.
         """
-        check_device(self._name, self._model, self._arena.config.inputs, self._arena.config.outputs, error)
+        check_device(self._name, self._current.model, self._arena.config.inputs, self._arena.config.outputs, error)
         if len(part) > 1:
             for i in range(len(part)):
                 self._compute_part(entries, part[i : i + 1])

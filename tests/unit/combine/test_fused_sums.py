@@ -115,12 +115,12 @@ def test_non_linear_configurations_are_not_summed_in_group(changes: dict[str, ob
     assert summed_groups(config(**{"folds": [list(NAMES)], **changes})) == ()
 
 
-def test_shadow_does_not_make_group_sum_partial() -> None:
+def test_group_beside_a_shadow_has_a_partial_sum() -> None:
     members = [*NAMES, {"name": "e", "shadow": True}]
     cells = [("s0", name, 8) for name in "abcde"]
     configuration = config(members=members, cells=cells, folds=[list(NAMES)])
     assert summed_groups(configuration) == ((0, 1, 2, 3),)
-    assert partial_sum_leaders(configuration) == (), "its sum is the whole answer"
+    assert partial_sum_leaders(configuration) == (0,), "an update may add the shadow to the combination"
 
 
 @given(

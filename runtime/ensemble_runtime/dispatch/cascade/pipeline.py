@@ -95,6 +95,11 @@ class CascadePipeline:
         )
         self._update_thresholds()
 
+    def reset_widening(self) -> None:
+        """Return to the configured thresholds, because the drift was measured under another version."""
+        self._steps = self.counts[self._widened] = 0
+        self._update_thresholds()
+
     def _update_thresholds(self) -> None:
         widened = self._steps / _WIDENING_STEPS
         self.exit_thresholds = self.stages.exit_thresholds(self._spec.thresholds, widened=widened)

@@ -68,15 +68,15 @@ class GrpcService:
         """Once `closing` is set, the health service reports NOT_SERVING."""
         self._closing = closing
         self._service = service
-        self._config = service.config
-        self._pipeline = service.pipeline
         self.public: dict[str, Method] = {
-            "ServerLive": lambda _: _build_response("ServerLive", live=self._pipeline.health().live),
-            "ServerReady": lambda _: _build_response("ServerReady", ready=self._pipeline.health().ready),
+            "ServerLive": lambda _: _build_response("ServerLive", live=self._service.pipeline.health().live),
+            "ServerReady": lambda _: _build_response("ServerReady", ready=self._service.pipeline.health().ready),
             "ModelReady": self._get_model_ready,
         }
         self.protected: dict[str, Method] = {
-            "ServerMetadata": lambda _: _build_response("ServerMetadata", **metadata.server_metadata(self._config)),
+            "ServerMetadata": lambda _: _build_response(
+                "ServerMetadata", **metadata.server_metadata(self._service.config)
+            ),
             "ModelMetadata": self._get_model_metadata,
             "ModelConfig": self._get_model_config,
             "ModelStatistics": self._get_statistics,
@@ -159,47 +159,49 @@ class GrpcService:
         except RequestError as error:
             return DecodedRequest(request.id, deque(), 0, error.detach())
         rows = request.inputs[0].shape[0] if request.inputs and request.inputs[0].shape else 1
-        return DecodedRequest(request.id, parts, min(max(rows, 1), self._pipeline.max_rows))
+        return DecodedRequest(request.id, parts, min(max(rows, 1), self._service.pipeline.max_rows))
 
     def _get_health(self, service: str) -> str:
-        if service not in ("", INFERENCE_SERVICE, HEALTH_SERVICE, self._config.name):
+        if service not in ("", INFERENCE_SERVICE, HEALTH_SERVICE, self._service.config.name):
             return "SERVICE_UNKNOWN"
-        return "SERVING" if self._pipeline.health().ready and not self._closing.is_set() else "NOT_SERVING"
+        return "SERVING" if self._service.pipeline.health().ready and not self._closing.is_set() else "NOT_SERVING"
 
     def _get_model_ready(self, request: Any) -> Any:
         """Report an unknown model as not ready, as Triton does. Clients poll this method."""
-        is_known = request.name == self._config.name and request.version in ("", self._config.version)
-        return _build_response("ModelReady", ready=is_known and self._pipeline.health().ready)
+        is_known = request.name == self._service.config.name and request.version in ("", self._service.config.version)
+        return _build_response("ModelReady", ready=is_known and self._service.pipeline.health().ready)
 
     def _get_model_metadata(self, request: Any) -> Any:
         self._check_model(request.name, request.version)
-        return _build_response("ModelMetadata", **metadata.model_metadata(self._config))
+        return _build_response("ModelMetadata", **metadata.model_metadata(self._service.config))
 
     def _get_model_config(self, request: Any) -> Any:
         self._check_model(request.name, request.version)
-        config = metadata.model_config(self._config, self._pipeline.max_rows)
+        config = metadata.model_config(self._service.config, self._service.pipeline.max_rows)
         return ParseDict({"config": config}, _build_response("ModelConfig"))
 
     def _get_statistics(self, request: Any) -> Any:
         if request.name:
             self._check_model(request.name, request.version)
-        statistics = metadata.model_statistics(self._config, self._service.counters, self._pipeline.health())
+        statistics = metadata.model_statistics(
+            self._service.config, self._service.counters, self._service.pipeline.health()
+        )
         # The HTTP document has fields that Triton's message lacks.
         return ParseDict(statistics, _build_response("ModelStatistics"), ignore_unknown_fields=True)
 
     def _get_repository_index(self, request: Any) -> Any:
-        models = metadata.repository_index(self._config, self._pipeline.health(), request.ready)
+        models = metadata.repository_index(self._service.config, self._service.pipeline.health(), request.ready)
         return _build_response("RepositoryIndex", models=models)
 
     def _load_model(self, request: Any) -> Any:
         self._check_model(request.model_name)
         if request.parameters:
-            raise load_parameters_unsupported(self._config.name)
+            raise load_parameters_unsupported(self._service.config.name)
         return _build_response("RepositoryModelLoad")
 
     def _unload_model(self, request: Any) -> Any:
         self._check_model(request.model_name)
-        raise unload_unsupported(self._config.name)
+        raise unload_unsupported(self._service.config.name)
 
     def _get_regions(self, request: Any) -> Any:
         regions = {region["name"]: region for region in self._service.regions.status(request.name)}

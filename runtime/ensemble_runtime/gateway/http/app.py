@@ -119,14 +119,12 @@ class Endpoints:
     def __init__(self, service: InferenceService, page: bool) -> None:
         self._service = service
         self._page = page and service.config.shard is None
-        self._pipeline = service.pipeline
-        self._config = service.config
 
     async def page(self, request: web.Request) -> web.Response:
         """Return the web UI to browsers, and the server metadata to other clients."""
         if not self._page or "text/html" not in request.headers.get("Accept", ""):
             # The V1 protocol checks liveness here.
-            return _json_response(metadata.server_metadata(self._config) | {"status": "alive"})
+            return _json_response(metadata.server_metadata(self._service.config) | {"status": "alive"})
         body, policy = load_page()
         headers = {"Content-Security-Policy": policy, "X-Content-Type-Options": "nosniff", "Vary": "Accept"}
         return web.Response(body=body, content_type="text/html", charset="utf-8", headers=headers)
@@ -134,38 +132,38 @@ class Endpoints:
     async def status(self, request: web.Request) -> web.Response:
         """Return the data that the web UI displays."""
         self._check_ui()
-        return _json_response(build_status(self._service, self._pipeline.health()))
+        return _json_response(build_status(self._service, self._service.pipeline.health()))
 
     async def table(self, request: web.Request) -> web.Response:
         """Return the first row of a CSV or TSV file for the web UI's form."""
         self._check_ui()
         raw, loop = await self._read_small_body(request, INLINE_BYTES), asyncio.get_running_loop()
-        row = await loop.run_in_executor(self._service.file_executor, read_first_row, raw, self._config.inputs)
+        row = await loop.run_in_executor(self._service.file_executor, read_first_row, raw, self._service.config.inputs)
         return _json_response(row)
 
     def _check_ui(self) -> None:
         if not self._page:
-            port = self._config.serving.page_port if self._config.serving.page else None
+            port = self._service.config.serving.page_port if self._service.config.serving.page else None
             raise not_found(f"the web UI is {'disabled (serving.page)' if port is None else f'on port {port}'}")
 
     async def server(self, request: web.Request) -> web.Response:
         """Return the server metadata."""
-        return _json_response(metadata.server_metadata(self._config))
+        return _json_response(metadata.server_metadata(self._service.config))
 
     async def openapi(self, request: web.Request) -> web.Response:
         """Return the OpenAPI document."""
-        return _json_response(openapi_document(self._config))
+        return _json_response(openapi_document(self._service.config))
 
     async def live(self, request: web.Request) -> web.Response:
         """Report liveness: 503 with the reason if the runtime cannot recover by restarting its own processes."""
-        health = self._pipeline.health()
+        health = self._service.pipeline.health()
         if health.live:
             return _json_response({"live": True})
         return _json_response({"live": False, "error": f"cannot recover: {health.reason}"}, 503)
 
     async def ready(self, request: web.Request) -> web.Response:
         """Report readiness: 200 if every member has a worker, otherwise 503 with the reason."""
-        health = self._pipeline.health()
+        health = self._service.pipeline.health()
         document: dict[str, Any] = {"live": health.live, "ready": health.ready}
         if health.ready:
             return _json_response(document)
@@ -173,38 +171,46 @@ class Endpoints:
 
     async def models(self, request: web.Request) -> web.Response:
         """List the single model."""
-        return _json_response({"models": [self._config.name]})
+        return _json_response({"models": [self._service.config.name]})
 
     async def model_metadata(self, request: web.Request) -> web.Response:
         """Return the model's inputs and outputs."""
         self._check_model(request)
-        return _json_response(metadata.model_metadata(self._config))
+        return _json_response(metadata.model_metadata(self._service.config))
 
     async def model_ready(self, request: web.Request) -> web.Response:
         """Report the model's readiness."""
         self._check_model(request)
-        health = self._pipeline.health()
+        health = self._service.pipeline.health()
         if not health.ready:
-            raise unavailable(f"model '{self._config.name}' is not ready: {health.reason}")
-        return _json_response({"name": self._config.name, "ready": True})
+            raise unavailable(f"model '{self._service.config.name}' is not ready: {health.reason}")
+        return _json_response({"name": self._service.config.name, "ready": True})
 
     async def config(self, request: web.Request) -> web.Response:
         """Return the model configuration in Triton's format."""
         self._check_model(request)
-        return _json_response(metadata.model_config(self._config, self._pipeline.max_rows))
+        return _json_response(metadata.model_config(self._service.config, self._service.pipeline.max_rows))
 
     async def statistics(self, request: web.Request) -> web.Response:
         """Return the inference statistics in Triton's format."""
         if "model" in request.match_info:
             self._check_model(request)
-        return _json_response(metadata.model_statistics(self._config, self._service.counters, self._pipeline.health()))
+        state = self._service.update_state()
+        document = metadata.model_statistics(
+            self._service.config, self._service.counters, self._service.pipeline.health()
+        )
+        if state is not None:
+            document["model_stats"][0]["update"] = state.model_dump(mode="json", by_alias=True)
+        return _json_response(document)
 
     async def index(self, request: web.Request) -> web.Response:
         """Return the model repository index."""
         only_ready = (await self._read_json(request)).get("ready", False)
         if not isinstance(only_ready, bool):
             raise bad_request("expected a JSON object with `ready`: true or false")
-        return _json_response(metadata.repository_index(self._config, self._pipeline.health(), only_ready))
+        return _json_response(
+            metadata.repository_index(self._service.config, self._service.pipeline.health(), only_ready)
+        )
 
     async def regions(self, request: web.Request) -> web.Response:
         """List the registered shared memory regions."""
@@ -253,17 +259,17 @@ class Endpoints:
         """Accept a load request as a no-op, since the model is always loaded."""
         self._check_model(request)
         if (await self._read_json(request)).get("parameters"):
-            raise load_parameters_unsupported(self._config.name)
+            raise load_parameters_unsupported(self._service.config.name)
         return web.Response()
 
     async def unload(self, request: web.Request) -> web.Response:
         """Reject an unload request, since the model is always loaded."""
         self._check_model(request)
-        raise unload_unsupported(self._config.name)
+        raise unload_unsupported(self._service.config.name)
 
     async def devices(self, request: web.Request) -> web.Response:
         """List the physical devices behind the configured ones."""
-        return _json_response(metadata.device_list(self._config))
+        return _json_response(metadata.device_list(self._service.config))
 
     async def traffic(self, request: web.Request) -> web.Response:
         """Return the cumulative counters from which the operator's autoscaler derives the arrival rate."""
@@ -276,7 +282,7 @@ class Endpoints:
             "dropped": sum(
                 failed[x] for x in (FailureReason.REJECTED, FailureReason.TIMED_OUT, FailureReason.CANCELED)
             ),
-            "pending": self._pipeline.health().in_flight + len(self._service.queue.entries),
+            "pending": self._service.pipeline.health().in_flight + len(self._service.queue.entries),
         }
         return _json_response(load)
 
@@ -284,12 +290,12 @@ class Endpoints:
         """Return the Prometheus metrics."""
         clients = self._service.clients
         named = clients.by_name.values() if clients is not None else ()
-        body = render_metrics(self._pipeline, self._service.counters, named)
+        body = render_metrics(self._service.pipeline, self._service.counters, named)
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE})
 
     async def metrics_moved(self, request: web.Request) -> web.Response:
         """Return 404 with the metrics port, when metrics have a port of their own."""
-        raise not_found(f"metrics are on port {self._config.serving.metrics_port} (serving.metricsPort)")
+        raise not_found(f"metrics are on port {self._service.config.serving.metrics_port} (serving.metricsPort)")
 
     async def infer(self, request: web.Request) -> web.Response:
         """Run inference, with optional compression of the request and the response."""
@@ -310,7 +316,7 @@ class Endpoints:
 
     async def reject_on_shard(self, request: web.Request) -> web.Response:
         """Reject a client's inference request on a shard."""
-        message = f"this is a shard of '{self._config.name}'; send requests to its head"
+        message = f"this is a shard of '{self._service.config.name}'; send requests to its head"
         raise RequestError(403, message, FailureReason.INVALID)
 
     async def _infer(self, request: web.Request, *, is_v1: bool = False) -> web.Response:
@@ -348,7 +354,9 @@ class Endpoints:
         try:
             self._service.check_model(request.match_info["model"], request.match_info.get("version"))
         except RequestError as error:
-            raise not_found(f"{error}; send inference requests to POST /v2/models/{self._config.name}/infer") from None
+            raise not_found(
+                f"{error}; send inference requests to POST /v2/models/{self._service.config.name}/infer"
+            ) from None
 
 
 async def _encode_body(response: Response, request: web.Request) -> Response:

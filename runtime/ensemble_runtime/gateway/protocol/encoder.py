@@ -88,8 +88,11 @@ class ResponseEncoder:
     encoded_types = ENCODED_TYPES
     """Datatypes whose wire format differs from their arena format."""
 
-    def __init__(self, config: RuntimeConfig, regions: SharedMemoryRegistry | None = None) -> None:
-        """`regions` receives the outputs that clients request in shared memory."""
+    def __init__(
+        self, config: RuntimeConfig, regions: SharedMemoryRegistry | None = None, revision: str | None = None
+    ) -> None:
+        """`regions` receives the outputs that clients request in shared memory; `revision` names the version."""
+        self._revision = {} if revision is None else {"revision": revision}
         self._regions = regions
         self._model = {"model_name": config.name, "model_version": config.version}
         self._specs = config.combined_outputs
@@ -272,9 +275,9 @@ class ResponseEncoder:
 
     def _parameters(self, outcome: Outcome) -> dict[str, Any]:
         if outcome.verdict is not Verdict.PARTIAL:
-            used = {} if outcome.used is None else {"members_used": ",".join(outcome.used)}
+            used = self._revision | ({} if outcome.used is None else {"members_used": ",".join(outcome.used)})
             return used if outcome.agreement is None else used | {"agreement": outcome.agreement}
-        return {
+        return self._revision | {
             "partial": True,
             "members_used": ",".join(member for member in self._members if member not in outcome.missing),
             "members_missing": "; ".join(f"{member}: {reason}" for member, reason in outcome.missing.items()),

@@ -194,8 +194,13 @@ class RowAccess:
             self._partial_rows = {m: [arena.partial_rows(m, o) for o in outputs] for m in arena.partials}
 
     def group_by_shape(self, entries: Entries) -> Iterator[Entries]:
-        """Group entries by input shape, because only equal shapes can be batched."""
-        return group_by_input_shape(self._arena.requests.input_shapes, entries, fixed=self._fixed_inputs)
+        """Group entries by input shape, and by version, whose weights the shard applies to its sum."""
+        requests = self._arena.requests
+        versions = requests.version[entries[:, SLOT]]
+        for number in set(versions.tolist()):
+            yield from group_by_input_shape(
+                requests.input_shapes, entries[versions == number], fixed=self._fixed_inputs
+            )
 
     def shapes(self, batch: Entries) -> list[tuple[int, ...]]:
         """Return the shapes of a batch's inputs, without the batch axis."""
@@ -253,7 +258,7 @@ class ShardRequestBuilder:
         self._codec = ShardCodec(arena.config)
         self.shares, self.neutral = _shard_shares(arena.config)
         """Return the weights of the members that shards sum, and the rule's neutral element."""
-        self._partials: dict[tuple[int, ...], PartialSumSpec] = {}
+        self._partials: dict[tuple[int, tuple[int, ...]], PartialSumSpec] = {}
         self._json_cache: dict[tuple[object, ...], bytes] = {}
 
     def job(self, members: tuple[int, ...], batch: Entries) -> ShardJob:
@@ -263,23 +268,27 @@ class ShardRequestBuilder:
         flags = int(np.bitwise_or.reduce(requests.flags[slots]))
         individual = members if flags & (DISAGREE | INDIVIDUAL) else tuple(m for m in members if m not in self.shares)
         headers = self._arena.traces.headers(requests, slots.tolist()) if flags & PROPAGATES_TRACE else b""
-        return ShardJob(members, batch, individual, self._partial(tuple(summed)), headers)
+        return ShardJob(
+            members, batch, individual, self._partial(int(requests.version[slots[0]]), tuple(summed)), headers
+        )
 
-    def _partial(self, members: tuple[int, ...]) -> PartialSumSpec | None:
+    def _partial(self, version: int, members: tuple[int, ...]) -> PartialSumSpec | None:
         if not members:
             return None
-        known = self._partials.get(members)
+        known = self._partials.get((version, members))
         if known is None:
-            combination = self._arena.config.combination
-            shares = {self._names[m]: self.shares[m] for m in members}
+            live = self._arena.versions.read().live
+            self._partials = {key: spec for key, spec in self._partials.items() if key[0] in live}
+            combination, (weights, _) = self._arena.config.combination, _shard_shares(live[version].config)
+            shares = {self._names[m]: weights[m] for m in members}
             known = PartialSumSpec(rule=combination.rule, predictions=combination.predictions, shares=shares)
-            self._partials[members] = known
+            self._partials[version, members] = known
         return known
 
     def encode_request(self, job: ShardJob) -> bytes:
         """Return the JSON part of a job's request."""
         shapes, rows = self._rows.shapes(job.batch), int(job.batch[:, ROW_COUNT].sum())
-        key = (job.members, job.individual, rows, *shapes)
+        key = (job.members, job.individual, int(self._arena.requests.version[job.batch[0, SLOT]]), rows, *shapes)
         known = self._json_cache.get(key)
         if known is None:
             if len(self._json_cache) >= 1024:

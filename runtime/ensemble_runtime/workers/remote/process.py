@@ -173,7 +173,6 @@ class RemoteProcess:
         self._remote = remote = config.remotes[index]
         self._counters = arena.remotes[index]
         self._names = [member.name for member in config.members]
-        self._timeout = config.serving.timeout_ms / 1000
         self._rows = RowAccess(arena)
         self._requests = ShardRequestBuilder(arena, self._rows)
         width = len(cells) // remote.connections
@@ -193,6 +192,10 @@ class RemoteProcess:
         for connection in self._connections:
             for cell in connection.cells.values():
                 arena.state[cell] = LOADING
+
+    @property
+    def _timeout(self) -> float:
+        return self._arena.versions.read().current.config.serving.timeout_ms / 1000
 
     def step(self) -> None:
         """Open missing connections, send queued rows, and sleep until something happens."""

@@ -1,0 +1,67 @@
+"""Switches a gateway to the version that the supervisor has made current."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from ensemble_runtime.dispatch.batching import Batcher
+from ensemble_runtime.dispatch.port import Pipeline
+from ensemble_runtime.gateway.request import InferenceService
+from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.gateway_tables import SharedCounters
+from ensemble_runtime.shm.versions import Versions
+
+_POLL_SECONDS = 0.1
+
+
+class VersionWatcher:
+    """Follows the published versions, and acknowledges when the gateway has no request of a retired one."""
+
+    def __init__(self, arena: Arena, batcher: Batcher, gateway: int) -> None:
+        self._arena = arena
+        self._batcher = batcher
+        self._gateway = gateway
+        self._sequence = arena.versions.sequence
+        self._versions = arena.versions.read()
+        self.pipeline = self._create_pipeline(self._versions, is_first=True)
+        """The pipeline of the current version."""
+
+    def attach(self, service: InferenceService) -> None:
+        """Keep a service on the current version, if the runtime watches an update file."""
+        self._service = service
+        if self._versions.state is not None:
+            service.use_pipeline(self.pipeline, self._versions.current.id)
+            service.refresh_version = self.refresh
+            self._switch(self._versions)
+            self._poll()
+
+    def refresh(self) -> None:
+        """Catch up. This precedes every submission, so no request gets a version after its successor is reported."""
+        if self._sequence[0] != self._versions.sequence:
+            self._switch(self._arena.versions.read())
+
+    def _switch(self, versions: Versions) -> None:
+        if versions.current.number != self._versions.current.number:
+            self.pipeline = self._create_pipeline(versions, is_first=False)
+            self._service.use_pipeline(self.pipeline, versions.current.id)
+        self._versions, self._service.versions = versions, versions
+
+    def _create_pipeline(self, versions: Versions, *, is_first: bool) -> Pipeline[Any]:
+        self._batcher.current = pipeline = self._batcher.at(versions.current)
+        if pipeline.config.combination.cascade is None:
+            return pipeline
+        from ensemble_runtime.dispatch.cascade.pipeline import CascadePipeline  # imported on demand
+
+        counts = SharedCounters(self._arena.gateway_tables.cascade, self._gateway)
+        cascade = CascadePipeline(pipeline, asyncio.get_running_loop(), counts=counts)
+        if not is_first:
+            cascade.reset_widening()
+        return cascade
+
+    def _poll(self) -> None:
+        asyncio.get_running_loop().call_later(_POLL_SECONDS, self._poll)
+        self.refresh()
+        versions = self._versions
+        if versions.retired and self._batcher.drop_versions({version.number for version in versions.retired}):
+            self._arena.versions.drained[self._gateway] = versions.sequence

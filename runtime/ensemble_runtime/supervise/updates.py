@@ -1,0 +1,312 @@
+"""Applies the update file to a running runtime: downloads models, waits for the cells, and switches versions."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from multiprocessing import Pipe
+from pathlib import Path
+
+from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig
+from ensemble_runtime.config.sharding import expand_config
+from ensemble_runtime.config.updates import (
+    MAX_UPDATE_BYTES,
+    Update,
+    UpdatePhase,
+    UpdateState,
+    Version,
+    check_in_place,
+    model_identity,
+)
+from ensemble_runtime.devices.resources import available_memory
+from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError, StartupError
+from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.doorbells import Doorbells, ring
+from ensemble_runtime.shm.versions import LiveVersion, Versions
+from ensemble_runtime.storage.cache import FetchedModel, fetch_member, with_lease
+from ensemble_runtime.supervise.processes import describe_status, error_from_exit_code, kill, run_child
+
+logger = logging.getLogger(__name__)
+
+_MAX_RETIRED = 4
+"""While this many retired versions have open requests, the next version waits."""
+_MAX_EXITS = 2
+"""Exits of the processes that hold a new model, after which its version has failed."""
+_LOAD_FACTOR = 2
+"""Loading a model needs about this multiple of its file's size."""
+
+
+class RestartRequiredError(ManifestError):
+    """A version is valid, but cannot be applied in place."""
+
+
+class UpdateFile:
+    """The desired state. If the file is missing, empty or invalid, the last valid `Update` stays in force."""
+
+    def __init__(self, path: Path, base: RuntimeConfig) -> None:
+        self._path = path
+        self._text: bytes | None = None
+        self.base = base
+        self.update: Update | None = None
+        self.error = ""
+
+    def poll(self) -> None:
+        """Read the file again."""
+        try:
+            with self._path.open("rb") as file:
+                text = file.read(MAX_UPDATE_BYTES + 1)
+        except OSError as error:
+            self._text = None
+            self.error = "" if isinstance(error, FileNotFoundError) else f"{self._path}: {error.strerror}"
+            return
+        if text != self._text:
+            self._text, self.error = text, ""
+            try:
+                self.update = Update.parse(text) if text.strip() else self.update
+            except ManifestError as error:
+                self.error = f"{self._path}: {error}"
+                logger.error("ignoring an invalid update", extra={"error": self.error})
+
+    def resolve(self, version: Version, running: RuntimeConfig) -> tuple[RuntimeConfig, tuple[str, ...]]:
+        """Return a version's configuration, and the members that a runtime must load to switch to it.
+
+        Raises:
+            ManifestError: The version is invalid, or needs a restart.
+        """
+        config = version.apply(self.base)
+        change = check_in_place(running, config)
+        if change.reason:
+            raise RestartRequiredError(change.reason)
+        return config, change.loads
+
+    def read_initial(self) -> tuple[Version | None, RuntimeConfig]:
+        """Return the version to start with. If it cannot be applied, `Updater` reports the reason."""
+        self.poll()
+        try:
+            return (
+                (self.update.current, self.resolve(self.update.current, self.base)[0])
+                if self.update
+                else (None, self.base)
+            )
+        except ManifestError:
+            return None, self.base
+
+
+class _Download:
+    """Fetches and verifies models in a child process, because the supervisor must neither block nor start threads."""
+
+    def __init__(self, members: list[Member], cache: Path, close_sockets: Callable[[], None]) -> None:
+        def main() -> int:
+            close_sockets()
+            try:
+                models = {member.name: fetch_member(member, cache) for member in members}
+                writer.send({name: model.without_lease() for name, model in models.items()})
+            except EnsembleError as error:
+                writer.send((error.exit_code, str(error)))
+            return 0
+
+        (self._reader, writer), parent = Pipe(duplex=False), os.getpid()
+        self._pid = os.fork()
+        if self._pid == 0:
+            run_child(parent, main)
+        writer.close()
+
+    def poll(self) -> dict[str, FetchedModel] | None:
+        """Return the models, or None while the download runs.
+
+        Raises:
+            EnsembleError: A model is unavailable, or has another digest.
+        """
+        if not self._reader.poll():
+            return None
+        with self._reader:
+            try:
+                result = self._reader.recv()
+            except (EOFError, OSError):
+                raise ModelUnavailableError("the process that downloaded the models has died") from None
+        if isinstance(result, tuple):
+            raise error_from_exit_code(*result)
+        return {name: with_lease(model) for name, model in result.items()}
+
+    def cancel(self) -> None:
+        """End the download, if it still runs."""
+        if not self._reader.closed and not self._reader.poll():
+            kill(self._pid)
+        self._reader.close()
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """The progress of the version that is to be loaded next."""
+
+    version: Version
+    config: RuntimeConfig | None = None
+    loads: tuple[str, ...] = ()
+    download: _Download | None = None
+    models: dict[str, FetchedModel] = field(default_factory=dict)
+    processes: frozenset[int] = frozenset()
+    """The prediction processes that load a model for it."""
+    started_at: float = 0.0
+    exits: int = 0
+    error: EnsembleError | None = None
+
+
+class Updater:
+    """Moves a runtime towards the state in its update file. The supervisor calls `step` in every iteration."""
+
+    def __init__(self, file: UpdateFile, cache: Path) -> None:
+        self._file = file
+        self._cache = cache
+        self._serving, self.config = file.read_initial()
+        """The version that serves clients, and its configuration before `expand_config`."""
+        self._attempt: _Attempt | None = None
+        self._last_number = 0
+        self._leases: dict[int, Mapping[str, FetchedModel]] = {}
+        """Keeps the files that a version introduced in the cache."""
+
+    def attach(
+        self, arena: Arena, doorbells: Doorbells, models: Mapping[str, FetchedModel], close_sockets: Callable[[], None]
+    ) -> None:
+        """Publish the first version. Call this before any process starts."""
+        self._arena, self._doorbells, self._close_sockets = arena, doorbells, close_sockets
+        first = replace(
+            arena.versions.read().current, id=self._serving.id if self._serving else None, models=_unleased(models)
+        )
+        self._versions = Versions(first)
+        self._publish()
+
+    def step(self) -> None:
+        """Read the file, advance the next version, and drop the retired ones that have no open request."""
+        table = self._arena.versions
+        if self._versions.retired and all(sequence == table.sequence[0] for sequence in table.drained):
+            self._versions = replace(self._versions, retired=())
+            used = {origin for version in self._versions.live.values() for origin in version.origins}
+            self._leases = {number: models for number, models in self._leases.items() if number in used}
+        self._file.poll()
+        update = self._file.update
+        wanted = (update.current, update.candidate) if update else (None, None)
+        target = next((version for version in wanted if version not in (None, self._serving)), None)
+        if target != (self._attempt and self._attempt.version):
+            self.abandon()
+            self._attempt = _Attempt(target) if target else None
+        if self._attempt is not None and self._attempt.error is None:
+            try:
+                self._advance(self._attempt, should_serve=target == wanted[0])
+            except EnsembleError as error:
+                self._fail(self._attempt, error)
+        self._publish()
+
+    def handle_worker_exit(self, process: int, status: int) -> None:
+        """Wait for the process's replacement to load the pending version again, unless that has crashed it before."""
+        self._arena.versions.loaded[process] = 0
+        attempt = self._attempt
+        if attempt is None or self._versions.pending is None or process not in attempt.processes:
+            return
+        attempt.exits, attempt.started_at = attempt.exits + 1, time.monotonic()
+        self._versions = replace(self._versions, is_ready=False)
+        if attempt.exits >= _MAX_EXITS:
+            names = ", ".join(attempt.loads)
+            self._fail(
+                attempt, StartupError(f"a process with the new model of {names} {describe_status(status)} again")
+            )
+        self._publish()
+
+    def abandon(self) -> None:
+        """Stop downloading, and retire the pending version."""
+        if self._attempt is not None and self._attempt.download is not None:
+            self._attempt.download.cancel()
+        if (pending := self._versions.pending) is not None:
+            retired = (*self._versions.retired, pending)
+            self._versions = replace(self._versions, pending=None, is_ready=False, retired=retired)
+
+    def _fail(self, attempt: _Attempt, error: EnsembleError) -> None:
+        logger.error("update failed", extra={"version": attempt.version.id, "error": str(error)})
+        attempt.error, attempt.models = error, {}
+        self.abandon()
+
+    def _advance(self, attempt: _Attempt, *, should_serve: bool) -> None:
+        if attempt.config is None:
+            attempt.config, attempt.loads = self._file.resolve(attempt.version, self.config)
+            pairs = zip(self.config.members, attempt.config.members, strict=True)
+            files = self._versions.current.models  # simulated members have none
+            if members := [b for a, b in pairs if model_identity(a) != model_identity(b) and b.name in files]:
+                attempt.download = _Download(members, self._cache, self._close_sockets)
+        if attempt.download is not None:
+            if (models := attempt.download.poll()) is None:
+                return
+            attempt.models, attempt.download = models, None
+        if self._versions.pending is None:
+            # The devices have memory for two models of a member, and not for a retired one besides.
+            if len(self._versions.retired) >= (1 if attempt.loads else _MAX_RETIRED):
+                return
+            self._stage(attempt, attempt.config)
+        versions = self._versions
+        assert versions.pending is not None
+        is_ready = self._has_loaded(attempt, versions.pending.number)
+        self._versions = replace(versions, is_ready=is_ready)
+        if is_ready and should_serve:
+            current = replace(versions.pending, has_served=True)
+            self._versions = Versions(current, retired=(*versions.retired, versions.current))
+            self._serving, self.config, self._attempt = attempt.version, attempt.config, None
+            logger.info("serving a new version", extra={"version": current.id, "loaded": attempt.loads})
+
+    def _stage(self, attempt: _Attempt, config: RuntimeConfig) -> None:
+        """Make a version pending, so that the prediction processes load its models."""
+        current, geometry, expanded = self._versions.current, self._arena.geometry, expand_config(config)
+        models = {**current.models, **_unleased(attempt.models)}
+        cells = {index: cell for index, cell in enumerate(expanded.cells) if cell.member in attempt.loads}
+        on_cpu = {device.name for device in config.devices if device.kind is DeviceKind.CPU}
+        needed = _LOAD_FACTOR * sum(models[cell.member].size for cell in cells.values() if cell.device in on_cpu)
+        if needed and needed > (free := available_memory()):
+            raise OutOfMemoryError(f"the new models need about {needed >> 20} MiB, and {free >> 20} MiB are available")
+        self._last_number = number = self._last_number + 1
+        self._leases[number] = attempt.models
+        pairs = zip(config.members, current.origins, strict=True)
+        origins = tuple(number if member.name in attempt.loads else origin for member, origin in pairs)
+        pending = LiveVersion(number, attempt.version.id, expanded, origins, models, has_served=False)
+        self._versions = replace(self._versions, pending=pending)
+        attempt.processes, attempt.started_at = frozenset(geometry.hosts[cell] for cell in cells), time.monotonic()
+
+    def _has_loaded(self, attempt: _Attempt, number: int) -> bool:
+        """Return whether all processes have loaded a version; raise the error of one that has failed."""
+        table, seconds = self._arena.versions, self.config.serving.startup_timeout_ms / 1000
+        waiting = [process for process in attempt.processes if table.loaded[process] != number]
+        for text in (table.errors[process].get() for process in waiting):
+            if text.startswith(f"{number} "):
+                _, code, message = text.split(" ", 2)
+                raise error_from_exit_code(int(code), message)
+        if waiting and time.monotonic() - attempt.started_at > seconds:
+            for pid in filter(None, (self._arena.pids[process] for process in waiting)):
+                kill(pid)  # nothing else ends the thread that loads the model
+            raise StartupError(f"{', '.join(attempt.loads)} was not ready within {seconds:g} s (startupTimeoutMs)")
+        return not waiting
+
+    def _publish(self) -> None:
+        table, update = self._arena.versions, self._file.update
+        versions = replace(self._versions, analysis=update.analysis if update else None, state=self._describe())
+        if replace(versions, sequence=table.sequence[0]) != table.read():
+            table.publish(versions)
+            for doorbell in self._doorbells.workers:
+                ring(doorbell)
+
+    def _describe(self) -> UpdateState:
+        current, attempt = self._versions.current.id, self._attempt
+        if self._file.error:
+            return UpdateState(current=current, phase=UpdatePhase.FAILED, reason=self._file.error)
+        if attempt is None:
+            return UpdateState(current=current)
+        phase = UpdatePhase.READY if self._versions.is_ready else UpdatePhase.LOADING
+        return UpdateState(
+            current=current,
+            candidate=attempt.version.id,
+            phase=UpdatePhase.FAILED if attempt.error else phase,
+            reason=str(attempt.error or ""),
+            needs_restart=isinstance(attempt.error, RestartRequiredError | OutOfMemoryError),
+        )
+
+
+def _unleased(models: Mapping[str, FetchedModel]) -> dict[str, FetchedModel]:
+    return {name: model.without_lease() for name, model in models.items()}

@@ -1,0 +1,183 @@
+"""Loads new models beside those that a prediction process serves, and unloads the ones that no version uses."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
+
+from ensemble_runtime.backends.checks import classify_error, summarize_error
+from ensemble_runtime.combine.partial_sums import fused_sum_terms
+from ensemble_runtime.config import Engines, Member
+from ensemble_runtime.devices.resources import trim_heap
+from ensemble_runtime.engines.batch_adapter import Rows
+from ensemble_runtime.engines.cuda.executor import release_device_memory
+from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TuningCache
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.doorbells import Doorbell, ring
+from ensemble_runtime.shm.rings import SharedText
+from ensemble_runtime.shm.versions import LiveVersion, Versions
+from ensemble_runtime.storage.cache import FetchedModel
+from ensemble_runtime.workers.instances import CellModel, ModelStore, NonFiniteRows, SyncInstance
+from ensemble_runtime.workers.worker import Worker
+
+logger = logging.getLogger(__name__)
+
+LoadCells = Callable[[Arena, Sequence[int], Mapping[str, FetchedModel]], ModelStore]
+"""Loads and warms up the models of some cells, given the arena of their version."""
+_Load = tuple[LiveVersion, list[int], Arena]
+_ORIGIN = "origin"
+"""The entry of a tuning cache that names the model to which its decisions apply."""
+
+
+def find_origin(arena: Arena, version: LiveVersion, cell: int) -> int:
+    """Return the number of the version that introduced the model that a cell runs in `version`."""
+    return max((version.origins[arena.geometry.member_of[each]] for each in arena.geometry.computed[cell]), default=0)
+
+
+def claim_tuning_caches(arena: Arena, version: LiveVersion, cell: int, source: Arena | None = None) -> None:
+    """Replace a cell's decisions if they are about another model: with those in `source`, or else with none."""
+    origin = find_origin(arena, version, cell)
+    for each in arena.geometry.computed[cell]:
+        if (arena.tuning_caches[each][_ORIGIN] or 0) != origin:
+            cache = source.tuning_caches[each] if source else TuningCache()
+            cache.move_to(arena.tuning_caches[each])
+            cache[_ORIGIN] = origin
+
+
+class VersionLoader:
+    """Gives the workers of one process a model for each live version. Only the loading itself runs in a thread."""
+
+    def __init__(
+        self,
+        arena: Arena,
+        first: LiveVersion,
+        workers: Sequence[Worker],
+        store: ModelStore,
+        load: LoadCells,
+        doorbell: Doorbell,
+    ) -> None:
+        """`store` holds the models of the version `first`. Those of other versions with clients are loaded at once."""
+        self._arena, self._workers, self._store, self._load, self._doorbell = arena, workers, store, load, doorbell
+        self._cells = [worker.cell for worker in workers]
+        self._process = arena.geometry.hosts[self._cells[0]]
+        self._loaded = {(cell, find_origin(arena, first, cell)): (cell, arena) for cell in self._cells}
+        """The key in the store and the arena with the tuning cache of each model, by cell and origin."""
+        self._thread = ThreadPoolExecutor(1, "load")
+        self._running: tuple[_Load, Future[ModelStore]] | None = None
+        self._failed: set[int] = set()
+        for version in arena.versions.read().live.values():
+            if version.has_served and self._start(version):
+                self._finish()
+        for worker in workers:
+            worker.on_new_versions = self.refresh
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Catch up with the published versions and with the loading thread."""
+        versions = self._arena.versions.read()
+        for worker in self._workers:
+            worker.sequence = versions.sequence  # first, because the thread resets it when it finishes
+        if self._running is not None and self._running[1].done():
+            self._finish()
+        for worker in self._workers:
+            worker.set_models(self._bind(worker.cell, versions), versions)
+        self._unload(versions)
+        for cell in self._cells:
+            _, source = self._loaded[cell, find_origin(self._arena, versions.current, cell)]
+            claim_tuning_caches(self._arena, versions.current, cell, source)
+        if (pending := versions.pending) is None:
+            return
+        if not self._find_missing(pending):
+            self._arena.versions.loaded[self._process] = pending.number
+        elif self._running is None and pending.number not in self._failed:
+            self._start(pending)
+
+    def _find_missing(self, version: LiveVersion) -> list[int]:
+        return [cell for cell in self._cells if (cell, find_origin(self._arena, version, cell)) not in self._loaded]
+
+    def _start(self, version: LiveVersion) -> bool:
+        """Start loading the missing models of a version; return whether there are any."""
+        if not (cells := self._find_missing(version)):
+            return False
+        # The cells keep serving, so the load must not touch their state, their decisions or their preprocessed batch.
+        view = self._arena.at(version)
+        view.config = view.config.model_copy(update={"members": tuple(map(_without_graphs, view.config.members))})
+        view.state = memoryview(bytearray(view.state)).cast("Q")
+        view.tuning_caches = [TuningCache(SharedText(memoryview(bytearray(CACHE_BYTES)))) for _ in view.tuning_caches]
+        view.prepared = {cell: cache.clone() for cell, cache in view.prepared.items()}
+        future = self._thread.submit(self._load, view, cells, version.models)
+        self._running = (version, cells, view), future
+        future.add_done_callback(self._notify)
+        return True
+
+    def _notify(self, _: object) -> None:
+        for worker in self._workers:
+            worker.sequence = -1
+        ring(self._doorbell)
+
+    def _finish(self) -> None:
+        """Wait for the loading thread, and take over its models or publish its error."""
+        assert self._running is not None
+        ((version, cells, view), future), self._running = self._running, None
+        if (error := future.exception()) is not None:
+            if not isinstance(error, EnsembleError):
+                cause = error if isinstance(error, Exception) else RuntimeError(repr(error))
+                error = classify_error(cause, f"cannot load the new model: {summarize_error(cause)}")
+            self._failed.add(version.number)
+            self._arena.versions.errors[self._process].set(f"{version.number} {error.exit_code} {error}")
+            return
+        offset = (version.number + 1) * self._arena.geometry.cells
+        self._store.merge(future.result(), offset)
+        self._loaded |= {(cell, find_origin(view, version, cell)): (cell + offset, view) for cell in cells}
+
+    def _unload(self, versions: Versions) -> None:
+        used = {(cell, find_origin(self._arena, each, cell)) for each in versions.live.values() for cell in self._cells}
+        if unused := self._loaded.keys() - used:
+            for model in unused:
+                self._store.remove(self._loaded.pop(model)[0])
+            release_device_memory()
+            trim_heap()
+            logger.info("unloaded unused models", extra={"count": len(unused)})
+
+    def _bind(self, cell: int, versions: Versions) -> dict[int, CellModel]:
+        """Return a cell's model for each version that it has loaded. Versions that compute alike share one object."""
+        members = [self._arena.geometry.member_of[each] for each in self._arena.geometry.computed[cell]]
+        distinct: dict[object, CellModel] = {}
+        models = {}
+        for number, version in versions.live.items():
+            if (loaded := self._loaded.get((cell, find_origin(self._arena, version, cell)))) is not None:
+                key, view = loaded
+                model, adapter, terms = CellModel.of(view, cell, self._store, key), self._store.adapters.get(key), None
+                if adapter is not None and adapter.sums is not None:
+                    terms = tuple(fused_sum_terms(version.config, members))
+                    if terms != tuple(adapter.sums.terms):
+                        reweighted = replace(adapter, sums=replace(adapter.sums, terms=terms))
+                        is_sync = isinstance(self._store, SyncInstance)
+                        model = (
+                            model._replace(compute=reweighted.compute)
+                            if is_sync
+                            else _sum_after(model, reweighted.add_up)
+                        )
+                models[number] = distinct.setdefault((key, terms), model)
+        return models
+
+
+def _sum_after(model: CellModel, add_up: Callable[[Rows], None]) -> CellModel:
+    """Sum a fused group's members on the host, because the device's sum has the weights that it was built with."""
+
+    def compute(rows: Rows, *, individually: bool = True) -> NonFiniteRows:
+        non_finite = model.compute(rows)
+        add_up(rows)
+        return non_finite
+
+    return model._replace(compute=compute, add_up=add_up)
+
+
+def _without_graphs(member: Member) -> Member:
+    """Disable CUDA graphs, which cannot be captured while other threads use the device."""
+    engines = member.engines or Engines()
+    disabled = engines.model_copy(update={"disable": (*(engines.disable or ()), "*.cuda-graph")})
+    return member.model_copy(update={"engines": disabled})
