@@ -261,9 +261,8 @@ def match_tensors(
     """
     indices = {name: _resolve_override(field, found, name, wanted) for name, wanted in overrides.items()}
     if unknown := indices.keys() - {spec.name for spec in specs}:
-        raise ModelInvalidError(
-            f"`{field}` names {_format_names(sorted(unknown))}; the manifest has {_format_spec_names(specs)}"
-        )
+        known = _format_names([spec.name for spec in specs])
+        raise ModelInvalidError(f"`{field}` names {_format_names(sorted(unknown))}; the manifest has {known}")
     by_name = {name: index for index, name in enumerate(found) if name is not None}
     for spec in specs:
         if spec.name in by_name and by_name[spec.name] not in indices.values():
@@ -318,7 +317,8 @@ def _warn_matched_by_elimination(field: str, manifest_name: str, model_name: str
 
 
 def _mismatch_error(field: str, found: Sequence[str | None], specs: Sequence[TensorSpec]) -> ModelInvalidError:
-    counts = f"the model has {len(found)} {field}, the manifest has {len(specs)} ({_format_spec_names(specs)})"
+    known = _format_names([spec.name for spec in specs])
+    counts = f"the model has {len(found)} {field}, the manifest has {len(specs)} ({known})"
     if not found:
         return ModelInvalidError(counts)
     example = f"{field}: {{{specs[-1].name}: {found[-1] or len(found) - 1}}}"
@@ -330,10 +330,6 @@ def _mismatch_error(field: str, found: Sequence[str | None], specs: Sequence[Ten
 
 def _format_model_names(found: Sequence[str | None]) -> str:
     return _format_names([name or f"unnamed {index}" for index, name in enumerate(found)])
-
-
-def _format_spec_names(specs: Sequence[TensorSpec]) -> str:
-    return _format_names([spec.name for spec in specs])
 
 
 def _format_names(names: Sequence[str]) -> str:

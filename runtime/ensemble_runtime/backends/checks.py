@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import numpy as np
 from numpy.typing import NDArray
@@ -247,6 +248,20 @@ def classify_error(error: BaseException, message: str) -> EnsembleError:
     if is_out_of_memory(error):
         return OutOfMemoryError(message)
     return (DeviceUnavailableError if is_gpu_unavailable(error) else ModelInvalidError)(message)
+
+
+@contextmanager
+def classify_errors(prefix: str, *kept: type[Exception]) -> Iterator[None]:
+    """Raise the block's exceptions, except for those of the `kept` classes, as `classify_error` classifies them.
+
+    Model libraries raise many classes without a common base.
+    """
+    try:
+        yield
+    except kept:
+        raise
+    except Exception as error:
+        raise classify_error(error, f"{prefix}: {summarize_error(error)}") from error
 
 
 def is_out_of_memory(error: BaseException) -> bool:

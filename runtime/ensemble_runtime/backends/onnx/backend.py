@@ -121,7 +121,7 @@ class OnnxBackend(ModelBackend):
 
     def architecture_parts(self, path: Path) -> Iterable[bytes]:
         """See `ModelBackend.architecture_parts`."""
-        from ensemble_runtime.backends.onnx.architecture import architecture_parts
+        from ensemble_runtime.backends.onnx.graph import architecture_parts
 
         return architecture_parts(path)
 

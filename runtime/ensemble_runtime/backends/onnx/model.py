@@ -12,8 +12,9 @@ import logging
 import secrets
 import sys
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import onnxruntime
@@ -29,7 +30,7 @@ from ensemble_runtime.backends.base import (
     reshape_unit_axes,
 )
 from ensemble_runtime.backends.checks import (
-    classify_error,
+    classify_errors,
     is_out_of_memory,
     random_rows,
     relative_difference,
@@ -57,15 +58,8 @@ _CUDA_LIBRARIES = ("libcuda.so.1", "libcudart.so.{}", "libcublas.so.{}", "libcur
 _INSTALL_REMEDY = f"{format_install_command(GpuPlatform(), 'onnx')}, or run `ensemblectl doctor`"
 _MAPS = "seq(map("
 _NUMPY_TYPES = {
+    **{f"tensor({sign}int{bits})": f"{sign}int{bits}" for sign in ("u", "") for bits in (8, 16, 32, 64)},
     "tensor(bool)": "bool",
-    "tensor(uint8)": "uint8",
-    "tensor(uint16)": "uint16",
-    "tensor(uint32)": "uint32",
-    "tensor(uint64)": "uint64",
-    "tensor(int8)": "int8",
-    "tensor(int16)": "int16",
-    "tensor(int32)": "int32",
-    "tensor(int64)": "int64",
     "tensor(float16)": "float16",
     "tensor(float)": "float32",
     "tensor(double)": "float64",
@@ -76,16 +70,6 @@ _LoadArguments = tuple[Member, Path, tuple[TensorSpec, ...], tuple[TensorSpec, .
 """The positional arguments of `OnnxModel`."""
 _PROBE_LENGTH = 8
 _TOLERANCE = 1e-3
-
-
-class _SessionSettings(NamedTuple):
-    """Session settings other than the device and the graph."""
-
-    spins: bool
-    tf32: bool
-    stream: int | None
-    graphs: bool
-    weights: Mapping[str, Array]
 
 
 class OnnxModel:
@@ -123,7 +107,8 @@ class OnnxModel:
         self._given = member, path, inputs, outputs, device
         self._outputs = outputs
         self._run_options: Any = None
-        self._session: Any = None
+        self.session: Any = None
+        """The ONNX Runtime session, or its replacement."""
         self._weights = weights or {}
         self._is_converted = False
         changed = self._open(changed, spins=spins)
@@ -141,23 +126,27 @@ class OnnxModel:
 
     def _open(self, changed: Any, stream: int | None = None, *, spins: bool = False, graphs: bool = False) -> Any:
         """Create the session and match its tensors. Return the rewritten graph, or None if the file is used as is."""
-        member, path, inputs, outputs, device = self._given
-        tf32 = member.precision is not Precision.FP32_STRICT
-        settings = _SessionSettings(spins, tf32, stream, graphs, self._weights)
+        member, path, inputs, outputs, _ = self._given
+        load = partial(self._load_session, stream=stream, spins=spins, graphs=graphs)
         if changed is None and any(spec.text for spec in inputs):
             from ensemble_runtime.backends.onnx.graph import with_portable_locale
 
             changed = with_portable_locale(path)
-        self._session = _load_session(path, device, changed, settings)
-        if _match_session_tensors("outputs", self._session.get_outputs(), outputs, member.outputs, _MAPS):
-            changed, self._session = _reload_without_zipmaps(path, device, changed, settings)
-        if bf16_names := [x.name for x in _session_tensors(self._session) if x.type == "tensor(bfloat16)"]:
+        self.session = load(changed)
+        if _match_session_tensors("outputs", self.session.get_outputs(), outputs, member.outputs, _MAPS):
+            from ensemble_runtime.backends.onnx.graph import read_graph, remove_zipmaps
+
+            changed = changed if changed is not None else read_graph(path)
+            remove_zipmaps(changed)
+            self.session = load(changed)
+        tensors = *self.session.get_inputs(), *self.session.get_outputs()
+        if bf16_names := [x.name for x in tensors if x.type == "tensor(bfloat16)"]:
             from ensemble_runtime.backends.onnx.graph import cast_graph_io
 
             changed = cast_graph_io(path, changed, dict.fromkeys(bf16_names, np.dtype(np.float32)))
-            self._session = _load_session(path, device, changed, settings)
-        found_inputs = _match_session_tensors("inputs", self._session.get_inputs(), inputs, member.inputs)
-        found_outputs = _match_session_tensors("outputs", self._session.get_outputs(), outputs, member.outputs)
+            self.session = load(changed)
+        found_inputs = _match_session_tensors("inputs", self.session.get_inputs(), inputs, member.inputs)
+        found_outputs = _match_session_tensors("outputs", self.session.get_outputs(), outputs, member.outputs)
         if stream is None:  # with a stream, the graph is cast to the manifest's types
             self._needs_conversion = _check_precision(member, [*found_inputs, *found_outputs])
         batch_axes = _input_batch_axes(found_inputs, inputs)
@@ -186,6 +175,24 @@ class OnnxModel:
                 self._layout.probe_output_axes(self._run, self._cast(probe_batch))
         return changed
 
+    def _load_session(self, changed: Any, *, stream: int | None, spins: bool, graphs: bool) -> Any:
+        member, path, _, _, device = self._given
+        options, tf32 = session_options(device, spins=spins), member.precision is not Precision.FP32_STRICT
+        onnxruntime.set_seed(secrets.randbits(31))  # forked workers would otherwise draw the same dropout masks
+        failure = f"cannot be loaded by ONNX Runtime {onnxruntime.__version__}"
+        with (
+            classify_errors(failure, DeviceUnavailableError, ModelInvalidError),
+            path.open("rb") as file,
+            attach_external_data(path, options),
+        ):
+            if contents := list(self._weights.values()):
+                sizes = [content.nbytes for content in contents]
+                options.add_external_initializers_from_files_in_memory(list(self._weights), contents, sizes)
+            # Opening by descriptor hides the folder, so only external data covered by the digest can be loaded.
+            model = changed.SerializeToString() if changed is not None else f"/proc/self/fd/{file.fileno()}"
+            create = partial(create_session, model, device, options, stream, tf32=tf32, graphs=graphs)
+            return retry_with_extensions(options, create)
+
     @property
     def has_plain_io(self) -> bool:
         """Whether all inputs and outputs are numeric and batch-first, so that rows can be bound directly."""
@@ -196,11 +203,6 @@ class OnnxModel:
     def ignores_precision(self) -> bool:
         """Whether the member asks for a reduced precision, and this model computes in FP32."""
         return self._needs_conversion and not self._is_converted
-
-    @property
-    def session(self) -> Any:
-        """The ONNX Runtime session, or its replacement."""
-        return self._session
 
     def read_graph(self) -> Any:
         """Read the session's graph with all its weights. This requires `runs_file`."""
@@ -214,7 +216,7 @@ class OnnxModel:
     def with_session(self, session: Any, *, is_converted: bool = False) -> OnnxModel:
         """Return the same model, computed by another object with the `run` method of an ONNX Runtime session."""
         model = copy.copy(self)
-        model._session, model._is_converted, model.runs_file = session, is_converted, False
+        model.session, model._is_converted, model.runs_file = session, is_converted, False
         return model
 
     def with_graph(self, graph: Any, *, is_converted: bool = False) -> OnnxModel:
@@ -240,7 +242,7 @@ class OnnxModel:
         """
         _, path, inputs, outputs, _ = self._given
         names = *self.input_names, *self.output_names
-        changed, self._session, self._run_options = self._changed, None, None
+        changed, self.session, self._run_options = self._changed, None, None
         if stream is not None:
             from ensemble_runtime.backends.onnx.graph import add_sum_outputs, cast_graph_io
 
@@ -250,7 +252,7 @@ class OnnxModel:
         self._open(changed, stream, graphs=graphs)
         if graphs:
             self._run_options = run_options("-1")
-        return self._session
+        return self.session
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`. IO binding and OrtValues were measured and are slower than a plain run on a CPU."""
@@ -263,7 +265,7 @@ class OnnxModel:
 
     def _run(self, inputs: Sequence[Array]) -> Sequence[Any]:
         given = dict(zip(self.input_names, inputs, strict=True))
-        results: Sequence[Any] = self._session.run(self.output_names, given, self._run_options)
+        results: Sequence[Any] = self.session.run(self.output_names, given, self._run_options)
         return results
 
     def _cast(self, inputs: Sequence[Array]) -> list[Array]:
@@ -379,49 +381,12 @@ def create_session(
     return session
 
 
-def _load_session(path: Path, device: Device, changed: Any, settings: _SessionSettings) -> Any:
-    chosen = session_options(device, spins=settings.spins)
-    onnxruntime.set_seed(secrets.randbits(31))  # forked workers would otherwise draw the same dropout masks
-    try:
-        # Opening by descriptor hides the folder, so only external data covered by the digest can be loaded.
-        with path.open("rb") as file, attach_external_data(path, chosen):
-            if contents := list(settings.weights.values()):
-                sizes = [content.nbytes for content in contents]
-                chosen.add_external_initializers_from_files_in_memory(list(settings.weights), contents, sizes)
-            model = changed.SerializeToString() if changed is not None else f"/proc/self/fd/{file.fileno()}"
-            return retry_with_extensions(
-                chosen,
-                lambda: create_session(
-                    model, device, chosen, settings.stream, tf32=settings.tf32, graphs=settings.graphs
-                ),
-            )
-    except (DeviceUnavailableError, ModelInvalidError):
-        raise
-    except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-        raise classify_error(
-            error, f"cannot be loaded by ONNX Runtime {onnxruntime.__version__}: {summarize_error(error)}"
-        ) from error
-
-
-def _session_tensors(session: Any) -> list[Any]:
-    return [*session.get_inputs(), *session.get_outputs()]
-
-
 def _match_session_tensors(
     what: str, found: Sequence[Any], specs: Sequence[TensorSpec], chosen: Mapping[str, str], kind: str = ""
 ) -> list[Any]:
     """Return the session's tensors in the manifest's order, keeping those whose type starts with `kind`."""
     batch_axes = match_tensors(what, [tensor.name for tensor in found], specs, chosen)
     return [found[batch_axis] for batch_axis in batch_axes if found[batch_axis].type.startswith(kind)]
-
-
-def _reload_without_zipmaps(path: Path, device: Device, changed: Any, settings: _SessionSettings) -> tuple[Any, Any]:
-    """Remove ZipMap outputs, and return the rewritten graph and its session."""
-    from ensemble_runtime.backends.onnx.graph import read_graph, remove_zipmaps
-
-    graph = changed if changed is not None else read_graph(path)
-    remove_zipmaps(graph)
-    return graph, _load_session(path, device, graph, settings)
 
 
 def _as_array(result: Any) -> Array:
@@ -517,7 +482,9 @@ def with_dynamic_batch(model: OnnxModel, given: _LoadArguments) -> Model:
         graph = read_graph(given[1])
         make_batch_dynamic(graph, size)
         dynamic = OnnxModel(*given, any_batch=True, changed=graph)
-        if _outputs_match(static, dynamic, given[2], size):
+        random, counts = np.random.default_rng(0), (1, size + 1, 2 * size + 1)
+        batches = ([random_rows(spec, rows, _PROBE_LENGTH, random) for spec in given[2]] for rows in counts)
+        if not any(relative_difference(static.predict(x), dynamic.predict(x)) > _TOLERANCE for x in batches):
             dynamic.runs_file, dynamic.exported_batch = model.runs_file, size
             return dynamic
     except Exception as error:  # operators or constants depend on the batch size
@@ -529,13 +496,3 @@ def with_dynamic_batch(model: OnnxModel, given: _LoadArguments) -> Model:
         size,
     )
     return static
-
-
-def _outputs_match(static: Model, dynamic: Model, inputs: Sequence[TensorSpec], size: int) -> bool:
-    """Return whether both models agree on batches smaller and larger than the exported size."""
-    random = np.random.default_rng(0)
-    for rows in (1, size + 1, 2 * size + 1):
-        batch = [random_rows(spec, rows, _PROBE_LENGTH, random) for spec in inputs]
-        if relative_difference(static.predict(batch), dynamic.predict(batch)) > _TOLERANCE:
-            return False
-    return True

@@ -15,6 +15,7 @@ import numpy as np
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.onnx.graph import get_attribute, node_subgraphs
 from ensemble_runtime.config.calibration import TensorRange
 
 _MIN_OPSET = 10
@@ -44,16 +45,12 @@ class Layer:
     @property
     def has_outputs_first(self) -> bool:
         """Whether the node expects output channels on the first axis of the weights."""
-        return self.is_convolution or bool(_attribute(self.node, "transB"))
+        return self.is_convolution or bool(get_attribute(self.node, "transB"))
 
     def read_weights(self) -> Array:
         """Return the weights as (outputs, inputs, *kernel)."""
         weights: Array = numpy_helper.to_array(self.tensor)
         return weights if self.has_outputs_first is not self.is_transposed else weights.T
-
-
-def _attribute(node: Any, name: str) -> Any:
-    return next((helper.get_attribute_value(x) for x in node.attribute if x.name == name), None)
 
 
 def find_layers(model: Any) -> dict[str, list[Layer]]:
@@ -69,10 +66,10 @@ def find_layers(model: Any) -> dict[str, list[Layer]]:
         elif node.op_type == "Identity" and source:
             constants[node.output[0]] = source
         elif node.op_type == "Transpose" and source and len(source[0].dims) == 2:
-            constants[node.output[0]] = source[0], source[1] is (_attribute(node, "perm") == [0, 1])
+            constants[node.output[0]] = source[0], source[1] is (get_attribute(node, "perm") == [0, 1])
         elif node.op_type in ("Conv", "Gemm", "MatMul") and not source and node.input[1] in constants:
             layer = Layer(node, *constants[node.input[1]])
-            if layer.tensor.data_type != TensorProto.FLOAT or _attribute(node, "transA"):
+            if layer.tensor.data_type != TensorProto.FLOAT or get_attribute(node, "transA"):
                 continue
             if (layer.is_convolution or len(layer.tensor.dims) == 2) and layer.read_weights()[0].size >= _MIN_INPUTS:
                 layers.setdefault(node.input[0], []).append(layer)
@@ -207,7 +204,7 @@ def _round_weights(weights: Array) -> Array:
 
 def _replace_nodes(graph: Any, nodes: Sequence[Any]) -> None:
     """Set the nodes of a graph, and drop the FP32 weights that only quantized layers have used."""
-    has_subgraphs = any(x.HasField("g") or x.graphs for node in nodes for x in node.attribute)
+    has_subgraphs = any(map(node_subgraphs, nodes))
     used, kept = {value.name for value in (*graph.input, *graph.output)}, []
     for node in reversed(nodes):
         if has_subgraphs or used.intersection(node.output):

@@ -1,1 +1,1 @@
-"""The torch package."""
+"""The torch.export and TorchScript backends."""

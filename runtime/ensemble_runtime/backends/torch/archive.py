@@ -1,14 +1,21 @@
-"""Inspects torch archives without importing torch."""
+"""Inspects torch archives without importing torch.
+
+The parts for an architecture hash leave out what exporters add: auto-numbered names, the order in which the process
+defined its classes, and source locations.
+"""
 
 from __future__ import annotations
 
+import hashlib
 import importlib
+import json
 import mmap
+import re
 import sys
 import zipfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from ensemble_runtime.errors import ModelInvalidError
 
@@ -78,3 +85,107 @@ def _contains(path: Path, word: bytes) -> bool:
     """Return whether the raw bytes of an archive contain a word. Its list of operators is never compressed."""
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
         return content.find(word) >= 0
+
+
+_DEFINITION = re.compile(rb"^(?=class |def )", re.MULTILINE)
+_NAME = re.compile(rb"(?:class|def) (\w+)")
+_REFERENCE = re.compile(rb"__torch__(?:\.\w+)+")
+_METHOD = b"\n  def "
+_ASSIGNMENT = re.compile(rb"^ +((?:\w+, )*\w+),? = ", re.MULTILINE)
+_IDENTIFIER = re.compile(rb"(?<![\w.])[A-Za-z_]\w*")
+"""torch numbers intermediate values, and the numbers depend on what else the process has traced."""
+
+_CUDNN_FLAGS = re.compile(rb"(\b_convolution\([^()\n]*)(?:, (?:True|False)){4}\)")
+_DEVICE = re.compile(rb'\btorch\.device\("[\w:]+"\)')
+"""The cuDNN flags and the device at the time of tracing; see `graph.retarget_trace`."""
+
+_FLOAT_LITERAL = re.compile(rb"(?<![\w.])\d+(?:\.\d*(?:e[+-]?\d+)?|e[+-]?\d+)")
+"""Float literals, such as the mean of a model's training data, count as weights."""
+
+_WEIGHT_FOLDERS = ("data/", "constants/")
+"""The folders that hold weights. A frozen model stores them as constants."""
+
+_METADATA_KEYS = {"metadata", "requires_grad"}
+"""The keys of an exported program that record source locations and whether weights were frozen."""
+
+
+def script_parts(path: Path) -> Iterator[bytes]:
+    """Yield the weight sizes and the code of a TorchScript archive."""
+    with zipfile.ZipFile(path) as archive:
+        entries = _list_entries(archive)
+        yield from _weight_sizes(entries)
+        yield from _hash_definitions({name: archive.read(entries[name]) for name in entries if name.endswith(".py")})
+
+
+def export_parts(path: Path) -> Iterator[bytes]:
+    """Yield the weight sizes and the graphs of a torch.export archive."""
+    with zipfile.ZipFile(path) as archive:
+        entries = _list_entries(archive)
+        yield from _weight_sizes(entries)
+        for name in sorted(entries):
+            if name.startswith("models/") and name.endswith(".json"):
+                program = json.loads(archive.read(entries[name]), object_hook=_strip_metadata)
+                fields = [program.get(key) for key in ("graph_module", "opset_version", "range_constraints")]
+                yield json.dumps(fields, sort_keys=True).encode()
+
+
+def _list_entries(archive: zipfile.ZipFile) -> dict[str, zipfile.ZipInfo]:
+    """Return the entries by their path below the archive's root folder."""
+    return {entry.filename.partition("/")[2]: entry for entry in archive.infolist()}
+
+
+def _weight_sizes(entries: Mapping[str, zipfile.ZipInfo]) -> Iterator[bytes]:
+    for name in sorted(entries):
+        if name.startswith(_WEIGHT_FOLDERS) and not (name.startswith("data/sample_inputs/") or name.endswith(".json")):
+            yield b"%s %d;" % (name.encode(), entries[name].file_size)
+
+
+def _strip_metadata(values: dict[str, Any]) -> dict[str, Any]:
+    """Remove metadata and float literals from a JSON object; see `_FLOAT_LITERAL`."""
+    if "as_float" in values:
+        return {"as_float": None}
+    return {key: value for key, value in values.items() if key not in _METADATA_KEYS}
+
+
+def _hash_definitions(files: Mapping[str, bytes]) -> list[bytes]:
+    """Return the hashes of the TorchScript classes and functions, by content and not by name.
+
+    The number in a class name, and therefore its file, depends on what the process had compiled before.
+    """
+    texts: dict[bytes, bytes] = {}
+    for name, content in files.items():
+        module = name.removeprefix("code/").removesuffix(".py").replace("/", ".").encode()
+        for text in _DEFINITION.split(content):
+            if header_match := _NAME.match(text):
+                texts[module + b"." + header_match[1]] = text
+    hashes: dict[bytes, bytes] = {}
+
+    def hash_definition(name: bytes) -> bytes:
+        if name not in hashes:
+            hashes[name] = b"itself"  # a placeholder, since the methods refer to their class
+            header, *methods = texts[name].split(_METHOD)
+            # torch keeps final attributes in a set, so their order varies.
+            lines = sorted(line for line in header.split(b"\n") if line.strip())
+            text = _METHOD.join([b"\n".join(lines), *map(_normalize_method, methods)]).strip()
+            hashes[name] = hashlib.sha256(_REFERENCE.sub(replace_reference, text)).hexdigest().encode()
+        return hashes[name]
+
+    def replace_reference(found: re.Match[bytes]) -> bytes:
+        """Replace a qualified name with its hash, and keep a trailing constant name."""
+        name, rest = found[0], b""
+        while name and name not in texts:
+            name, _, last = name.rpartition(b".")
+            rest = b"." + last + rest
+        return hash_definition(name) + rest if name else found[0]
+
+    return sorted(set(map(hash_definition, texts)))
+
+
+def _normalize_method(method: bytes) -> bytes:
+    numbering: dict[bytes, bytes] = {}
+    normalized = _FLOAT_LITERAL.sub(b"0.", _DEVICE.sub(b"", _CUDNN_FLAGS.sub(rb"\1)", method)))
+    assigned = {name for names in _ASSIGNMENT.findall(normalized) for name in names.split(b", ")}
+    return _IDENTIFIER.sub(
+        lambda found: numbering.setdefault(found[0], b"_%d" % len(numbering)) if found[0] in assigned else found[0],
+        normalized,
+    )

@@ -11,8 +11,7 @@ from typing import Any
 
 from ensemble_runtime.backends.base import Array, Model, ModelBackend, UncheckedModel
 from ensemble_runtime.backends.evidence import read_export_evidence, read_script_evidence
-from ensemble_runtime.backends.torch.architecture import export_parts, script_parts
-from ensemble_runtime.backends.torch.archive import list_archive, retry_with_torchvision
+from ensemble_runtime.backends.torch.archive import export_parts, list_archive, retry_with_torchvision, script_parts
 from ensemble_runtime.config import Datatype, Device, Member, TensorSpec
 from ensemble_runtime.config.model_description import ModelEvidence, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError

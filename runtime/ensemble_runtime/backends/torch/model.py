@@ -15,10 +15,9 @@ import torch
 
 from ensemble_runtime.backends.base import Array, cast_output, match_tensors
 from ensemble_runtime.backends.checks import (
-    classify_error,
+    classify_errors,
     is_out_of_memory,
     random_rows,
-    summarize_error,
     synthetic_inputs,
 )
 from ensemble_runtime.backends.torch.archive import check_script, retry_with_torchvision
@@ -120,7 +119,7 @@ class TorchModel:
         self._inputs = tuple(inputs)
         self._outputs = tuple(outputs)
         self.precision = torch.float64 if signature.is_float64 else _DTYPES[member.precision]
-        self._device = device
+        self.device = device
         indices = match_tensors("inputs", [argument.name for argument in signature.inputs], inputs, member.inputs)
         self._order = [indices.index(i) for i in range(len(indices))]
         self._types = [
@@ -134,13 +133,13 @@ class TorchModel:
 
     def _update_fast_path(self) -> None:
         """Determine whether the inputs can be passed without reordering, casting or copying."""
-        wanted = [_torch_type(self._inputs[index]) for index in self._order]
+        wanted = [_TYPES[self._inputs[index].datatype] for index in self._order]
         in_order = self._order == sorted(self._order)
-        self._passes_through = self._device.type == "cpu" and in_order and self._types == wanted
+        self._passes_through = self.device.type == "cpu" and in_order and self._types == wanted
 
     def _input_dtype(self, argument: Argument, spec: TensorSpec) -> torch.dtype:
         """Return the dtype that an input is cast to."""
-        given = _torch_type(spec)
+        given = _TYPES[spec.datatype]
         if given.is_floating_point and argument.dtype is not None and not argument.dtype.is_floating_point:
             name = str(argument.dtype).removeprefix("torch.")
             raise ModelInvalidError(
@@ -149,11 +148,6 @@ class TorchModel:
             )
         wanted = argument.dtype or given
         return self.precision if wanted.is_floating_point else wanted
-
-    @property
-    def device(self) -> torch.device:
-        """The device that the inputs are copied to."""
-        return self._device
 
     @property
     def output_indices(self) -> Sequence[int]:
@@ -198,7 +192,7 @@ class TorchModel:
         batch = [random_rows(spec, 3, 5, random) for spec in self._inputs]
         before = [values.copy() for values in batch]
         self.predict(batch)
-        self._mutates_inputs = any(map(_differs, batch, before))
+        self._mutates_inputs = not all(map(np.array_equal, batch, before))
 
     def detect_input_dtypes(self) -> None:
         """Detect by trial which integer inputs, such as pixels, the model needs as floats."""
@@ -218,9 +212,9 @@ class TorchModel:
 
     def _can_run(self) -> bool:
         random = np.random.default_rng(0)
-        for rows, length in ((1, 32), (2, 32)):
+        for rows in (1, 2):
             try:
-                self.predict([random_rows(spec, rows, length, random) for spec in self._inputs])
+                self.predict([random_rows(spec, rows, 32, random) for spec in self._inputs])
             except Exception as error:
                 if is_out_of_memory(error):
                     raise
@@ -266,7 +260,7 @@ class TorchModel:
         return self._select_outputs(self._forward(*given))
 
     def _to_device(self, index: int, dtype: torch.dtype, inputs: Sequence[Array]) -> torch.Tensor:
-        return torch.from_numpy(inputs[index]).to(self._device).to(dtype)  # a single `to` would cast on the CPU
+        return torch.from_numpy(inputs[index]).to(self.device).to(dtype)  # a single `to` would cast on the CPU
 
     def _to_host(self, tensor: torch.Tensor) -> Array:
         if tensor.dtype is torch.bfloat16:  # numpy has no bfloat16
@@ -371,7 +365,7 @@ def _load_module(
     member: Member, path: Path, inputs: tuple[TensorSpec, ...], target: torch.device
 ) -> tuple[Any, TorchSignature]:
     precision = _DTYPES[member.precision]
-    try:
+    with classify_errors(f"cannot be loaded by torch {torch.__version__}", ModelInvalidError):
         if member.model.format is ModelFormat.TORCH_EXPORT:
             from ensemble_runtime.backends.torch.export import load_export  # lazy: the import takes seconds
 
@@ -381,16 +375,6 @@ def _load_module(
         script = retry_with_torchvision(path, lambda: _load_script(member, path, target, precision))
         named = {spec.name for spec in inputs} | {*member.inputs.values()}
         return script, TorchSignature(tuple(Argument(name) for name in _forward_arguments(script, named)))
-    except ModelInvalidError:
-        raise
-    except Exception as error:  # torch raises RuntimeError, AssertionError, KeyError and more on damaged archives
-        raise classify_error(
-            error, f"cannot be loaded by torch {torch.__version__}: {summarize_error(error)}"
-        ) from error
-
-
-def _differs(found: Array, expected: Array) -> bool:
-    return not np.array_equal(found, expected)
 
 
 def _load_script(member: Member, path: Path, target: torch.device, precision: torch.dtype) -> Any:
@@ -428,10 +412,6 @@ def _flatten_output(result: Any, label: str | None = None) -> Iterator[tuple[str
         return
     for index, (key, value) in enumerate(named):
         yield from _flatten_output(value, key if label is None else f"{label}.{index if key is None else key}")
-
-
-def _torch_type(spec: TensorSpec) -> torch.dtype:
-    return _TYPES[spec.datatype]
 
 
 def _forward_arguments(module: Any, named: Collection[str]) -> list[str]:

@@ -14,8 +14,7 @@ import numpy as np
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees import catboost, lightgbm, xgboost
 from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective
-from ensemble_runtime.backends.trees.forest import Forest, Tree, identity, sigmoid, softmax
-from ensemble_runtime.backends.trees.model import Estimator, Feature
+from ensemble_runtime.backends.trees.model import Estimator, Feature, Forest, Tree, identity, sigmoid, softmax
 from ensemble_runtime.config.model_description import LastOperator
 from ensemble_runtime.errors import ModelInvalidError
 

@@ -13,8 +13,16 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees.backend import MAX_FEATURES, TabularBackend, classify_objective
-from ensemble_runtime.backends.trees.forest import Forest, Transform, Tree, identity, sigmoid, softmax
-from ensemble_runtime.backends.trees.model import Estimator, Feature
+from ensemble_runtime.backends.trees.model import (
+    Estimator,
+    Feature,
+    Forest,
+    Transform,
+    Tree,
+    identity,
+    sigmoid,
+    softmax,
+)
 from ensemble_runtime.config.model_description import LastOperator
 
 _LINKS: dict[str, Transform | None] = {

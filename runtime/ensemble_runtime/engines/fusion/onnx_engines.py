@@ -16,8 +16,7 @@ import numpy as np
 from onnx import TensorProto, compose, helper, numpy_helper
 
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.onnx.architecture import io_names
-from ensemble_runtime.backends.onnx.graph import read_graph_with_weights, remove_zipmaps, rename_tensor
+from ensemble_runtime.backends.onnx.graph import io_names, read_graph_with_weights, remove_zipmaps, rename_tensor
 from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.engines.base import Engine, UnstackableError

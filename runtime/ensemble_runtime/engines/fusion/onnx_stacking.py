@@ -13,14 +13,15 @@ import numpy as np
 from onnx import helper, inliner, numpy_helper
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.onnx.architecture import (
+from ensemble_runtime.backends.onnx.graph import (
     canonicalize_names,
     float_constant,
     io_names,
     learned_attributes,
     remove_learned_attributes,
+    remove_zipmaps,
+    rename_tensor,
 )
-from ensemble_runtime.backends.onnx.graph import remove_zipmaps, rename_tensor
 from ensemble_runtime.engines.base import UnstackableError
 from ensemble_runtime.engines.fusion.onnx_builder import (
     RANDOM_OPS,

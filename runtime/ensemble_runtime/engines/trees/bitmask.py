@@ -14,7 +14,7 @@ from functools import partial
 import numpy as np
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.trees.forest import Transform
+from ensemble_runtime.backends.trees.model import Transform
 from ensemble_runtime.engines.base import ModelTarget
 from ensemble_runtime.engines.trees.nodes import Nodes, TreeEngine, match_categories
 

@@ -10,8 +10,7 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import random_rows
-from ensemble_runtime.backends.trees.forest import Forest, Transform
-from ensemble_runtime.backends.trees.model import TabularModel
+from ensemble_runtime.backends.trees.model import Forest, TabularModel, Transform
 from ensemble_runtime.engines.base import Engine, ModelTarget
 
 _MAX_NODES = 2_000_000

@@ -8,7 +8,7 @@ from onnx import helper, numpy_helper
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.onnx.model import session_options
-from ensemble_runtime.backends.trees.forest import Transform
+from ensemble_runtime.backends.trees.model import Transform
 from ensemble_runtime.engines.base import ModelTarget
 from ensemble_runtime.engines.trees.nodes import Nodes, TreeEngine, match_categories
 

@@ -12,8 +12,7 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import max_magnitude
-from ensemble_runtime.backends.trees.forest import Transform
-from ensemble_runtime.backends.trees.model import TabularModel
+from ensemble_runtime.backends.trees.model import TabularModel, Transform
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.autotune import Benchmark, Policy, are_outputs_close, autotune, time_calls
 from ensemble_runtime.engines.base import Candidate, ModelTarget
