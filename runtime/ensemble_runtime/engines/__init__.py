@@ -1,1 +1,1 @@
-"""The engines package."""
+"""Faster ways to execute a loaded model: the `Engine` extension point, autotuning and the built-in engines."""

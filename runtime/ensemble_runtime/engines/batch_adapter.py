@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 import numpy as np
@@ -123,9 +124,7 @@ class SyntheticBatches:
         adapter = self.adapter
         if size not in self._warm:
             warm_up(adapter.member, adapter.model, self._inputs, self._outputs, size)
-        for row in range(
-            self._filled_rows, size
-        ):  # row by row, because generating rows temporarily doubles their memory
+        for row in range(self._filled_rows, size):  # one by one, because generating rows doubles their memory
             for table, spec in zip(adapter.inputs, self._inputs, strict=True):
                 table[row] = random_rows(spec, 1, spec.max_length, self._random)[0]
         self._filled_rows = max(self._filled_rows, size)
@@ -134,11 +133,7 @@ class SyntheticBatches:
     def batch(self, size: int) -> Callable[[], object]:
         """Return a warmed-up function that runs a batch of this size."""
         times = 1 if size in self._warm else 2
-        adapter, rows = self.adapter, self.rows(size)
-
-        def compute() -> object:
-            return adapter.compute(rows)
-
+        compute = partial(self.adapter.compute, self.rows(size))
         for _ in range(times):
             compute()
         self._warm.add(size)

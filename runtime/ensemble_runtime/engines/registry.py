@@ -29,11 +29,10 @@ from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.devices.resources import available_memory
-from ensemble_runtime.engines.autotune import ModelBenchmark, are_outputs_close, autotune, time_calls
+from ensemble_runtime.engines.autotune import UNVERIFIED, ModelBenchmark, are_outputs_close, autotune, time_calls
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget
 from ensemble_runtime.engines.guard import PaddedModel
-from ensemble_runtime.engines.probes import UNVERIFIED
-from ensemble_runtime.engines.trees.tuning import tune_trees
+from ensemble_runtime.engines.trees.nodes import tune_trees
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.artifacts import ArtifactCache

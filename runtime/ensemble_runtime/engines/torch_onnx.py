@@ -10,7 +10,7 @@ import copy
 import io
 import json
 import operator
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import onnxruntime
@@ -186,7 +186,11 @@ def export_to_onnx(
         return _export_fx_graph(module, example, variable)
     frozen = freeze_module(module)
     graph = frozen.graph
-    if not all(map(_is_supported, graph.nodes())) or not _can_export(_weight_bytes(graph)):
+    constants = (node for node in graph.findAllNodes("prim::Constant") if node.hasAttribute("value"))
+    weights = (node.t("value") for node in constants if node.kindOf("value") == "t")
+    if not all(map(_is_supported, graph.nodes())) or not _can_export(
+        sum(x.numel() * x.element_size() for x in weights)
+    ):
         return None
     output = next(graph.outputs()).type()
     is_single = output.kind() == _TENSOR
@@ -196,11 +200,9 @@ def export_to_onnx(
     count = 1 if is_single else len(output.elements())
     inputs, outputs = [f"input{i}" for i in range(len(example))], [f"output{i}" for i in range(count)]
     buffer = io.BytesIO()
-    with suppress_warnings(), _suppress_stdout():
+    with suppress_warnings(), contextlib.redirect_stdout(io.StringIO()):  # a failed export prints its graph
         torch.onnx.export(
-            StackedModule(
-                [frozen], range(count), torch.device("cpu")
-            ),  # retracing records the shapes that some operators need
+            StackedModule([frozen], range(count), torch.device("cpu")),  # retraced, since some operators need shapes
             example,
             buffer,
             dynamo=False,
@@ -226,7 +228,7 @@ def _export_fx_graph(
             node.update_arg(1, graph.call_function(aten.masked_fill.Scalar, (node.args[1], below, 2**31 - 1)))
     count = len(graph.output_node().args[0])
     inputs, outputs = [f"input{i}" for i in range(len(example))], [f"output{i}" for i in range(count)]
-    with suppress_warnings(), _suppress_stdout():
+    with suppress_warnings(), contextlib.redirect_stdout(io.StringIO()):  # a failed export prints its graph
         program = torch.onnx.export(
             torch.fx.GraphModule(module, graph).eval(),
             example,
@@ -275,15 +277,6 @@ class OnnxSession:
         return result
 
 
-def _weight_bytes(graph: Any) -> int:
-    constants = (node.t("value") for node in graph.findAllNodes("prim::Constant") if _holds_tensor(node))
-    return sum(tensor.numel() * tensor.element_size() for tensor in constants)
-
-
-def _holds_tensor(node: Any) -> bool:
-    return bool(node.hasAttribute("value")) and node.kindOf("value") == "t"
-
-
 def _is_supported(node: Any) -> bool:
     namespace, _, name = str(node.kind()).partition("::")
     if name == "floor_divide":  # ONNX rounds negative quotients differently, but sizes are never negative
@@ -293,10 +286,3 @@ def _is_supported(node: Any) -> bool:
         if namespace == "aten"
         else namespace == "prim" and name in _SUPPORTED_PRIMITIVES
     )
-
-
-@contextlib.contextmanager
-def _suppress_stdout() -> Iterator[None]:
-    """Suppress the graphs that torch prints when an export fails."""
-    with contextlib.redirect_stdout(io.StringIO()):
-        yield

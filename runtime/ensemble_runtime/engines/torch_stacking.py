@@ -11,6 +11,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -261,26 +262,6 @@ def _lstm(
     return [x, *(StackedTensor(torch.stack(states, 1)) for states in last)]
 
 
-_LAYER_RULES: Mapping[str, Callable[..., Any]] = {
-    "linear": _linear,
-    "addmm": _addmm,
-    "matmul": _matmul,
-    "mm": _matmul,
-    "bmm": _matmul,
-    "layer_norm": _layer_norm,
-    "group_norm": _group_norm,
-    "batch_norm": _batch_norm,
-    "_convolution": _convolution,
-    "conv1d": _convolve,
-    "conv2d": _convolve,
-    "conv3d": _convolve,
-    "scaled_dot_product_attention": _attention,
-    "embedding": _embedding,
-    "lstm": _lstm,
-}
-"""The rules for layers with weights, by ATen operator name."""
-
-
 def _permute(x: StackedTensor, axes: Sequence[int]) -> StackedTensor:
     return StackedTensor(x.all.permute([0, *map(_shift_axis, axes)]))
 
@@ -316,39 +297,42 @@ def _gather(x: Any, axis: int, indices: Any, _: bool = False) -> StackedTensor:
 
 def _index(x: Any, indices: Sequence[Any]) -> StackedTensor:
     is_indexed = [index is not None for index in indices]
-    if _has_stacked(indices) or is_indexed != sorted(
-        is_indexed, reverse=is_indexed[0]
-    ):  # the result axes would precede the member axis
+    # After other indexing, the result axes would precede the member axis.
+    if _has_stacked(indices) or is_indexed != sorted(is_indexed, reverse=is_indexed[0]):
         raise UnstackableError("cannot fuse this kind of indexing")
     result: torch.Tensor = torch.ops.aten.index(x.all, [None, *indices])
     return StackedTensor(result)
 
 
-def _cat(parts: Sequence[Any], axis: int = 0) -> StackedTensor:
+def _join(join: Callable[..., torch.Tensor], parts: Sequence[Any], axis: int = 0) -> StackedTensor:
     like = next(part for part in parts if isinstance(part, StackedTensor))
-    return StackedTensor(torch.cat([_as_stacked(part, like) for part in parts], _shift_axis(axis)))
+    return StackedTensor(join([_as_stacked(part, like) for part in parts], _shift_axis(axis)))
 
 
-def _stack(parts: Sequence[Any], axis: int = 0) -> StackedTensor:
-    like = next(part for part in parts if isinstance(part, StackedTensor))
-    return StackedTensor(torch.stack([_as_stacked(part, like) for part in parts], _shift_axis(axis)))
-
-
-_SHAPE_RULES: Mapping[str, Callable[..., Any]] = {
+_RULES: Mapping[str, Callable[..., Any]] = {
+    **dict.fromkeys(("matmul", "mm", "bmm"), _matmul),
+    **dict.fromkeys(("conv1d", "conv2d", "conv3d"), _convolve),
+    **dict.fromkeys(("view", "reshape", "_unsafe_view"), _reshape),
+    "_convolution": _convolution,
+    "addmm": _addmm,
+    "batch_norm": _batch_norm,
+    "cat": partial(_join, torch.cat),
+    "embedding": _embedding,
+    "expand": _expand,
     "gather": _gather,
+    "group_norm": _group_norm,
     "index": _index,
+    "layer_norm": _layer_norm,
+    "linear": _linear,
+    "lstm": _lstm,
     "pad": _pad,
     "permute": _permute,
     "repeat": _repeat,
     "roll": _roll,
-    "view": _reshape,
-    "reshape": _reshape,
-    "_unsafe_view": _reshape,
-    "expand": _expand,
-    "cat": _cat,
-    "stack": _stack,
+    "scaled_dot_product_attention": _attention,
+    "stack": partial(_join, torch.stack),
 }
-"""The rules for shape and indexing operators, by ATen operator name."""
+"""The rules for layers with weights and for shape and indexing operators, by ATen operator name."""
 
 
 _AXIS_OPS = {
@@ -456,7 +440,6 @@ def _dtype(kind: int | None) -> torch.dtype | None:
     return None if kind is None else _DTYPES[kind]
 
 
-_RULES: Mapping[str, Callable[..., Any]] = {**_LAYER_RULES, **_SHAPE_RULES}
 _SIZE_TRACING_OPS: Mapping[str, Callable[..., Any]] = {
     "arange": lambda *args: torch.arange(*args[:-4], dtype=_dtype(args[-4]), device=args[-2]),
     "view": lambda x, sizes: x.view(sizes),

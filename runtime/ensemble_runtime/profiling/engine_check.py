@@ -19,7 +19,7 @@ from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding, get_framework
 from ensemble_runtime.config.member import Engines
 from ensemble_runtime.devices import binding
-from ensemble_runtime.engines.probes import UNVERIFIED
+from ensemble_runtime.engines.autotune import UNVERIFIED
 from ensemble_runtime.engines.registry import ENGINES
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.members.loader import load_member

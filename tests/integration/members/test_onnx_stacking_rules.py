@@ -13,7 +13,7 @@ import pytest
 from onnx import TensorProto, helper
 
 from ensemble_runtime.engines.base import UnstackableError
-from ensemble_runtime.engines.fusion.onnx_stacking import stack_graphs
+from ensemble_runtime.engines.fusion.onnx_engines import stack_graphs
 from support.random_nets import OPERATORS, Dims, Net, activation, broadcast, convolution, graphs_of, looked_up, matmul
 
 OPSETS = (11, 22, *(pytest.param(opset, marks=pytest.mark.slow) for opset in (12, 13, 15, 17, 18, 20, 21)))

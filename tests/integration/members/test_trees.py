@@ -25,7 +25,7 @@ from ensemble_runtime.config.model_description import LastOperator
 from ensemble_runtime.engines.base import ModelTarget
 from ensemble_runtime.engines.guard import GuardedModel
 from ensemble_runtime.engines.registry import load_engine
-from ensemble_runtime.engines.trees.tuning import ThresholdBenchmark
+from ensemble_runtime.engines.trees.nodes import ThresholdBenchmark
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.loader import load_member
 from support.trees import make_table, make_target, predict, save, train

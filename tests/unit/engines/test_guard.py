@@ -7,8 +7,8 @@ import pytest
 
 from ensemble_runtime.config import Engines, Member, TensorSpec
 from ensemble_runtime.engines import guard
+from ensemble_runtime.engines.autotune import find_distinct_rows
 from ensemble_runtime.engines.guard import MAX_FAILURES, EngineGuard, GuardedModel, PaddedModel
-from ensemble_runtime.engines.probes import find_distinct_rows
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TuningCache
 from ensemble_runtime.shm.rings import SharedText
 

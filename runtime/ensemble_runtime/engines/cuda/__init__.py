@@ -1,1 +1,1 @@
-"""The cuda package."""
+"""Runs batches on CUDA streams, with or without CUDA graphs."""

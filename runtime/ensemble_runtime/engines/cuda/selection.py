@@ -15,11 +15,19 @@ from statistics import median
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model, Rows
-from ensemble_runtime.backends.checks import classify_error, max_magnitude, summarize_error
+from ensemble_runtime.backends.checks import classify_errors, max_magnitude
 from ensemble_runtime.backends.wrappers import strip_postprocessing
 from ensemble_runtime.config import IN_FLIGHT, Member, Precision, TensorSpec
 from ensemble_runtime.devices.cuda import CudaError
-from ensemble_runtime.engines.autotune import Benchmark, Policy, autotune, sole_result
+from ensemble_runtime.engines.autotune import (
+    UNVERIFIED,
+    Benchmark,
+    Policy,
+    autotune,
+    find_distinct_rows,
+    sole_result,
+    varied_rows,
+)
 from ensemble_runtime.engines.base import Candidate
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, allocate_shared_table
 from ensemble_runtime.engines.cuda.executor import (
@@ -31,7 +39,6 @@ from ensemble_runtime.engines.cuda.executor import (
 from ensemble_runtime.engines.cuda.memory import DeviceInputs, RequestIds
 from ensemble_runtime.engines.cuda.streams import CompilerFactory, Preprocessed, create_stream_executor, padded_sizes
 from ensemble_runtime.engines.guard import is_close, unwrap_engine
-from ensemble_runtime.engines.probes import UNVERIFIED, find_distinct_rows, varied_rows
 from ensemble_runtime.engines.registry import find_candidates
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import EnsembleError
@@ -68,7 +75,7 @@ def select_executor(
     if not engines:
         return reference
     device_inputs.cuda.make_current()  # otherwise only threads that torch has used have a context
-    try:
+    with classify_errors(f"member '{member.name}': fails on full batches", EnsembleError):
         release_device_memory()  # the warm-up ran on another stream, whose cached blocks this thread cannot reuse
         workload = SyntheticWorkload(inputs, adapter, max_batch_size, device_inputs, TOLERANCE[member.precision])
 
@@ -91,11 +98,6 @@ def select_executor(
         release_device_memory()
         workload.run_model()  # the fallback needs its memory beside the engine's
         return executor
-    except EnsembleError:
-        raise
-    except Exception as error:  # libraries raise many classes
-        message = f"member '{member.name}': fails on full batches: {summarize_error(error)}"
-        raise classify_error(error, message) from error
 
 
 def _find_pipelines(

@@ -1,1 +1,1 @@
-"""The fusion package."""
+"""Computes members of one architecture as a single model."""

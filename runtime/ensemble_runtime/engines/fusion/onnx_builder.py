@@ -16,6 +16,7 @@ from onnx import TypeProto, defs, helper, numpy_helper, shape_inference
 from onnx.reference import ReferenceEvaluator
 
 from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.onnx.graph import RANDOM_OPS, node_subgraphs
 from ensemble_runtime.engines.base import UnstackableError
 
 Dims = tuple[int | None, ...]
@@ -28,8 +29,6 @@ _MAX_FOLDED_ELEMENTS = 64
 
 _BROADCAST_INPUT_COUNTS = {"GreaterOrEqual": 2, "GroupNormalization": 1, "LessOrEqual": 2}
 """Operators that lack shape inference in some opsets, with the number of inputs whose broadcast gives the shape."""
-RANDOM_OPS = {"Bernoulli", "Multinomial", "RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike"}
-"""Nondeterministic operators."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,8 +108,7 @@ def _infer_output_types(
     node: Any, opsets: Mapping[str, int], types: Mapping[str, Any], contents: Mapping[str, Array]
 ) -> dict[str, Any]:
     """Return the types of a node's outputs, or nothing if they cannot be inferred."""
-    has_subgraph = any(attribute.HasField("g") or attribute.graphs for attribute in node.attribute)
-    if has_subgraph or any(name and name not in types for name in node.input):
+    if node_subgraphs(node) or any(name and name not in types for name in node.input):
         return {}
     actual = {name: types[name] for name in node.input if name}
     known_inputs = {name: numpy_helper.from_array(contents[name], name) for name in actual if name in contents}
@@ -374,11 +372,6 @@ class GraphBuilder:
         return f"all/{self._name_count}"
 
 
-def node_attributes(node: Any) -> Mapping[str, Any]:
-    """Return a node's attributes by name."""
-    return {attribute.name: helper.get_attribute_value(attribute) for attribute in node.attribute}
-
-
 @dataclass(frozen=True, slots=True)
 class NodeContext:
     """A node that all members have, with its resolved inputs."""
@@ -393,8 +386,7 @@ class NodeContext:
 
     def input(self, index: int) -> Value:
         """Return a required input."""
-        value = self.operands[index] if index < len(self.operands) else None
-        if value is None:
+        if (value := self.optional_input(index)) is None:
             raise UnstackableError(f"{self.node.op_type} without its input {index}")
         return value
 

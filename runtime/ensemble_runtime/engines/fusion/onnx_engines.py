@@ -8,20 +8,42 @@ from __future__ import annotations
 import logging
 import math
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from onnx import TensorProto, compose, helper, numpy_helper
+from onnx import TensorProto, compose, helper, inliner, numpy_helper
 
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.onnx.graph import io_names, read_graph_with_weights, remove_zipmaps, rename_tensor
+from ensemble_runtime.backends.onnx.graph import (
+    RANDOM_OPS,
+    canonicalize_names,
+    float_constant,
+    io_names,
+    learned_attributes,
+    node_subgraphs,
+    read_graph_with_weights,
+    remove_learned_attributes,
+    remove_zipmaps,
+    rename_tensor,
+)
 from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.engines.base import Engine, UnstackableError
 from ensemble_runtime.engines.fusion.group import FusionGroup
-from ensemble_runtime.engines.fusion.onnx_stacking import stack_graphs
+from ensemble_runtime.engines.fusion.onnx_builder import (
+    GraphBuilder,
+    MemberTensor,
+    MemberWeights,
+    NodeContext,
+    SharedTensor,
+    StaticInfo,
+    Value,
+    infer_static_info,
+)
+from ensemble_runtime.engines.fusion.onnx_rules import RULES
 
 logger = logging.getLogger(__name__)
 
@@ -42,12 +64,8 @@ class ExternalWeights:
 
     def __init__(self) -> None:
         """Start empty."""
-        self._contents: dict[str, Array] = {}
-
-    @property
-    def contents(self) -> Mapping[str, Array]:
+        self.contents: dict[str, Array] = {}
         """The raw bytes, by the external-data location that the graphs refer to."""
-        return self._contents
 
     def read(self, path: Path) -> Any:
         """Read a graph and take over its large weights; see `read_graph_with_weights` for errors."""
@@ -68,7 +86,7 @@ class ExternalWeights:
             small: Array = numpy_helper.to_array(tensor)
             return small
         dtype = np.dtype(helper.tensor_dtype_to_np_dtype(tensor.data_type))
-        large: Array = self._contents[tensor.external_data[0].value].view(dtype).reshape(tuple(tensor.dims))
+        large: Array = self.contents[tensor.external_data[0].value].view(dtype).reshape(tuple(tensor.dims))
         return large
 
     def write(self, tensor: Any, name: str, content: Array) -> None:
@@ -81,8 +99,8 @@ class ExternalWeights:
         self._externalize(tensor, np.ascontiguousarray(content).reshape(-1).view(np.uint8))
 
     def _externalize(self, tensor: Any, content: Array) -> None:
-        name = f"weights/{len(self._contents)}"
-        self._contents[name] = content
+        name = f"weights/{len(self.contents)}"
+        self.contents[name] = content
         tensor.data_location = TensorProto.EXTERNAL
         for key, value in (("location", name), ("offset", "0"), ("length", str(content.nbytes))):
             tensor.external_data.add(key=key, value=value)
@@ -198,3 +216,238 @@ def merge_graphs(graphs: Sequence[Any], inputs: TensorNames) -> Any:
 
 def _opsets(model: Any) -> set[tuple[str, int]]:
     return {(opset.domain, opset.version) for opset in model.opset_import}
+
+
+_OPSETS = range(11, 26)
+"""The opsets of the default domain that the rules support."""
+_ONNX_DOMAINS = {"", "ai.onnx"}
+
+
+def stack_graphs(
+    graphs: Sequence[Any],
+    rows: Mapping[str, Sequence[int]],
+    wanted: Collection[str],
+    read: Callable[[Any], Array] = numpy_helper.to_array,
+    write: Callable[[Any, str, Array], None] | None = None,
+) -> Any:
+    """Return one stacked graph. Its tensors have the first graph's names, prefixed by the member: `0/`, `1/`, ...
+
+    Each node computes for all members. A node without a stacking rule is replicated for each member.
+
+    Args:
+        graphs: Models of one architecture, which are modified in place.
+        rows: The row shape of each input, with -1 for dynamic dimensions. All members share the inputs.
+        wanted: The names of the required outputs.
+        read: Returns the value of an initializer of the graphs.
+        write: Sets the name and value of an initializer of the result; see `ExternalWeights`.
+
+    Raises:
+        UnstackableError: The graphs differ in more than their weights, or no node can be stacked.
+    """
+    for model in graphs:
+        remove_zipmaps(model)
+    if graphs[0].functions:  # older torch exports wrap submodules in functions
+        graphs = list(map(inliner.inline_local_functions, graphs))
+    first = graphs[0]
+    opsets = {each.domain if each.domain != "ai.onnx" else "": each.version for each in first.opset_import}
+    if opsets.get("") not in _OPSETS:
+        raise UnstackableError(f"opset {opsets.get('')}")
+    io_order = io_names(first)
+    for model in graphs:
+        per_member = io_names(model)
+        if len(per_member) != len(io_order):
+            raise UnstackableError("the graphs differ in their number of inputs or outputs")
+        canonicalize_names(model, dict(zip(per_member, io_order, strict=True)))
+    _promote_differing_constants(graphs)
+    if any(_structure(model) != _structure(first) for model in graphs[1:]):
+        raise UnstackableError("the graphs differ in more than their weights")
+    builder = GraphBuilder(len(graphs), opsets[""])
+    values = _read_initializers(graphs, builder, read)
+    graph_inputs = [value for value in first.graph.input if value.name not in values]
+    known = {
+        name: value.content
+        for name, value in values.items()
+        if isinstance(value, SharedTensor) and value.content is not None
+    }
+    static_info = infer_static_info(first.graph, opsets, rows, known)
+    values |= {
+        value.name: SharedTensor(f"0/{value.name}", static_info.get(value.name, StaticInfo()).dims)
+        for value in graph_inputs
+    }
+    nodes = _required_nodes(wanted, first.graph.node)
+    nodes_by_output = {
+        tuple(each[0].output): each for each in zip(*(model.graph.node for model in graphs), strict=True)
+    }
+    unstack = [
+        node.op_type
+        for node in nodes
+        if not _stack_node(builder, nodes_by_output[tuple(node.output)], values, static_info)
+    ]
+    if len(unstack) == sum(not isinstance(values[node.output[0]], SharedTensor) for node in nodes):
+        raise UnstackableError("none of the operators can be fused")
+    if unstack:
+        logger.info("fused members keep separate nodes for %s", ", ".join(sorted(set(unstack))))
+    output_values = {value.name: values[value.name] for value in first.graph.output if value.name in wanted}
+    return _build_model(builder, first, graph_inputs, output_values, write or _write_tensor)
+
+
+def _promote_differing_constants(graphs: Sequence[Any]) -> None:
+    """Turn Constant nodes that differ between members, such as the mean of the training data, into initializers."""
+    columns = list(enumerate(zip(*(model.graph.node for model in graphs), strict=False)))
+    for index, nodes in reversed(columns):
+        constants = [float_constant(node) for node in nodes]
+        if None in constants or all(tensor == constants[0] for tensor in constants):
+            continue
+        for model, node, tensor in zip(graphs, nodes, constants, strict=True):
+            weight = model.graph.initializer.add()
+            weight.CopyFrom(tensor)
+            weight.name = node.output[0]
+            del model.graph.node[index]
+
+
+def _structure(model: Any) -> tuple[Any, ...]:
+    graph = model.graph
+    if graph.sparse_initializer:
+        raise UnstackableError("sparse weights")
+    names = [[value.name for value in values] for values in (graph.input, graph.output)]
+    weights = [(tensor.name, tensor.data_type, tuple(tensor.dims)) for tensor in graph.initializer]
+    nodes = [_without_learned(node) for node in graph.node]
+    opsets = {(each.domain, each.version) for each in model.opset_import}
+    return names, weights, opsets, [node.SerializeToString(deterministic=True) for node in nodes]
+
+
+def _without_learned(node: Any) -> Any:
+    if not learned_attributes(node):
+        return node
+    result = deepcopy(node)
+    remove_learned_attributes(result)
+    return result
+
+
+def _read_initializers(graphs: Sequence[Any], builder: GraphBuilder, read: Callable[[Any], Array]) -> dict[str, Value]:
+    """Return the graphs' initializers as shared constants or per-member weights.
+
+    Weights stay per-member even if they are equal, because profiling uses copies of a member to predict real groups.
+    """
+    result: dict[str, Value] = {}
+    factors = {name for node in graphs[0].graph.node if node.op_type == "Resize" for name in node.input[1:]}
+    for tensors in zip(*(model.graph.initializer for model in graphs), strict=True):
+        each = tuple(map(read, tensors))
+        is_integer = each[0].dtype.kind == "b" or each[0].dtype in {np.dtype("i4"), np.dtype("i8")}
+        is_parameter = each[0].size <= 1 or is_integer or tensors[0].name in factors
+        if is_parameter and all(np.array_equal(each[0], other) for other in each[1:]):
+            result[tensors[0].name] = SharedTensor(builder.constant(each[0]), each[0].shape, each[0])
+        else:
+            result[tensors[0].name] = MemberWeights(each)
+    return result
+
+
+def _stack_node(
+    builder: GraphBuilder, nodes: Sequence[Any], values: dict[str, Value], static_info: Mapping[str, StaticInfo]
+) -> bool:
+    """Add the nodes that compute one node of every member, and record the outputs. Return False if it is replicated."""
+    node = nodes[0]
+    produced = [static_info.get(name, StaticInfo()) for name in node.output]
+    contents = [info.content for info in produced if info.content is not None]
+    read = {name: values[name] for name in _input_names(node) if name in values}
+    result: Sequence[Value]
+    if learned_attributes(node):
+        values |= zip(node.output, _replicate_node(builder, nodes, read, produced), strict=True)
+        return False
+    if len(contents) == len(produced):
+        result = [SharedTensor(builder.constant(content), content.shape, content) for content in contents]
+    elif node.op_type not in RANDOM_OPS and all(isinstance(value, SharedTensor) for value in read.values()):
+        names = {name: value.name for name, value in read.items() if isinstance(value, SharedTensor)}
+        result = [
+            SharedTensor(name, info.dims) for name, info in zip(_copy_node(builder, node, names), produced, strict=True)
+        ]
+    else:
+        try:
+            if node.domain not in _ONNX_DOMAINS or node.op_type not in RULES:
+                raise UnstackableError(node.op_type)
+            operands = tuple(values[name] if name else None for name in node.input)
+            attributes = {x.name: helper.get_attribute_value(x) for x in node.attribute}
+            context = NodeContext(node, attributes, operands, tuple(info.dims for info in produced))
+            result = RULES[node.op_type](builder, context)
+        except UnstackableError as error:
+            logger.debug("fused members keep separate nodes for %s: %s", node.op_type, error)
+            values |= zip(node.output, _replicate_node(builder, nodes, read, produced), strict=True)
+            return False
+    values |= zip(node.output, result, strict=False)
+    return True
+
+
+def _replicate_node(
+    builder: GraphBuilder, nodes: Sequence[Any], read: Mapping[str, Value], produced: Sequence[StaticInfo]
+) -> list[Value]:
+    """Add a separate copy of the node for each member."""
+    per_member = {name: builder.unstack(value) for name, value in read.items()}
+    each = [
+        _copy_node(builder, node, {name: names[i] for name, names in per_member.items()})
+        for i, node in enumerate(nodes)
+    ]
+    return [MemberTensor(names, info.dims) for names, info in zip(zip(*each, strict=True), produced, strict=True)]
+
+
+def _copy_node(builder: GraphBuilder, node: Any, names: Mapping[str, str]) -> list[str]:
+    """Add a copy of a node with renamed inputs, including those that its subgraphs read."""
+    produced = builder.copy_node(node, [names.get(name, name) for name in node.input])
+    for subgraph in node_subgraphs(builder.nodes[-1]):
+        for name, other in names.items():
+            rename_tensor(subgraph, name, other)
+    return produced
+
+
+def _input_names(node: Any) -> set[str]:
+    """Return the names of the tensors that a node reads, including all that its subgraphs read."""
+    inner = (name for subgraph in node_subgraphs(node) for each in subgraph.node for name in _input_names(each))
+    return {*filter(None, node.input), *inner}
+
+
+def _build_model(
+    builder: GraphBuilder,
+    first: Any,
+    graph_inputs: Sequence[Any],
+    output_values: Mapping[str, Value],
+    write: Callable[[Any, str, Array], None],
+) -> Any:
+    """Assemble the model, without unused nodes and weights."""
+    outputs = []
+    for value in first.graph.output:
+        for i, name in enumerate(builder.unstack(output_values[value.name]) if value.name in output_values else ()):
+            outputs.append(_renamed(value, f"{i}/{value.name}"))
+            builder.nodes.append(helper.make_node("Identity", [name], [outputs[-1].name]))
+    nodes = _required_nodes([value.name for value in outputs], builder.nodes)
+    read = {name for node in nodes for name in _input_names(node)}
+    graph = helper.make_graph(nodes, "folds", [_renamed(value, f"0/{value.name}") for value in graph_inputs], outputs)
+    model = helper.make_model(graph, opset_imports=first.opset_import, ir_version=first.ir_version)
+    for name, content in builder.initializers.items():
+        if name in read:
+            write(model.graph.initializer.add(), name, content())
+    return model
+
+
+def _write_tensor(tensor: Any, name: str, content: Array) -> None:
+    """Fill a tensor like `numpy_helper.from_array`, but with one copy fewer."""
+    if content.dtype.kind not in "iufb":
+        tensor.CopyFrom(numpy_helper.from_array(content, name))
+        return
+    tensor.name, tensor.data_type = name, helper.np_dtype_to_tensor_dtype(content.dtype)
+    tensor.dims.extend(content.shape)
+    tensor.raw_data = content.tobytes()
+
+
+def _required_nodes(wanted: Collection[str], nodes: Sequence[Any]) -> list[Any]:
+    """Return the nodes that the named tensors depend on."""
+    needed, result = set(wanted), []
+    for node in reversed(nodes):
+        if not needed.isdisjoint(node.output):
+            result.append(node)
+            needed |= _input_names(node)
+    return result[::-1]
+
+
+def _renamed(value: Any, name: str) -> Any:
+    result = deepcopy(value)
+    result.name = name
+    return result

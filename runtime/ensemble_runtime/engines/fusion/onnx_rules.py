@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
@@ -23,6 +24,13 @@ from ensemble_runtime.engines.fusion.onnx_builder import (
     rank,
     reshape_sizes,
 )
+
+
+def _copy(
+    builder: GraphBuilder, context: NodeContext, names: Sequence[str], concat_axis: int | None = None, **changes: Any
+) -> MemberTensor:
+    """Add a copy of a node that has one output; see `GraphBuilder.copy_node`."""
+    return MemberTensor(tuple(builder.copy_node(context.node, names, **changes)), context.output_dims, concat_axis)
 
 
 def _broadcast(
@@ -109,9 +117,7 @@ def _softmax(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     axis = context.attributes.get("axis", -1 if is_single_axis else 1) % rank(x)
     softmax_axes = [axis] if is_single_axis else list(range(axis, rank(x)))
     name, concat_axis, shifted = _layout_avoiding_axes(builder, x, softmax_axes)
-    return [
-        MemberTensor(tuple(builder.copy_node(context.node, [name], axis=shifted[0])), context.output_dims, concat_axis)
-    ]
+    return [_copy(builder, context, [name], concat_axis, axis=shifted[0])]
 
 
 def _single_axis_rule(default: int) -> Callable[[GraphBuilder, NodeContext], list[Value]]:
@@ -141,24 +147,17 @@ def _reduce(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     name, concat_axis, axes = _layout_avoiding_axes(builder, x, declared or range(rank(x)))
     if concat_axis is not None and not keep:
         concat_axis -= sum(axis < concat_axis for axis in axes)
-    return [
-        MemberTensor(
-            (builder.add_with_axes(context.node.op_type, name, axes, keepdims=keep),), context.output_dims, concat_axis
-        )
-    ]
+    reduced = builder.add_with_axes(context.node.op_type, name, axes, keepdims=keep)
+    return [MemberTensor((reduced,), context.output_dims, concat_axis)]
 
 
 def _transpose(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     x = context.input(0)
     order = context.attributes.get("perm") or list(reversed(range(rank(x))))
     if isinstance(x, MemberTensor) and x.concat_axis is not None:
-        return [
-            MemberTensor(
-                tuple(builder.copy_node(context.node, [x.names[0]])), context.output_dims, order.index(x.concat_axis)
-            )
-        ]
+        return [_copy(builder, context, [x.names[0]], order.index(x.concat_axis))]
     shifted = [0, *(axis + 1 for axis in order)]
-    return [MemberTensor(tuple(builder.copy_node(context.node, [builder.stack(x)], perm=shifted)), context.output_dims)]
+    return [_copy(builder, context, [builder.stack(x)], perm=shifted)]
 
 
 def _reshape(builder: GraphBuilder, context: NodeContext) -> list[Value]:
@@ -169,14 +168,12 @@ def _reshape(builder: GraphBuilder, context: NodeContext) -> list[Value]:
         for axis in reversed(range(len(output_dims))):
             # The members stay concatenated if the axes from the concatenation axis on are only regrouped.
             if None not in (*rest, *output_dims[axis:]) and math.prod(rest) == math.prod(output_dims[axis:]):  # type: ignore[arg-type]
-                return [
-                    MemberTensor((_reshape_concatenated(builder, x.names[0], output_dims, axis),), output_dims, axis)
-                ]
+                sizes = [*output_dims[:axis], builder.count * (output_dims[axis] or 0), *output_dims[axis + 1 :]]
+                return [MemberTensor((builder.reshape(x.names[0], reshape_sizes(sizes)),), output_dims, axis)]
     if output_dims.count(None) > 1:
         return [MemberTensor((_reshape_dynamic(builder, context),), output_dims)]
-    return [
-        MemberTensor((builder.reshape(builder.stack(x), [builder.count, *reshape_sizes(output_dims)]),), output_dims)
-    ]
+    reshaped = builder.reshape(builder.stack(x), [builder.count, *reshape_sizes(output_dims)])
+    return [MemberTensor((reshaped,), output_dims)]
 
 
 def _reshape_dynamic(builder: GraphBuilder, context: NodeContext) -> str:
@@ -190,12 +187,6 @@ def _reshape_dynamic(builder: GraphBuilder, context: NodeContext) -> str:
         raise UnstackableError(f"{kind} over dynamic dimensions")
     target_rank = len(context.output_dims) if kind == "Unsqueeze" else rank(context.input(0))
     return builder.add_with_axes(kind, name, [axis % target_rank + 1 for axis in axes])
-
-
-def _reshape_concatenated(builder: GraphBuilder, name: str, output_dims: Dims, axis: int) -> str:
-    size = output_dims[axis]
-    assert size is not None
-    return builder.reshape(name, reshape_sizes([*output_dims[:axis], builder.count * size, *output_dims[axis + 1 :]]))
 
 
 def _shape(builder: GraphBuilder, context: NodeContext) -> list[Value]:
@@ -229,29 +220,13 @@ def _concat(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     positions = {value.concat_axis for value in parts if isinstance(value, MemberTensor)}
     concat_axis = positions.pop() if len(positions) == 1 else None
     if concat_axis is None:
-        return [
-            MemberTensor(
-                tuple(builder.copy_node(context.node, list(map(builder.stack, parts)), axis=axis + 1)), output_dims
-            )
-        ]
+        return [_copy(builder, context, list(map(builder.stack, parts)), axis=axis + 1)]
     if concat_axis != axis:
         names = [builder.concatenate(value, concat_axis) for value in parts]
-        return [MemberTensor(tuple(builder.copy_node(context.node, names)), output_dims, concat_axis)]
-    unflatten_members = [
-        builder.unflatten_members(MemberTensor((builder.concatenate(value, axis),), value.dims, axis))
-        for value in parts
-    ]
-    return [
-        MemberTensor(
-            (
-                builder.flatten_members(
-                    builder.copy_node(context.node, unflatten_members, axis=axis + 1)[0], output_dims, axis
-                ),
-            ),
-            output_dims,
-            axis,
-        )
-    ]
+        return [_copy(builder, context, names, concat_axis)]
+    names = [builder.unflatten_members(MemberTensor((builder.concatenate(x, axis),), x.dims, axis)) for x in parts]
+    joined = builder.copy_node(context.node, names, axis=axis + 1)[0]
+    return [MemberTensor((builder.flatten_members(joined, output_dims, axis),), output_dims, axis)]
 
 
 def _split(builder: GraphBuilder, context: NodeContext) -> list[Value]:
@@ -289,10 +264,8 @@ def _slice(builder: GraphBuilder, context: NodeContext) -> list[Value]:
 def _pad(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     x, declared = context.input(0), constant_integers(context.input(1))
     axes = constant_integers(context.optional_input(3)) if context.optional_input(3) is not None else range(rank(x))
-    before, after = (
-        dict(zip(axes, declared, strict=False)),
-        dict(zip(axes, declared[len(declared) // 2 :], strict=False)),
-    )
+    before = dict(zip(axes, declared, strict=False))
+    after = dict(zip(axes, declared[len(declared) // 2 :], strict=False))
     padded = [axis for axis in axes if before[axis] or after[axis]]
     name, concat_axis, shifted = _layout_avoiding_axes(builder, x, padded or [0])
     sizes = [0] * (2 * (rank(x) + (concat_axis is None)))
@@ -302,7 +275,7 @@ def _pad(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     if isinstance(fill, MemberTensor | MemberWeights):
         raise UnstackableError("cannot fuse padding that differs between members")
     names = [name, builder.integers(sizes), *([fill.name] if fill else [])]
-    return [MemberTensor(tuple(builder.copy_node(context.node, names)), context.output_dims, concat_axis)]
+    return [_copy(builder, context, names, concat_axis)]
 
 
 def _gather(builder: GraphBuilder, context: NodeContext) -> list[Value]:
@@ -313,13 +286,7 @@ def _gather(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     name, concat_axis, (shifted,) = _layout_avoiding_axes(builder, x, [axis])
     if concat_axis is not None and concat_axis > axis:
         concat_axis += rank(positions) - 1
-    return [
-        MemberTensor(
-            tuple(builder.copy_node(context.node, [name, positions.name], axis=shifted)),
-            context.output_dims,
-            concat_axis,
-        )
-    ]
+    return [_copy(builder, context, [name, positions.name], concat_axis, axis=shifted)]
 
 
 def _identity(builder: GraphBuilder, context: NodeContext) -> list[Value]:
@@ -343,12 +310,7 @@ def _einsum(builder: GraphBuilder, context: NodeContext) -> list[Value]:
         term if isinstance(value, SharedTensor) else letter + term
         for term, value in zip(sides.split(","), operands, strict=True)
     ]
-    return [
-        MemberTensor(
-            tuple(builder.copy_node(context.node, names, equation=f"{','.join(terms)}->{letter}{result_term}")),
-            context.output_dims,
-        )
-    ]
+    return [_copy(builder, context, names, equation=f"{','.join(terms)}->{letter}{result_term}")]
 
 
 def _elementwise(builder: GraphBuilder, context: NodeContext) -> list[Value]:
@@ -370,14 +332,8 @@ def _clip(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     if not all(value is None or isinstance(value, SharedTensor) for value in context.operands[1:]):
         raise UnstackableError("cannot fuse limits that differ between members")
     limits = [value.name if isinstance(value, SharedTensor) else "" for value in context.operands[1:]]
-    return [
-        _broadcast(
-            builder,
-            [context.input(0)],
-            context.output_dims,
-            lambda names: builder.copy_node(context.node, [*names, *limits])[0],
-        )
-    ]
+    x, dims = context.input(0), context.output_dims
+    return [_broadcast(builder, [x], dims, lambda names: builder.copy_node(context.node, [*names, *limits])[0])]
 
 
 _ELEMENTWISE_OPS = {
@@ -392,27 +348,6 @@ _REDUCE_OPS = {
     "ReduceSum", "ReduceSumSquare",
 }  # fmt: skip
 
-AXIS_RULES: Mapping[str, StackingRule] = {
-    **dict.fromkeys(_ELEMENTWISE_OPS, _elementwise),
-    **dict.fromkeys(_REDUCE_OPS, _reduce),
-    **dict.fromkeys(("Flatten", "Reshape", "Squeeze", "Unsqueeze"), _reshape),
-    **dict.fromkeys(("Softmax", "LogSoftmax", "Hardmax"), _softmax),
-    **dict.fromkeys(("ArgMax", "ArgMin"), _single_axis_rule(0)),
-    **dict.fromkeys(("LpNormalization", "TopK"), _single_axis_rule(-1)),
-    **dict.fromkeys(("Dropout", "Identity"), _identity),
-    "Clip": _clip,
-    "Concat": _concat,
-    "Einsum": _einsum,
-    "Expand": _expand,
-    "Gather": _gather,
-    "PRelu": _prelu,
-    "Pad": _pad,
-    "Shape": _shape,
-    "Slice": _slice,
-    "Split": _split,
-    "Transpose": _transpose,
-}
-
 
 def _matmul(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     one, other, output_dims = context.input(0), context.input(1), context.output_dims
@@ -420,31 +355,23 @@ def _matmul(builder: GraphBuilder, context: NodeContext) -> list[Value]:
         raise UnstackableError("cannot fuse a matrix-vector product")
     if isinstance(other, MemberWeights) and rank(other) == 2:
         return [_linear(builder, one, other, output_dims)]
-    return [
-        MemberTensor(
-            (builder.add("MatMul", [_align(builder, value, len(output_dims)) for value in (one, other)])[0],),
-            output_dims,
-        )
-    ]
+    names = [_align(builder, value, len(output_dims)) for value in (one, other)]
+    return [MemberTensor((builder.add("MatMul", names)[0],), output_dims)]
 
 
 def _linear(builder: GraphBuilder, x: Value, weights: MemberWeights, output_dims: Dims) -> MemberTensor:
     """Multiply the input by each member's matrix."""
     if isinstance(x, SharedTensor):  # one product with the concatenated matrices
-        return MemberTensor(
-            (builder.add("MatMul", [x.name, builder.concatenate(weights, 1)])[0],), output_dims, len(output_dims) - 1
-        )
+        (product,) = builder.add("MatMul", [x.name, builder.concatenate(weights, 1)])
+        return MemberTensor((product,), output_dims, len(output_dims) - 1)
     name, matrices = builder.stack(x), builder.stack(weights)
     if len(output_dims) == 2 or output_dims.count(None) > 1:
-        return MemberTensor(
-            (builder.add("MatMul", [name, _align(builder, weights, len(output_dims))])[0],), output_dims
-        )
+        (product,) = builder.add("MatMul", [name, _align(builder, weights, len(output_dims))])
+        return MemberTensor((product,), output_dims)
     # Compute one product for each member, instead of one for each row of the batch.
     rows = builder.reshape(name, [builder.count, -1, weights.arrays[0].shape[0]])
-    return MemberTensor(
-        (builder.reshape(builder.add("MatMul", [rows, matrices])[0], [builder.count, *reshape_sizes(output_dims)]),),
-        output_dims,
-    )
+    (product,) = builder.add("MatMul", [rows, matrices])
+    return MemberTensor((builder.reshape(product, [builder.count, *reshape_sizes(output_dims)]),), output_dims)
 
 
 def _gemm(builder: GraphBuilder, context: NodeContext) -> list[Value]:
@@ -497,29 +424,19 @@ def _convolution(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     names = [name, builder.concatenate(kernels, 0)]
     if shift is not None:
         names.append(builder.concatenate(_as_weights(builder, shift), 0))
-    return [MemberTensor(tuple(builder.copy_node(context.node, names, group=groups)), context.output_dims, 1)]
+    return [_copy(builder, context, names, 1, group=groups)]
 
 
 def _pool(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     """Stack a pooling operator, which treats images and channels independently."""
     x = context.input(0)
     concat_axis = 1 if isinstance(x, MemberTensor) and x.concat_axis == 1 else 0
-    return [
-        MemberTensor(
-            tuple(builder.copy_node(context.node, [builder.concatenate(x, concat_axis)])),
-            context.output_dims,
-            concat_axis,
-        )
-    ]
+    return [_copy(builder, context, [builder.concatenate(x, concat_axis)], concat_axis)]
 
 
 def _batch_concatenated(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     """Stack an operator that mixes channels by concatenating the members along the batch axis."""
-    return [
-        MemberTensor(
-            tuple(builder.copy_node(context.node, [builder.concatenate(context.input(0), 0)])), context.output_dims, 0
-        )
-    ]
+    return [_copy(builder, context, [builder.concatenate(context.input(0), 0)], 0)]
 
 
 def _resize(builder: GraphBuilder, context: NodeContext) -> list[Value]:
@@ -534,7 +451,7 @@ def _resize(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     concat_axis = 1 if isinstance(x, MemberTensor) and x.concat_axis == 1 else 0
     factors = builder.constant(np.array([1, 1, *(after // before for after, before in pairs)], np.float32))
     names = [builder.concatenate(x, concat_axis), roi.name if isinstance(roi, SharedTensor) else "", factors]
-    return [MemberTensor(tuple(builder.copy_node(context.node, names)), output_dims, concat_axis)]
+    return [_copy(builder, context, names, concat_axis)]
 
 
 def _batch_norm(builder: GraphBuilder, context: NodeContext) -> list[Value]:
@@ -543,18 +460,15 @@ def _batch_norm(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     x, per_member = context.input(0), [_as_weights(builder, context.input(position)) for position in range(1, 5)]
     if isinstance(x, MemberTensor) and x.concat_axis == 1:  # ONNX Runtime folds it into the preceding convolution
         names = [x.names[0], *(builder.concatenate(each, 0) for each in per_member)]
-        return [MemberTensor(tuple(builder.copy_node(context.node, names)), context.output_dims, 1)]
+        return [_copy(builder, context, names, 1)]
     epsilon, kind = context.attributes.get("epsilon", 1e-5), per_member[0].arrays[0].dtype
     factors, shifts = [], []
     for scale, shift, mean, variance in zip(*(each.arrays for each in per_member), strict=True):
         factor = scale.astype("f8") / np.sqrt(variance.astype("f8") + epsilon)
         factors.append(factor.astype(kind))
         shifts.append((shift - mean * factor).astype(kind))
-    return [
-        _scale_and_shift(
-            builder, x, MemberWeights(tuple(factors)), MemberWeights(tuple(shifts)), context.output_dims, rank(x) - 2
-        )
-    ]
+    scales, offsets = MemberWeights(tuple(factors)), MemberWeights(tuple(shifts))
+    return [_scale_and_shift(builder, x, scales, offsets, context.output_dims, rank(x) - 2)]
 
 
 def _scale_and_shift(
@@ -580,13 +494,9 @@ def _layer_norm(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     if isinstance(x, SharedTensor):
         normalized: Value = SharedTensor(builder.copy_node(context.node, [x.name, ones])[0], output_dims)
     elif isinstance(x, MemberTensor) and x.concat_axis is not None and x.concat_axis < axis:
-        normalized = MemberTensor(
-            tuple(builder.copy_node(context.node, [x.names[0], ones], axis=axis)), output_dims, x.concat_axis
-        )
+        normalized = _copy(builder, context, [x.names[0], ones], x.concat_axis, axis=axis)
     else:
-        normalized = MemberTensor(
-            tuple(builder.copy_node(context.node, [builder.stack(x), ones], axis=axis + 1)), output_dims
-        )
+        normalized = _copy(builder, context, [builder.stack(x), ones], axis=axis + 1)
     return [_scale_and_shift(builder, normalized, scale, shift, output_dims)]
 
 
@@ -597,25 +507,35 @@ def _channel_norm(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     groups = (
         {"num_groups": context.attributes["num_groups"] * builder.count} if "num_groups" in context.attributes else {}
     )
-    return [MemberTensor(tuple(builder.copy_node(context.node, names, **groups)), context.output_dims, 1)]
+    return [_copy(builder, context, names, 1, **groups)]
 
 
-LAYER_RULES: Mapping[str, StackingRule] = {
-    "AveragePool": _pool,
+RULES: Mapping[str, StackingRule] = {
+    **dict.fromkeys(_ELEMENTWISE_OPS, _elementwise),
+    **dict.fromkeys(_REDUCE_OPS, _reduce),
+    **dict.fromkeys(("Flatten", "Reshape", "Squeeze", "Unsqueeze"), _reshape),
+    **dict.fromkeys(("Softmax", "LogSoftmax", "Hardmax"), _softmax),
+    **dict.fromkeys(("ArgMax", "ArgMin"), _single_axis_rule(0)),
+    **dict.fromkeys(("LpNormalization", "TopK"), _single_axis_rule(-1)),
+    **dict.fromkeys(("Dropout", "Identity"), _identity),
+    "Clip": _clip,
+    "Concat": _concat,
+    "Einsum": _einsum,
+    "Expand": _expand,
+    "Gather": _gather,
+    "PRelu": _prelu,
+    "Pad": _pad,
+    "Shape": _shape,
+    "Slice": _slice,
+    "Split": _split,
+    "Transpose": _transpose,
+    **dict.fromkeys(("AveragePool", "GlobalAveragePool", "GlobalMaxPool", "LpPool", "MaxPool"), _pool),
+    **dict.fromkeys(("Conv", "ConvTranspose"), _convolution),
+    **dict.fromkeys(("DepthToSpace", "LRN", "SpaceToDepth"), _batch_concatenated),
+    **dict.fromkeys(("GroupNormalization", "InstanceNormalization"), _channel_norm),
     "BatchNormalization": _batch_norm,
-    "Conv": _convolution,
-    "ConvTranspose": _convolution,
-    "DepthToSpace": _batch_concatenated,
     "Gemm": _gemm,
-    "GlobalAveragePool": _pool,
-    "GlobalMaxPool": _pool,
-    "GroupNormalization": _channel_norm,
-    "InstanceNormalization": _channel_norm,
     "LayerNormalization": _layer_norm,
-    "LRN": _batch_concatenated,
-    "LpPool": _pool,
     "MatMul": _matmul,
-    "MaxPool": _pool,
     "Resize": _resize,
-    "SpaceToDepth": _batch_concatenated,
 }

@@ -134,7 +134,7 @@ class StackedExportEngine(_ExportFusionEngine):
     priority = 40
 
     def _join(self, group: FusionGroup, graphs: list[Any], inputs: Sequence[str], outputs: Sequence[str]) -> Any:
-        from ensemble_runtime.engines.fusion.onnx_stacking import stack_graphs
+        from ensemble_runtime.engines.fusion.onnx_engines import stack_graphs
 
         shapes = [group.inputs[index].shape for index in _first_model(group).input_layout[0]]
         return stack_graphs(graphs, dict(zip(inputs, shapes, strict=True)), outputs)

@@ -1,1 +1,1 @@
-"""Engines for decision trees. Each returns `TabularModel.with_predictor`, so that `tuning` can verify its splits."""
+"""Engines for decision trees. Each returns `TabularModel.with_predictor`, so that tuning can verify its splits."""
