@@ -33,10 +33,10 @@ from ensemble_runtime.devices.binding import bind, release_cores
 from ensemble_runtime.devices.discovery import discover
 from ensemble_runtime.devices.nvidia import find_gpu
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.partition.graph.operator_graph import parse_graph
+from ensemble_runtime.partition.graph import parse_graph
 from ensemble_runtime.partition.planning import Candidate, CostModel, choose_plan, measure_variants
-from ensemble_runtime.partition.schedule.local_search import NoScheduleError
-from ensemble_runtime.partition.schedule.scheduling_problem import SCARCE
+from ensemble_runtime.partition.schedule import SCARCE
+from ensemble_runtime.partition.search import NoScheduleError
 
 SLACK, SAVED, ERROR = 1.5, 0.675, 0.15
 MIB = 2**20

@@ -19,22 +19,24 @@ from recurrent_models import Recurrent, models
 
 from ensemble_runtime.config import Device, DeviceKind, Partition, PartitionObjective
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.partition.graph.operator_graph import Graph, parse_graph
+from ensemble_runtime.partition.graph import Graph, parse_graph
 from ensemble_runtime.partition.planning import Candidate, CostModel, chunk_lengths, plan_partition
-from ensemble_runtime.partition.schedule.branch_and_bound import (
-    MAX_TASKS,
-    PLANNING_TOLERANCE,
-    minimize_bytes_refined,
-    prove_bytes,
-    prove_makespan,
-)
-from ensemble_runtime.partition.schedule.local_search import NoScheduleError, minimize_bytes, minimize_makespan
-from ensemble_runtime.partition.schedule.scheduling_problem import (
+from ensemble_runtime.partition.schedule import (
     SCARCE,
     Schedule,
     SchedulingProblem,
     SimulatedGpu,
     Task,
+)
+from ensemble_runtime.partition.search import (
+    MAX_TASKS,
+    PLANNING_TOLERANCE,
+    NoScheduleError,
+    minimize_bytes,
+    minimize_bytes_refined,
+    minimize_makespan,
+    prove_bytes,
+    prove_makespan,
 )
 
 ERROR, OFF, PLANNING, GAP = 0.15, 0.675, 5.0, 0.05

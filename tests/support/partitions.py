@@ -12,7 +12,7 @@ import onnx
 from onnx import numpy_helper
 from onnx.backend.test.case import node as node_cases
 
-from ensemble_runtime.partition.graph.operator_graph import Graph, Placement
+from ensemble_runtime.partition.graph import Graph, Placement
 
 
 def spread(graph: Graph, seed: int) -> Placement:

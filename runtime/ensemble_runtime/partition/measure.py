@@ -17,13 +17,15 @@ import os
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from threading import Barrier
 
 import numpy as np
 
-from ensemble_runtime.backends.checks import classify_error, summarize_error
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.checks import classify_errors
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.devices.binding import DeviceThread, measure_concurrently
 from ensemble_runtime.devices.cuda import DeviceBuffer, MemoryCopy
@@ -39,10 +41,9 @@ from ensemble_runtime.partition.execute.sessions import (
     extract_subgraph,
     open_session,
 )
-from ensemble_runtime.partition.execute.shared_tensors import Array, HostMemory, SharedMemory, pin_pages
-from ensemble_runtime.partition.graph.operator_graph import Graph, Placement, Tensor, shape_only_operators
-from ensemble_runtime.partition.graph.shapes import TensorInfo, sample_inputs
-from ensemble_runtime.partition.schedule.scheduling_problem import Link, Seconds, duplicated_weights, workspace_bytes
+from ensemble_runtime.partition.execute.shared_tensors import HostMemory, SharedMemory, pin_pages
+from ensemble_runtime.partition.graph import Graph, Placement, sample_inputs, shape_only_operators
+from ensemble_runtime.partition.schedule import Link, Seconds, duplicated_weights, workspace_bytes
 
 logger = logging.getLogger(__name__)
 
@@ -74,8 +75,8 @@ def measure_operators(graph: Graph, devices: Sequence[Device], budget: float = m
         ModelInvalidError: ONNX Runtime fails on a subgraph.
         DeviceUnavailableError: A device is unavailable.
     """
-    threads = [DeviceThread(device) for device in devices]
-    try:
+    with ExitStack() as stack:
+        threads = [stack.enter_context(closing(DeviceThread(device))) for device in devices]
         # Open the sessions sequentially, because loading temporarily takes several times their memory.
         benchmarks = [thread.call(_create_benchmark, graph, thread.device, budget).result() for thread in threads]
         alone = [thread.call(bench.seconds).result() for thread, bench in zip(threads, benchmarks, strict=True)]
@@ -86,9 +87,6 @@ def measure_operators(graph: Graph, devices: Sequence[Device], budget: float = m
             threads, [bench.seconds for bench in together], max(bench.rounds for bench in together)
         )
         return tuple(OperatorTimes(*found) for found in zip(alone, busy, strict=True))
-    finally:
-        for thread in threads:
-            thread.close()
 
 
 def measure_placement(
@@ -110,11 +108,10 @@ def measure_placement(
         DeviceUnavailableError: A device is unavailable.
     """
     served = build_program(graph, placement)
-    tensors = {name: _tensor_info(x) for name, x in graph.tensors.items()}
     # The devices share their buffers, as in serving.
-    memory = HostMemory(tensors, served, random_inputs(graph) | evaluate_prelude(graph, served.prelude, tensors))
-    threads = [DeviceThread(device) for device in devices]
-    try:
+    memory = HostMemory(graph.tensors, served, _constant_tensors(graph, served.prelude))
+    with ExitStack() as stack:
+        threads = [stack.enter_context(closing(DeviceThread(device))) for device in devices]
         own = [replace(served, runs=tuple(run for run in served.runs if run.device == d)) for d in (0, 1)]
         chains = [
             thread.call(_TimedProgram, graph, part, memory, thread.device).result()
@@ -124,9 +121,6 @@ def measure_placement(
         found = measure_concurrently(threads, [chain.seconds for chain in chains], _round_count(rough))
         first, second = (_apportion_seconds(graph, placement, d, own[d].runs, found[d], shares) for d in (0, 1))
         return first, second
-    finally:
-        for thread in threads:
-            thread.close()
 
 
 def _create_benchmark(graph: Graph, device: Device, budget: float) -> _GraphBenchmark | _PerOperatorBenchmark:
@@ -157,10 +151,7 @@ class _PerOperatorBenchmark:
         for operator in graph.operators:
             if operator.name not in prelude:
                 kinds.setdefault(extract_subgraph(graph, [operator.name]).subgraph, []).append(operator.name)
-        tensors = {name: _tensor_info(x) for name, x in graph.tensors.items()}
-        own = random_inputs(graph) | evaluate_prelude(
-            graph, [x.name for x in graph.operators if x.name in prelude], tensors
-        )
+        own = _constant_tensors(graph, [x.name for x in graph.operators if x.name in prelude])
         self._seconds = dict.fromkeys(prelude, 0.0)
         for identical in kinds.values():
             try:
@@ -191,8 +182,7 @@ def _gpu_bytes(graph: Graph, names: Sequence[str]) -> int:
 def _time_operator_group(graph: Graph, names: Sequence[str], own: Mapping[str, Array], device: Device) -> Seconds:
     """Time operators that share one session, and close the session."""
     program = Program(tuple(_single_operator_run(graph, name) for name in names), (), {})
-    tensors = {name: _tensor_info(x) for name, x in graph.tensors.items()}
-    chain = _TimedProgram(graph, program, HostMemory(tensors, program, own), device)
+    chain = _TimedProgram(graph, program, HostMemory(graph.tensors, program, own), device)
     return dict(zip(names, chain.seconds(2 * MIN_ROUNDS), strict=True))
 
 
@@ -220,10 +210,9 @@ class _GraphBenchmark:
         served = build_program(graph, Placement({operator.name: 0 for operator in graph.operators}))
         working = [x.name for x in graph.operators if x.name not in served.prelude]
         per_operator = Program(tuple(_single_operator_run(graph, name) for name in working), (), {})
-        tensors = {name: _tensor_info(x) for name, x in graph.tensors.items()}
-        known = random_inputs(graph) | evaluate_prelude(graph, served.prelude, tensors)
+        known = _constant_tensors(graph, served.prelude)
         self._served = _TimedProgram(
-            graph, per_operator, HostMemory(tensors, per_operator, known), device, skip_unsupported=True
+            graph, per_operator, HostMemory(graph.tensors, per_operator, known), device, skip_unsupported=True
         )
         names = [run.operators[0] for run in self._served.runs]
         self._shares = dict(zip(names, self._served.seconds(3), strict=True))
@@ -231,7 +220,7 @@ class _GraphBenchmark:
         if len(self._shares) < len(working):
             return  # some operators are unsupported, so the others are timed one by one
         del self._served  # both may not fit in memory
-        self._served = _TimedProgram(graph, served, HostMemory(tensors, served, known), device)
+        self._served = _TimedProgram(graph, served, HostMemory(graph.tensors, served, known), device)
 
     @property
     def rounds(self) -> int:
@@ -297,13 +286,9 @@ class _TimedProgram:
             times.append(self._round())
         return [statistics.median(found) for found in zip(*times, strict=True)]
 
+    @classify_errors("cannot be executed as subgraphs", DeviceUnavailableError)
     def _round(self) -> list[float]:
-        try:
-            return self._times()
-        except DeviceUnavailableError:
-            raise
-        except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-            raise classify_error(error, f"cannot be executed as subgraphs: {summarize_error(error)}") from error
+        return self._times()
 
 
 def _time_steps(steps: Sequence[Callable[[], None]]) -> list[float]:
@@ -321,20 +306,18 @@ def _single_operator_run(graph: Graph, name: str) -> Run:
     return Run(0, (name,), operator.inputs, outputs or operator.outputs[:1])
 
 
+def _constant_tensors(graph: Graph, prelude: Sequence[str]) -> dict[str, Array]:
+    return random_inputs(graph) | evaluate_prelude(graph, prelude, graph.tensors)
+
+
 def random_inputs(graph: Graph) -> dict[str, Array]:
     """Return valid inputs for a graph by name, with random values for floats."""
     random = np.random.default_rng(0)
-    found = sample_inputs(
-        graph.stripped, {name: _tensor_info(graph.tensors[name]) for name in graph.inputs}, graph.large
-    )
+    found = sample_inputs(graph.stripped, graph.tensors, graph.large)
     return {
         name: random.standard_normal(array.shape).astype(array.dtype) if array.dtype.kind == "f" else array
         for name, array in found.items()
     }
-
-
-def _tensor_info(tensor: Tensor) -> TensorInfo:
-    return TensorInfo(tensor.datatype, tensor.shape)
 
 
 _SMALL_COPY, _LARGE_COPY = 4 * 2**10, 16 * 2**20

@@ -27,7 +27,7 @@ from ensemble_runtime.engines.registry import load_engine
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.partition.graph.operator_graph import Graph, parse_graph
+from ensemble_runtime.partition.graph import Graph, parse_graph
 from ensemble_runtime.partition.planning import (
     MAX_REPLANS,
     CostModel,
@@ -36,8 +36,8 @@ from ensemble_runtime.partition.planning import (
     measure_variants,
     replan,
 )
-from ensemble_runtime.partition.rewrite.recurrent import alternate_layers, select_splits, split_recurrent
-from ensemble_runtime.partition.schedule.scheduling_problem import SCARCE
+from ensemble_runtime.partition.rewrite import alternate_layers, select_splits, split_recurrent
+from ensemble_runtime.partition.schedule import SCARCE
 from ensemble_runtime.partition.trial import (
     Proposal,
     ReferenceBatch,

@@ -15,36 +15,37 @@ from dataclasses import dataclass, replace
 
 from ensemble_runtime.config import Device, DeviceKind, Partition, PartitionObjective
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.partition.graph.operator_graph import Graph, Placement, check_static_shapes
+from ensemble_runtime.partition.graph import Graph, Placement, check_static_shapes
 from ensemble_runtime.partition.measure import measure_links, measure_operators, measure_placement
-from ensemble_runtime.partition.rewrite.recurrent import (
+from ensemble_runtime.partition.rewrite import (
     alternate_layers,
     select_splits,
     split_recurrent,
     splittable_operators,
 )
-from ensemble_runtime.partition.schedule.branch_and_bound import (
-    MAX_TASKS,
-    Proof,
-    minimize_bytes_refined,
-    prove_bytes,
-    prove_makespan,
-)
-from ensemble_runtime.partition.schedule.local_search import (
-    NoScheduleError,
-    ParetoFront,
-    minimize_makespan,
-    pareto_curve,
-)
-from ensemble_runtime.partition.schedule.ordering import Groups, coarsen, merge_groups, schedule_assignment
-from ensemble_runtime.partition.schedule.scheduling_problem import (
+from ensemble_runtime.partition.schedule import (
     OTHER,
     SCARCE,
+    Groups,
     Schedule,
     SchedulingProblem,
     Seconds,
     SimulatedGpu,
     build_problem,
+    coarsen,
+    merge_groups,
+    schedule_assignment,
+)
+from ensemble_runtime.partition.search import (
+    MAX_TASKS,
+    NoScheduleError,
+    ParetoFront,
+    Proof,
+    minimize_bytes_refined,
+    minimize_makespan,
+    pareto_curve,
+    prove_bytes,
+    prove_makespan,
 )
 
 logger = logging.getLogger(__name__)

@@ -33,7 +33,7 @@ from ensemble_runtime.devices.binding import bind, release_cores
 from ensemble_runtime.devices.resources import release_memory_eagerly
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.partition.execute.executor import PROCESS_BYTES
-from ensemble_runtime.partition.graph.operator_graph import Graph, Tensor, parse_graph
+from ensemble_runtime.partition.graph import Graph, Tensor, parse_graph
 from ensemble_runtime.partition.peak_memory import PartitionedCell, PeakMemory, measure_peak_memory
 from ensemble_runtime.partition.planning import (
     MAX_REPLANS,
@@ -44,8 +44,8 @@ from ensemble_runtime.partition.planning import (
     choose_plan,
     measure_variants,
 )
-from ensemble_runtime.partition.schedule.local_search import NoScheduleError
-from ensemble_runtime.partition.schedule.scheduling_problem import SCARCE, Schedule, SimulatedGpu
+from ensemble_runtime.partition.schedule import SCARCE, Schedule, SimulatedGpu
+from ensemble_runtime.partition.search import NoScheduleError
 from ensemble_runtime.partition.trial import are_pinned_cpus, time_multithreaded, time_partitioned
 from ensemble_runtime.storage.cache import fetch
 
@@ -131,17 +131,15 @@ def report_partitions(
 
 def _to_cell(request: PartitionRequest, path: Path, graph: Graph, rows: int, reserved_bytes: int) -> PartitionedCell:
     """Build the cell that a plan would create. Specs come from the graph, since the request may omit them."""
-    inputs, outputs = (tuple(_to_spec(graph.tensors[name]) for name in x) for x in (graph.inputs, graph.outputs))
+    inputs, outputs = (tuple(_to_spec(name, graph.tensors[name]) for name in x) for x in (graph.inputs, graph.outputs))
     return PartitionedCell(request.member, path, inputs, outputs, request.devices, rows, reserved_bytes)
 
 
-def _to_spec(tensor: Tensor) -> TensorSpec:
+def _to_spec(name: str, tensor: Tensor) -> TensorSpec:
     datatype = next((x for x in Datatype if np.dtype(x.numpy) == tensor.datatype), None)
     if datatype is None or not tensor.shape:
-        raise ModelInvalidError(
-            f"'{tensor.name}' is {tensor.datatype} {list(tensor.shape)}, which is not a valid row type"
-        )
-    return TensorSpec(name=tensor.name, datatype=datatype, shape=tensor.shape[1:])
+        raise ModelInvalidError(f"'{name}' is {tensor.datatype} {list(tensor.shape)}, which is not a valid row type")
+    return TensorSpec(name=name, datatype=datatype, shape=tensor.shape[1:])
 
 
 def _peak_memory_fields(planned: Mapping[str, Any], found: PeakMemory, on_gpu: bool) -> dict[str, int]:
@@ -312,12 +310,8 @@ def plan_record(
 
 def _candidate_record(choice: Candidate) -> dict[str, Any]:
     schedule = choice.schedule
-    held = {
-        name
-        for task, device in zip(schedule.instance.tasks, schedule.device, strict=True)
-        for name in task.weights
-        if device == 0
-    }
+    tasks = schedule.instance.tasks
+    held = {name for task in schedule.order(SCARCE) for name in tasks[task].weights}
     return {
         "timeSteps": choice.variant.steps,
         "byGates": False,  # part of the released output format

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -19,14 +19,22 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.checks import classify_error, is_out_of_memory, random_rows, summarize_error
+from ensemble_runtime.backends.checks import (
+    classify_error,
+    classify_errors,
+    is_out_of_memory,
+    random_rows,
+    summarize_error,
+)
 from ensemble_runtime.backends.onnx.model import OnnxModel, create_session, session_options
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.devices.binding import DeviceThread
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.partition.graph.operator_graph import Graph, Placement
+from ensemble_runtime.partition.graph import Graph, Placement
 from ensemble_runtime.partition.measure import random_inputs
+
+_convert_errors = partial(classify_errors, "cannot be computed", EnsembleError)
 
 _ROUNDS = 9
 _TURN_SECONDS = 0.03
@@ -69,49 +77,28 @@ def time_partitioned(graph: Graph, placement: Placement, devices: tuple[Device, 
     """
     given = random_inputs(graph)
     inputs = [given[name] for name in graph.inputs]
-    thread = DeviceThread(devices[0])
-    try:
-        executor = thread.call(PartitionExecutor, graph, placement, devices).result()
-        try:
-            with _convert_errors():
-                thread.call(executor.compute, inputs).result()
-                (seconds,) = thread.call(_median_seconds, [partial(executor.compute, inputs)]).result()
-            return float(seconds)
-        finally:
-            executor.close()
-    finally:
-        thread.close()
+    with (
+        closing(DeviceThread(devices[0])) as thread,
+        closing(thread.call(PartitionExecutor, graph, placement, devices).result()) as executor,
+        _convert_errors(),
+    ):
+        thread.call(executor.compute, inputs).result()
+        return float(thread.call(_median_seconds, [partial(executor.compute, inputs)]).result()[0])
 
 
 def time_multithreaded(graph: Graph, devices: tuple[Device, Device]) -> float:
     """Return the seconds per batch of the whole graph in one multithreaded session on both CPU sets."""
     given = random_inputs(graph)
     model, both = graph.model.SerializeToString(), merge_cpu_devices(devices)
-    thread = DeviceThread(devices[0])
 
     def open_session() -> Any:
         with pin_new_threads(both):
             return create_session(model, both, session_options(both, spins=True))
 
-    try:
-        with _convert_errors():
-            session = thread.call(open_session).result()
-            batch = partial(session.run, list(graph.outputs), {name: given[name] for name in graph.inputs})
-            (seconds,) = thread.call(_median_seconds, [batch]).result()
-        return float(seconds)
-    finally:
-        thread.close()
-
-
-@contextmanager
-def _convert_errors() -> Iterator[None]:
-    """Convert ONNX Runtime's exceptions, which have no common base class, to `EnsembleError`."""
-    try:
-        yield
-    except EnsembleError:
-        raise
-    except Exception as error:
-        raise classify_error(error, f"cannot be computed: {summarize_error(error)}") from error
+    with closing(DeviceThread(devices[0])) as thread, _convert_errors():
+        session = thread.call(open_session).result()
+        batch = partial(session.run, list(graph.outputs), {name: given[name] for name in graph.inputs})
+        return float(thread.call(_median_seconds, [batch]).result()[0])
 
 
 def _median_seconds(batches: Sequence[Callable[[], object]]) -> list[float]:
@@ -163,12 +150,8 @@ def reference_batches(whole: Model, inputs: Sequence[TensorSpec], rows: int) -> 
     random = np.random.default_rng(1)
     sizes = [rows] * _FULL_BATCHES + [1] * (rows > 1)  # one row gives different tensor offsets than a full batch
     batches = [[random_rows(spec, size, 1, random) for spec in inputs] for size in sizes]
-    try:
+    with classify_errors("fails on synthetic inputs", EnsembleError):
         return tuple(ReferenceBatch(batch, whole.predict(batch)) for batch in batches)
-    except EnsembleError:
-        raise
-    except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-        raise classify_error(error, f"fails on synthetic inputs: {summarize_error(error)}") from error
 
 
 def mismatch(model: Model, batches: Sequence[ReferenceBatch], tolerance: float) -> str | None:

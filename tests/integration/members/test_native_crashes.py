@@ -20,7 +20,7 @@ from ensemble_runtime.backends.onnx import session as onnx_session
 from ensemble_runtime.backends.onnx.session import create_cpu_session, has_fp16_weights, run_in_child
 from ensemble_runtime.config import Device, Member, ModelFormat, ModelSource, Precision, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.partition.graph.operator_graph import parse_graph
+from ensemble_runtime.partition.graph import parse_graph
 from ensemble_runtime.partition.trial import time_multithreaded
 from ensemble_runtime.profiling import interference, processes
 from ensemble_runtime.storage.cache import fetch_member

@@ -21,9 +21,8 @@ from onnx import TensorProto, helper, numpy_helper
 from ensemble_runtime.config import Device
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.partition.graph.operator_graph import Graph, Placement, parse_graph
-from ensemble_runtime.partition.graph.shapes import resolve_shapes
-from ensemble_runtime.partition.rewrite.recurrent import split_recurrent, splittable_operators
+from ensemble_runtime.partition.graph import Graph, Placement, parse_graph, resolve_shapes
+from ensemble_runtime.partition.rewrite import split_recurrent, splittable_operators
 
 Devices = tuple[Device, Device]
 Whole = Callable[[onnx.ModelProto], Any]

@@ -10,8 +10,8 @@ import pytest
 
 from ensemble_runtime.config import Device
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.partition.graph.operator_graph import Placement, parse_graph
-from ensemble_runtime.partition.rewrite.recurrent import split_recurrent, splittable_operators
+from ensemble_runtime.partition.graph import Placement, parse_graph
+from ensemble_runtime.partition.rewrite import split_recurrent, splittable_operators
 from support.partitions import backend_cases, with_weights
 
 pytestmark = pytest.mark.slow

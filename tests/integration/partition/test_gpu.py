@@ -32,10 +32,10 @@ from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.execute.program import Run
 from ensemble_runtime.partition.execute.sessions import make_run_callable
 from ensemble_runtime.partition.execute.shared_tensors import ByteRange, plan_transfers
-from ensemble_runtime.partition.graph.operator_graph import Placement, parse_graph
+from ensemble_runtime.partition.graph import Placement, parse_graph
 from ensemble_runtime.partition.measure import measure_links, measure_operators
 from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_split
-from ensemble_runtime.partition.rewrite.recurrent import alternate_layers, split_recurrent, splittable_operators
+from ensemble_runtime.partition.rewrite import alternate_layers, split_recurrent, splittable_operators
 from ensemble_runtime.partition.trial import Proposal, mismatch, output_tolerance, reference_batches
 from support.gpu.fake_gpu import DEVICE, LATE, AbsentGpu, Session, twice, until
 from support.partitions import BUILDS, batches, spread

@@ -32,12 +32,12 @@ from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.partition import partitioned_model as partitioned
 from ensemble_runtime.partition import report as report
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.partition.graph.operator_graph import parse_graph
+from ensemble_runtime.partition.graph import parse_graph
 from ensemble_runtime.partition.measure import measure_operators
 from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
 from ensemble_runtime.partition.planning import MAX_REPLANS, Candidate, GraphVariant
 from ensemble_runtime.partition.report import PartitionRequest, report_partitions
-from ensemble_runtime.partition.schedule.scheduling_problem import Schedule
+from ensemble_runtime.partition.schedule import Schedule
 from support.gpu.fake_gpu import DEVICE, AbsentGpu
 
 pytestmark = pytest.mark.slow

@@ -30,7 +30,7 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.partition import peak_memory as peak_memory
 from ensemble_runtime.partition import report as report
 from ensemble_runtime.partition.execute.executor import PROCESS_BYTES
-from ensemble_runtime.partition.graph.operator_graph import parse_graph
+from ensemble_runtime.partition.graph import parse_graph
 from ensemble_runtime.partition.peak_memory import PartitionedCell, PeakMemory, measure_peak_memory
 from ensemble_runtime.partition.report import PartitionRequest, report_partitions
 from ensemble_runtime.profiling.processes import GpuMemoryMeter

@@ -11,7 +11,7 @@ from types import ModuleType
 import pytest
 
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.partition.graph.operator_graph import Graph, parse_graph
+from ensemble_runtime.partition.graph import Graph, parse_graph
 
 
 @pytest.fixture(scope="session")

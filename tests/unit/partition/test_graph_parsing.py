@@ -8,7 +8,7 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.partition.graph.operator_graph import parse_graph
+from ensemble_runtime.partition.graph import parse_graph
 
 
 def model_of(

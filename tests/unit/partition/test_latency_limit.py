@@ -27,7 +27,7 @@ from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemor
 from ensemble_runtime.partition import planning
 from ensemble_runtime.partition import report as report
 from ensemble_runtime.partition.execute.executor import PROCESS_BYTES
-from ensemble_runtime.partition.graph.operator_graph import Graph, parse_graph
+from ensemble_runtime.partition.graph import Graph, parse_graph
 from ensemble_runtime.partition.measure import OperatorTimes
 from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
 from ensemble_runtime.partition.peak_memory import PeakMemory
@@ -40,8 +40,8 @@ from ensemble_runtime.partition.planning import (
     replan,
 )
 from ensemble_runtime.partition.report import PartitionRequest, report_partitions
-from ensemble_runtime.partition.schedule.local_search import NoScheduleError, minimize_bytes, minimize_makespan
-from ensemble_runtime.partition.schedule.scheduling_problem import SimulatedGpu
+from ensemble_runtime.partition.schedule import SimulatedGpu
+from ensemble_runtime.partition.search import NoScheduleError, minimize_bytes, minimize_makespan
 
 pytestmark = pytest.mark.measures
 

@@ -12,8 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_runtime.partition.graph.operator_graph import parse_graph
-from ensemble_runtime.partition.rewrite.recurrent import select_splits, split_recurrent, splittable_operators
+from ensemble_runtime.partition.graph import parse_graph
+from ensemble_runtime.partition.rewrite import select_splits, split_recurrent, splittable_operators
 
 GATES = {"LSTM": 4, "GRU": 3, "RNN": 1}
 FEATURES, HIDDEN = 3, 4

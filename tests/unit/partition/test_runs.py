@@ -14,8 +14,8 @@ from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.errors import DeviceUnavailableError
 from ensemble_runtime.partition.execute.program import build_program, root_tensor
 from ensemble_runtime.partition.execute.sessions import extract_subgraph, open_session
-from ensemble_runtime.partition.graph.operator_graph import Graph, Placement, parse_graph
-from ensemble_runtime.partition.rewrite.recurrent import alternate_layers, split_recurrent
+from ensemble_runtime.partition.graph import Graph, Placement, parse_graph
+from ensemble_runtime.partition.rewrite import alternate_layers, split_recurrent
 
 
 def layers(count: int, steps: int, chunk: int) -> Graph:

@@ -12,27 +12,28 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.partition.schedule.branch_and_bound import (
-    MAX_TASKS,
-    PLANNING_TOLERANCE,
-    minimize_bytes_refined,
-    prove_bytes,
-    prove_makespan,
-)
-from ensemble_runtime.partition.schedule.local_search import (
-    NoScheduleError,
-    minimize_bytes,
-    minimize_makespan,
-    pareto_curve,
-)
-from ensemble_runtime.partition.schedule.ordering import candidate_orders, coarsen, merge_groups, schedule_assignment
-from ensemble_runtime.partition.schedule.scheduling_problem import (
+from ensemble_runtime.partition.schedule import (
     Flow,
     Link,
     Schedule,
     SchedulingProblem,
     Task,
+    candidate_orders,
+    coarsen,
+    merge_groups,
+    schedule_assignment,
     simulate_schedule,
+)
+from ensemble_runtime.partition.search import (
+    MAX_TASKS,
+    PLANNING_TOLERANCE,
+    NoScheduleError,
+    minimize_bytes,
+    minimize_bytes_refined,
+    minimize_makespan,
+    pareto_curve,
+    prove_bytes,
+    prove_makespan,
 )
 
 Generator = Callable[..., SchedulingProblem]

@@ -29,11 +29,10 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.partition import measure as costs
 from ensemble_runtime.partition import partitioned_model as partitioned
 from ensemble_runtime.partition import planning
-from ensemble_runtime.partition.graph.operator_graph import Graph, parse_graph
+from ensemble_runtime.partition.graph import Graph, parse_graph
 from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_split
 from ensemble_runtime.partition.planning import CostModel, plan_partition
-from ensemble_runtime.partition.rewrite.recurrent import select_splits, split_recurrent
-from ensemble_runtime.partition.rewrite.rewriter import GraphRewriter
+from ensemble_runtime.partition.rewrite import GraphRewriter, select_splits, split_recurrent
 
 pytestmark = pytest.mark.measures
 

@@ -21,9 +21,10 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.partition.execute.gpu_runs import GpuResources, GpuStep, Sessions, bind_gpu_runs, queue_steps
+from ensemble_runtime.partition.execute.gpu_runs import GpuResources, GpuStep, bind_gpu_runs, queue_steps
 from ensemble_runtime.partition.execute.program import Program, Run, build_program
 from ensemble_runtime.partition.execute.second_process import (
     CONTROL_BYTES,
@@ -47,9 +48,8 @@ from ensemble_runtime.partition.execute.sessions import (
     make_run_callable,
     open_session,
 )
-from ensemble_runtime.partition.execute.shared_tensors import Array, HostMemory, SharedMemory, SharedMemoryPool
-from ensemble_runtime.partition.graph.operator_graph import Graph, Placement
-from ensemble_runtime.partition.graph.shapes import can_infer_all_shapes, resolve_shapes
+from ensemble_runtime.partition.execute.shared_tensors import HostMemory, SharedMemory, SharedMemoryPool
+from ensemble_runtime.partition.graph import Graph, Placement, can_infer_all_shapes, resolve_shapes
 
 _MIN_CACHED_SHAPES, _MAX_CACHED_SHAPES = 32, 256
 """Bounds on the number of cached input shapes, which otherwise equals the batch size.
@@ -61,8 +61,7 @@ A cache miss costs milliseconds, and each entry holds a file descriptor in both 
 def _drop_session_weights(graph: Graph, prelude: Sequence[str]) -> Graph:
     """Return the graph without the weights that only the sessions need, since they hold their own copies."""
     keep = {weight for name in prelude for weight in graph.by_name[name].weights}
-    shapes = {name: graph.tensors[name].shape for name in graph.inputs}
-    if not can_infer_all_shapes(graph.stripped, shapes):
+    if not can_infer_all_shapes(graph.stripped, graph.input_shapes):
         return graph
     # Copy each weight, because a reference to a protobuf submessage keeps the whole model alive.
     return replace(graph, large={x: copy.deepcopy(y) for x, y in graph.large.items() if x in keep}, parts={})
@@ -150,7 +149,7 @@ class PartitionExecutor:
         bound = self._programs.get(shapes)
         if bound is not None:
             return bound
-        full = tuple(self._graph.tensors[name].shape for name in self._graph.inputs)
+        full = tuple(self._graph.input_shapes.values())
         rows = max((shape[0] for shape in full if shape), default=1)
         if len(self._programs) >= min(max(_MIN_CACHED_SHAPES, rows), _MAX_CACHED_SHAPES):
             self._clear_cache()
@@ -168,19 +167,34 @@ class PartitionExecutor:
         self._pool = SharedMemoryPool()
 
     def _bind(self, shapes: tuple[tuple[int, ...], ...]) -> BoundProgram:
-        graph = self._graph
+        graph, program, sessions = self._graph, self._program, self._sessions
         if len(shapes) != len(graph.inputs):
             raise ModelInvalidError(f"{len(shapes)} inputs, expected {len(graph.inputs)}")
         found = resolve_shapes(graph.stripped, dict(zip(graph.inputs, shapes, strict=True)), graph.large)
-        own = evaluate_prelude(graph, self._program.prelude, found)
-        bound = _bind_program(
-            graph, self._program, self._sessions, HostMemory(found, self._program, own, self._pool), self._gpu
+        memory = HostMemory(found, program, evaluate_prelude(graph, program.prelude, found), self._pool)
+        remote = []
+        for i, (run, (session, names)) in enumerate(zip(program.runs, sessions, strict=True)):
+            if run.device:
+                inputs, outputs = (tuple(memory.at(x, names[x]) for x in each) for each in (run.inputs, run.outputs))
+                remote.append(RemoteRun(run.waits, session, inputs, outputs, i if run.feeds else None))
+        return BoundProgram(
+            inputs=tuple(_input_buffer(program, memory, name) for name in graph.inputs),
+            outputs=tuple(memory.array(name) for name in graph.outputs),
+            run_first=self._bind_first_device(memory),
+            memory=memory,
+            remote_id=self._second.bind(memory.shared, memory.flag_bytes, tuple(remote)) if remote else None,
         )
-        if not bound.remote_runs:
-            return bound
-        return replace(
-            bound, remote_id=self._second.bind(bound.memory.shared, bound.memory.flag_bytes, bound.remote_runs)
-        )
+
+    def _bind_first_device(self, memory: HostMemory) -> BatchRunner:
+        graph, program, sessions = self._graph, self._program, self._sessions
+        own = [(i, run, i if run.feeds else None) for i, run in enumerate(program.runs) if run.device == 0]
+        if self._gpu is None:
+            steps = tuple(Step(run.waits, bind_cpu_run(*sessions[i], run, memory), flag) for i, run, flag in own)
+            return partial(run_steps, steps)
+        given = [program.transposed[name].name if name in program.transposed else name for name in graph.inputs]
+        uploads, computations = bind_gpu_runs(program.runs, sessions, memory, self._gpu, given, graph.outputs)
+        gpu_steps = tuple(GpuStep(run.waits, computations[i], flag) for i, run, flag in own)
+        return partial(queue_steps, uploads, gpu_steps, self._gpu)
 
     def _open_sessions(self, devices: tuple[Device, Device]) -> dict[tuple[int, Subgraph], Any]:
         """Open a session per device and subgraph, with the outputs of all its runs. Remote sessions are IDs."""
@@ -188,16 +202,12 @@ class PartitionExecutor:
         for run, cut in zip(self._program.runs, self._calls, strict=True):
             names = (cut.names[output] for output in run.outputs)
             wanted.setdefault((run.device, cut.subgraph), {}).update(dict.fromkeys(names))
-        found = {}
+        found, stream = {}, self._gpu.compute_stream.handle if self._gpu else None
         for (device, subgraph), outputs in wanted.items():
             with subgraph.as_memfd(self._graph, outputs) as model:
-                found[device, subgraph] = self._open_session(model, device, devices)
+                path = descriptor_path(model)
+                found[device, subgraph] = self._second.open(model) if device else open_session(path, devices[0], stream)
         return found
-
-    def _open_session(self, model: int, device: int, devices: tuple[Device, Device]) -> Any:
-        if device:
-            return self._second.open(model)
-        return open_session(descriptor_path(model), devices[0], self._gpu.compute_stream.handle if self._gpu else None)
 
 
 BatchRunner = Callable[[FlagChannel, memoryview, int], BaseException | None]
@@ -212,59 +222,10 @@ class BoundProgram:
     outputs: tuple[Array, ...]
     run_first: BatchRunner
     """Executes the first device's runs."""
-    remote_runs: tuple[RemoteRun, ...]
-    """The second device's runs."""
     memory: HostMemory
     """Kept alive because the bindings point into it."""
-    remote_id: int | None = None
+    remote_id: int | None
     """The program's ID in the second process; None if the second device has no runs."""
-
-
-def _bind_program(
-    graph: Graph, program: Program, sessions: Sessions, memory: HostMemory, gpu: GpuResources | None
-) -> BoundProgram:
-    """Bind a program's runs to their buffers.
-
-    Args:
-        graph: The program's graph.
-        program: The program.
-        sessions: The session of each run, or its ID for a run on the second device.
-        memory: The buffers for this shape.
-        gpu: The first device, if it is a GPU.
-    """
-    remote_runs = []
-    for i, (run, (session, names)) in enumerate(zip(program.runs, sessions, strict=True)):
-        if run.device:
-            inputs, outputs = (tuple(memory.at(x, names[x]) for x in found) for found in (run.inputs, run.outputs))
-            remote_runs.append(RemoteRun(run.waits, session, inputs, outputs, _signal_flag(i, run)))
-    return BoundProgram(
-        inputs=tuple(_input_buffer(program, memory, name) for name in graph.inputs),
-        outputs=tuple(memory.array(name) for name in graph.outputs),
-        run_first=_gpu_runner(graph, program, sessions, memory, gpu) if gpu else _cpu_runner(program, sessions, memory),
-        remote_runs=tuple(remote_runs),
-        memory=memory,
-    )
-
-
-def _gpu_runner(
-    graph: Graph, program: Program, sessions: Sessions, memory: HostMemory, gpu: GpuResources
-) -> BatchRunner:
-    given = [program.transposed[name].name if name in program.transposed else name for name in graph.inputs]
-    uploads, computations = bind_gpu_runs(program.runs, sessions, memory, gpu, given, graph.outputs)
-    runs = ((i, program.runs[i], computation) for i, computation in computations.items())
-    steps = tuple(GpuStep(run.waits, computation, _signal_flag(i, run)) for i, run, computation in runs)
-    return partial(queue_steps, uploads, steps, gpu)
-
-
-def _cpu_runner(program: Program, sessions: Sessions, memory: HostMemory) -> BatchRunner:
-    own = [(i, run) for i, run in enumerate(program.runs) if run.device == 0]
-    steps = [Step(run.waits, bind_cpu_run(*sessions[i], run, memory), _signal_flag(i, run)) for i, run in own]
-    return partial(run_steps, tuple(steps))
-
-
-def _signal_flag(index: int, run: Run) -> int | None:
-    """Return the flag that a run sets on completion, if any."""
-    return index if run.feeds else None
 
 
 def _input_buffer(program: Program, memory: HostMemory, name: str) -> Array:

@@ -15,7 +15,7 @@ from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
-from ensemble_runtime.backends.checks import classify_error, summarize_error
+from ensemble_runtime.backends.checks import classify_errors
 from ensemble_runtime.devices.cuda import CudaContext, CudaError, DeviceBuffer, Event, MemoryCopy, Stream
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemble_runtime.partition.execute.program import Run
@@ -193,6 +193,7 @@ _ALIGNMENT = 256
 """Alignment of CUDA allocations, in bytes."""
 
 
+@classify_errors("cannot be bound to a GPU", DeviceUnavailableError, ModelInvalidError)
 def bind_gpu_runs(
     runs: Sequence[Run],
     sessions: Sessions,
@@ -219,22 +220,6 @@ def bind_gpu_runs(
         OutOfMemoryError: The GPU is out of memory.
         DeviceUnavailableError: The GPU fails.
     """
-    try:
-        return _bind_runs(runs, sessions, memory, gpu, given, taken)
-    except (DeviceUnavailableError, ModelInvalidError):
-        raise
-    except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-        raise classify_error(error, f"cannot be bound to a GPU: {summarize_error(error)}") from error
-
-
-def _bind_runs(
-    runs: Sequence[Run],
-    sessions: Sessions,
-    memory: HostMemory,
-    gpu: GpuResources,
-    given: Iterable[str],
-    taken: Iterable[str],
-) -> tuple[UploadQueue, dict[int, GpuRun]]:
     gpu.cuda.make_current()
     own = [i for i, run in enumerate(runs) if run.device == GPU]
     plan = plan_transfers(runs, memory.span, {i: _host_inputs(runs[i], *sessions[i]) for i in own}, given, taken)
@@ -387,7 +372,8 @@ class _PendingDownloads:
     def synchronize(self) -> None:
         """Wait for each remaining download and set its flag."""
         while self._waiting:
-            _wait_for(self._waiting[0][0])
+            with suppress(CudaError):  # the final synchronize reports the error
+                self._waiting[0][0].wait()
             self._set_next_flag()
 
     def _set_next_flag(self) -> None:
@@ -399,8 +385,3 @@ def _is_complete(event: Event) -> bool:
         return event.is_complete()
     except CudaError:  # the final synchronize reports the error
         return True
-
-
-def _wait_for(event: Event) -> None:
-    with suppress(CudaError):  # the final synchronize reports the error
-        event.wait()

@@ -18,7 +18,7 @@ from itertools import pairwise
 import onnx
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.partition.graph.operator_graph import Graph, Operator, Placement, shape_only_operators
+from ensemble_runtime.partition.graph import Graph, Operator, Placement, shape_only_operators
 
 _VIEW_OPS = {"Flatten", "Identity", "Reshape", "Squeeze", "Unsqueeze"}
 _MIN_SHARED_WEIGHT_BYTES = 4096

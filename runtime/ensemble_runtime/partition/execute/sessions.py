@@ -19,13 +19,14 @@ import onnx
 import onnxruntime
 from onnx import helper
 
-from ensemble_runtime.backends.checks import classify_error, summarize_error
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.checks import classify_errors
+from ensemble_runtime.backends.onnx.graph import node_subgraphs
 from ensemble_runtime.backends.onnx.model import create_session, session_options
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.devices.cuda import CudaContext, CudaError, Stream
 from ensemble_runtime.errors import DeviceUnavailableError
-from ensemble_runtime.partition.graph.operator_graph import Graph, node_subgraphs
-from ensemble_runtime.partition.graph.shapes import Array, TensorInfo
+from ensemble_runtime.partition.graph import Graph, Tensor
 
 
 @dataclass(frozen=True)
@@ -79,7 +80,7 @@ class Subgraph:
         made = model.graph
         made.name = "subgraph"
         made.node.extend(onnx.NodeProto.FromString(node) for node in self.nodes)
-        inputs = ((name, _onnx_element_type(datatype)) for name, datatype in self.inputs)
+        inputs = ((name, helper.np_dtype_to_tensor_dtype(np.dtype(datatype))) for name, datatype in self.inputs)
         made.input.extend(helper.make_tensor_value_info(name, element, None) for name, element in inputs)
         made.output.extend(onnx.ValueInfoProto(name=name) for name in outputs)
         return model
@@ -107,7 +108,7 @@ def extract_subgraph(graph: Graph, operators: Sequence[str]) -> SubgraphCall:
     read = tuple(dict.fromkeys(x for operator in chosen for x in operator.inputs if x not in made))
     weights = tuple(sorted({x for operator in chosen for x in operator.weights}))
     # With control flow, names are kept, so that nested graphs need no rewriting.
-    plain = not any(True for node in nodes for _ in node_subgraphs(node))
+    plain = not any(map(node_subgraphs, nodes))
     outputs = [output for operator in chosen for output in operator.outputs]
     names = {name: f"tensor/{i}" if plain else name for i, name in enumerate((*read, *outputs))}
     return SubgraphCall(
@@ -138,15 +139,11 @@ def open_session(model: bytes | str, device: Device, stream: int | None = None) 
         OutOfMemoryError: The device is out of memory.
         DeviceUnavailableError: The device is a GPU, and ONNX Runtime lacks CUDA support or cannot initialize it.
     """
-    try:
+    with classify_errors("cannot be executed as subgraphs", DeviceUnavailableError):
         chosen = session_options(device)
         if stream is not None:
             chosen.add_session_config_entry("session.record_ep_graph_assignment_info", "1")
         return create_session(model, device, chosen, stream)
-    except DeviceUnavailableError:
-        raise
-    except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-        raise classify_error(error, f"cannot be executed as subgraphs: {summarize_error(error)}") from error
 
 
 def make_run_callable(session: Any, binding: Any, *, asynchronous: bool = False) -> Callable[[], None]:
@@ -161,7 +158,7 @@ def make_run_callable(session: Any, binding: Any, *, asynchronous: bool = False)
     return partial(session._sess.run_with_iobinding, binding._iobinding, options)
 
 
-def evaluate_prelude(graph: Graph, prelude: Sequence[str], found: Mapping[str, TensorInfo]) -> dict[str, Array]:
+def evaluate_prelude(graph: Graph, prelude: Sequence[str], found: Mapping[str, Tensor]) -> dict[str, Array]:
     """Evaluate the shape-only operators on the host and return their outputs.
 
     Args:
@@ -192,10 +189,6 @@ def _serialize_renamed(node: onnx.NodeProto, names: dict[str, str], index: int) 
         for i, name in enumerate(field):
             field[i] = names.get(name, name)
     return bytes(copy.SerializeToString(deterministic=True))
-
-
-def _onnx_element_type(datatype: str) -> int:
-    return int(helper.np_dtype_to_tensor_dtype(np.dtype(datatype)))
 
 
 _PendingRuns = dict[int, tuple[Callable[[], None], object]]

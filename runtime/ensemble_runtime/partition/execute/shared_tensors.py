@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import mmap
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -16,15 +15,15 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.devices.cuda import CudaContext, CudaError, MemoryCopy, PinnedMemory
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.partition.execute.program import Program, Run, root_tensor
 from ensemble_runtime.partition.execute.second_process import CACHE_LINE, TensorLocation, flag_view
-from ensemble_runtime.partition.graph.shapes import TensorInfo
+from ensemble_runtime.partition.graph import Tensor
 
 logger = logging.getLogger(__name__)
 
-Array = NDArray[Any]
 
 BindingArguments = tuple[str, int, Any, tuple[int, ...], int]
 """The arguments of an I/O binding: device type, device ID, element type, shape and address."""
@@ -89,7 +88,7 @@ class HostMemory:
 
     def __init__(
         self,
-        found: Mapping[str, TensorInfo],
+        found: Mapping[str, Tensor],
         program: Program,
         own: Mapping[str, Array],
         pool: SharedMemoryPool | None = None,
@@ -105,7 +104,7 @@ class HostMemory:
         self._found = found
         self._program = program
         roots = [name for name in found if root_tensor(program.views, name) == name]
-        sizes = {name: -(-self._bytes(name) // CACHE_LINE) * CACHE_LINE for name in roots}
+        sizes = {name: -(-found[name].bytes // CACHE_LINE) * CACHE_LINE for name in roots}
         fixed = [name for name in roots if name in own]
         self._at: dict[str, int] = {}
         self.flag_bytes = size = CACHE_LINE * len(program.runs)
@@ -140,7 +139,7 @@ class HostMemory:
     def span(self, name: str) -> ByteRange:
         """Return a tensor's byte range."""
         start = self._offset(name)
-        return ByteRange(root_tensor(self._program.views, name), start, start + self._bytes(name))
+        return ByteRange(root_tensor(self._program.views, name), start, start + self._found[name].bytes)
 
     def bind(self, name: str, address: int | None = None) -> BindingArguments:
         """Return a tensor's I/O binding arguments, for host memory or for a GPU `address`."""
@@ -161,13 +160,9 @@ class HostMemory:
     def _offset(self, name: str) -> int:
         views, offset = self._program.views, 0
         while name in views:
-            offset += sum(self._bytes(before) for before in views[name].before)
+            offset += sum(self._found[before].bytes for before in views[name].before)
             name = views[name].of
         return offset
-
-    def _bytes(self, name: str) -> int:
-        at = self._found[name]
-        return math.prod(at.shape) * np.dtype(at.datatype).itemsize
 
 
 GPU = 0

@@ -1,41 +1,198 @@
-"""An ONNX model as a graph of operators with their tensors and weights."""
+"""An ONNX model as a graph of operators, with its weights and the shapes of its tensors at fixed input shapes."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain
+from typing import Any
 
 import numpy as np
 import onnx
-from onnx import numpy_helper
+import onnxruntime
+from onnx import helper, numpy_helper
 
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.backends.onnx.graph import RANDOM_OPS, node_subgraphs
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.partition.graph.shapes import (
-    resolve_shapes,
-    statically_shaped_tensors,
-    strip_large_weights,
-    with_weights,
-)
 
 Shapes = Mapping[str, tuple[int, ...]]
+Weights = Mapping[str, onnx.TensorProto]
+"""Initializers by name."""
+_SMALL_WEIGHT_BYTES = 4096
+"""Weights up to this size stay in the model, because shape inference may need their values."""
 
 
 @dataclass(frozen=True)
 class Tensor:
-    """A graph input or operator output, at a fixed batch size."""
+    """The NumPy dtype name and the shape of a graph input or an operator output, at a fixed batch size."""
 
-    name: str
     datatype: str
-    """The NumPy dtype name."""
     shape: tuple[int, ...]
 
     @property
     def bytes(self) -> int:
-        """The size in bytes."""
         return math.prod(self.shape) * np.dtype(self.datatype).itemsize
+
+
+def resolve_shapes(model: onnx.ModelProto, shapes: Shapes, large: Weights) -> dict[str, Tensor]:
+    """Return the datatype and shape of all tensors, omitting non-tensor values.
+
+    Args:
+        model: A model without its large weights, whose constants are initializers.
+        shapes: The shape of each input.
+        large: The large weights, needed to run the model if inference is incomplete.
+
+    Raises:
+        ModelInvalidError: The shapes do not match the model, or the model cannot be run.
+    """
+    names = _tensor_names(model)
+    known = _infer_shapes(model, shapes)
+    found = {name: known[name] for name in names if name in known}
+    wanted = [name for name in names if name not in known]
+    return found | _shapes_from_run(_with_weights(model, large), found, wanted) if wanted else found
+
+
+def can_infer_all_shapes(model: onnx.ModelProto, shapes: Shapes) -> bool:
+    """Return whether shape inference covers all tensors, so that the large weights are not needed."""
+    return _infer_shapes(model, shapes).keys() >= set(_tensor_names(model))
+
+
+def _tensor_names(model: onnx.ModelProto) -> list[str]:
+    """Return the names of a model's inputs and node outputs."""
+    return [x.name for x in model.graph.input] + [name for x in model.graph.node for name in x.output if name]
+
+
+def _infer_shapes(model: onnx.ModelProto, shapes: Shapes) -> dict[str, Tensor]:
+    try:
+        graph = onnx.shape_inference.infer_shapes(
+            _with_input_shapes(model, shapes), data_prop=True, strict_mode=False
+        ).graph
+    except Exception as error:  # inference errors have no common base
+        raise ModelInvalidError(f"shapes cannot be inferred: {summarize_error(error)}") from error
+    return {x.name: y for x in (*graph.input, *graph.value_info, *graph.output) if (y := _static_info(x)) is not None}
+
+
+def _strip_large_weights(
+    given: onnx.ModelProto, nodes: Iterable[onnx.NodeProto], weights: Weights
+) -> tuple[onnx.ModelProto, dict[str, onnx.TensorProto]]:
+    """Build a model that has only the names and types of its large weights, and is therefore cheap to copy.
+
+    Args:
+        given: The source of everything except nodes and weights.
+        nodes: The nodes.
+        weights: All weights, by name.
+
+    Returns:
+        The model, and its large weights uncopied, so that several models can share them.
+    """
+    stripped = onnx.ModelProto(ir_version=given.ir_version)
+    stripped.opset_import.extend(given.opset_import)
+    stripped.functions.extend(given.functions)
+    graph = stripped.graph
+    graph.name = given.graph.name
+    graph.node.extend(nodes)
+    graph.input.extend(x for x in given.graph.input if x.name not in weights)
+    graph.output.extend(given.graph.output)
+    large = {name: weight for name, weight in weights.items() if weight.ByteSize() > _SMALL_WEIGHT_BYTES}
+    graph.initializer.extend(weight for name, weight in weights.items() if name not in large)
+    # The original value_info is dropped, since it may contradict the requested shapes.
+    graph.value_info.extend(helper.make_tensor_value_info(x.name, x.data_type, list(x.dims)) for x in large.values())
+    return stripped, large
+
+
+def _with_weights(stripped: onnx.ModelProto, large: Weights) -> onnx.ModelProto:
+    """Return a copy of a model that includes its large weights."""
+    model = onnx.ModelProto()
+    model.CopyFrom(stripped)
+    del model.graph.value_info[:]
+    model.graph.initializer.extend(large.values())
+    return model
+
+
+def _with_input_shapes(model: onnx.ModelProto, shapes: Shapes) -> onnx.ModelProto:
+    fixed = onnx.ModelProto()
+    fixed.CopyFrom(model)
+    for value in fixed.graph.input:
+        tensor = value.type.tensor_type
+        tensor.shape.Clear()
+        for size in shapes[value.name]:
+            tensor.shape.dim.add().dim_value = size
+    # Symbolic dimensions are meaningless at fixed shapes.
+    for value in fixed.graph.output:
+        value.type.tensor_type.ClearField("shape")
+    return fixed
+
+
+def _static_info(value: onnx.ValueInfoProto) -> Tensor | None:
+    tensor = value.type.tensor_type
+    if not tensor.elem_type or not tensor.HasField("shape"):
+        return None
+    if not all(dim.HasField("dim_value") for dim in tensor.shape.dim):
+        return None
+    dtype = np.dtype(helper.tensor_dtype_to_np_dtype(tensor.elem_type))
+    return Tensor(dtype.name, tuple(dim.dim_value for dim in tensor.shape.dim))
+
+
+def sample_inputs(model: onnx.ModelProto, inputs: Mapping[str, Tensor], large: Weights) -> dict[str, Array]:
+    """Return valid inputs for a model: zeros, unless it rejects them.
+
+    An input such as a sampling rate may select a branch, and only one branch may match the shapes. If zeros fail, the
+    integers that the model compares such an input with are tried.
+    """
+    candidates = list(_candidate_inputs(model, inputs))
+    if len(candidates) == 1:
+        return candidates[0]
+    try:
+        return _run_first_valid(_with_weights(model, large), candidates, [x.name for x in model.graph.output])[0]
+    except ModelInvalidError:
+        return candidates[0]
+
+
+def _shapes_from_run(model: onnx.ModelProto, known: Mapping[str, Tensor], wanted: list[str]) -> dict[str, Tensor]:
+    """Run a model on sample inputs and return the shapes of the `wanted` tensors. Modifies the model."""
+    outputs = {x.name for x in model.graph.output}
+    model.graph.output.extend(onnx.ValueInfoProto(name=name) for name in wanted if name not in outputs)
+    _, results = _run_first_valid(model, list(_candidate_inputs(model, known)), wanted)
+    return {
+        name: Tensor(x.dtype.name, x.shape)
+        for name, x in zip(wanted, results, strict=True)
+        if isinstance(x, np.ndarray)
+    }
+
+
+def _run_first_valid(
+    model: onnx.ModelProto, candidates: Sequence[dict[str, Array]], wanted: list[str]
+) -> tuple[dict[str, Array], Any]:
+    """Return the first inputs that the model accepts, and its outputs for them."""
+    options = onnxruntime.SessionOptions()
+    options.log_severity_level = 4
+    try:
+        session = onnxruntime.InferenceSession(model.SerializeToString(), options, providers=["CPUExecutionProvider"])
+        for feeds in candidates[:-1]:
+            with suppress(Exception):  # try the next inputs
+                return feeds, session.run(wanted, feeds)
+        return candidates[-1], session.run(wanted, candidates[-1])
+    except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
+        raise ModelInvalidError(f"cannot be run by ONNX Runtime: {summarize_error(error)}") from error
+
+
+def _candidate_inputs(model: onnx.ModelProto, inputs: Mapping[str, Tensor]) -> Iterator[dict[str, Array]]:
+    zeros = {x.name: np.zeros(inputs[x.name].shape, inputs[x.name].datatype) for x in model.graph.input}
+    yield zeros
+    weights = {x.name: x for x in model.graph.initializer if x.ByteSize() <= _SMALL_WEIGHT_BYTES}
+    for node in model.graph.node:
+        if node.op_type != "Equal":
+            continue
+        for name, other in (node.input, reversed(node.input)):
+            if name in zeros and zeros[name].dtype.kind in "iu" and other in weights:
+                value = numpy_helper.to_array(weights[other])
+                if value.size == 1:
+                    yield zeros | {name: np.full_like(zeros[name], value.item())}
 
 
 @dataclass(frozen=True)
@@ -72,7 +229,11 @@ class Graph:
     @property
     def model(self) -> onnx.ModelProto:
         """The complete model, with a copy of its weights."""
-        return with_weights(self.stripped, self.large)
+        return _with_weights(self.stripped, self.large)
+
+    @property
+    def input_shapes(self) -> Shapes:
+        return {name: self.tensors[name].shape for name in self.inputs}
 
     def weight(self, name: str) -> onnx.TensorProto:
         """Return an initializer without copying it."""
@@ -170,7 +331,7 @@ def parse_graph(model: onnx.ModelProto, shapes: Shapes, weights: Iterable[onnx.T
         stripped=stripped,
         large=large,
         operators=operators,
-        tensors={name: Tensor(name, found[name].datatype, found[name].shape) for name in names},
+        tensors={name: found[name] for name in names},
         weights={name: size for name, size in sizes.items() if any(name in x.weights for x in operators)},
         inputs=inputs,
         outputs=tuple(x.name for x in stripped.graph.output),
@@ -184,14 +345,6 @@ def node_inputs(node: onnx.NodeProto) -> Iterator[str]:
         inner = {x.name for x in (*body.input, *body.initializer)} | {y for x in body.node for y in x.output}
         yield from (name for x in body.node for name in node_inputs(x) if name not in inner)
         yield from (x.name for x in body.output if x.name not in inner)
-
-
-def node_subgraphs(node: onnx.NodeProto) -> Iterator[onnx.GraphProto]:
-    """Yield a node's nested graphs: the branches of an If, or the body of a Loop or Scan."""
-    for attribute in node.attribute:
-        if attribute.type == onnx.AttributeProto.GRAPH:
-            yield attribute.g
-        yield from attribute.graphs
 
 
 def _to_operator(node: onnx.NodeProto, weights: Mapping[str, int]) -> Operator:
@@ -225,7 +378,7 @@ def _normalize_model(
     dense = map(_to_dense, graph.sparse_initializer)
     weights = {x.name: x for x in chain(graph.initializer, constants.values(), dense, further)}
     nodes = [node for node in _live_nodes(graph) if not (node.op_type == "Constant" and node.output[0] in constants)]
-    stripped, large = strip_large_weights(model, nodes, weights)
+    stripped, large = _strip_large_weights(model, nodes, weights)
     for node, name in zip(stripped.graph.node, _unique_names(nodes), strict=True):
         node.name = name
     return stripped, large, {name: _weight_bytes(x) for name, x in weights.items()}
@@ -287,7 +440,6 @@ def _unique_names(nodes: Sequence[onnx.NodeProto]) -> list[str]:
 
 
 _SHAPE_OPS = {"Shape", "Size"}
-_RANDOM_OPS = {"Bernoulli", "Multinomial", "RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike"}
 
 
 def shape_only_operators(graph: Graph) -> set[str]:
@@ -295,7 +447,7 @@ def shape_only_operators(graph: Graph) -> set[str]:
     found: set[str] = set()
     for operator in graph.operators:
         before = {graph.producers.get(x) for x in operator.inputs}
-        if operator.op_type in _SHAPE_OPS or (before <= found and operator.op_type not in _RANDOM_OPS):
+        if operator.op_type in _SHAPE_OPS or (before <= found and operator.op_type not in RANDOM_OPS):
             found.add(operator.name)
     return found
 
@@ -332,7 +484,7 @@ def check_static_shapes(graph: Graph) -> None:
     Raises:
         ModelInvalidError: A shape depends on the data; the message names the operator.
     """
-    known = statically_shaped_tensors(graph.stripped, {name: graph.tensors[name].shape for name in graph.inputs})
+    known = set(_infer_shapes(graph.stripped, graph.input_shapes))
     given = {*graph.weights, *(y for name in shape_only_operators(graph) for y in graph.by_name[name].outputs)}
     for operator in graph.operators:
         node = graph.nodes[operator.name]

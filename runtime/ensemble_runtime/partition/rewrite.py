@@ -1,28 +1,344 @@
 """Splits fused recurrent nodes by direction and into chunks of time steps, so that two devices can share them.
 
 A layer's chunks run sequentially, but each chunk of the next layer needs only the chunks up to it, so layers overlap as
-a wavefront. Operators between two layers are split with them (see `rewriter`). All chunks of a node share its weights.
+a wavefront. Operators between two layers are split with them. All chunks of a node share its weights.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import chain, pairwise
 
 import numpy as np
 import onnx
-from onnx import helper
+from onnx import helper, numpy_helper
 
-from ensemble_runtime.partition.graph.operator_graph import Graph, Placement
-from ensemble_runtime.partition.rewrite.rewriter import ChunkedTensor, GraphRewriter, default_opset, propagate_chunks
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.onnx.graph import get_attribute
+from ensemble_runtime.partition.graph import Graph, Placement, node_inputs, parse_graph
+
+
+@dataclass(frozen=True)
+class ChunkedTensor:
+    """A tensor stored as consecutive chunks along one axis."""
+
+    axis: int
+    names: tuple[str, ...]
+    bounds: tuple[int, ...]
+    """Chunk boundaries; one more than there are chunks."""
+
+    @property
+    def sizes(self) -> tuple[int, ...]:
+        """The length of each chunk."""
+        return tuple(end - start for start, end in pairwise(self.bounds))
+
+
+def _default_opset(model: onnx.ModelProto) -> int:
+    """Return the model's opset version for the default ONNX domain."""
+    return next((x.version for x in model.opset_import if x.domain in ("", "ai.onnx")), 1)
+
+
+class GraphRewriter:
+    """Accumulates the nodes and weights of a rewritten graph."""
+
+    def __init__(self, graph: Graph) -> None:
+        """Start with the graph's weights and no nodes."""
+        self.graph = graph
+        self.opset = _default_opset(graph.stripped)
+        self.nodes: list[onnx.NodeProto] = []
+        self.pieces: dict[str, ChunkedTensor] = {}
+        self._joined: set[str] = set()
+        self._cuts: dict[str, list[tuple[int, ...]]] = {}
+        self._given = {x.name: x for x in (*graph.stripped.graph.initializer, *graph.large.values())}
+        self._made: dict[str, onnx.TensorProto] = {}
+
+    def add(
+        self, op_type: str, inputs: Sequence[str], outputs: Sequence[str], name: str, **attributes: object
+    ) -> tuple[str, ...]:
+        """Add a node and return its outputs."""
+        self.nodes.append(helper.make_node(op_type, inputs, outputs, name=name, **attributes))
+        return tuple(outputs)
+
+    def emit(self, op_type: str, inputs: Sequence[str], name: str, **attributes: object) -> str:
+        """Add a node whose only output has the node's name, and return that name."""
+        return self.add(op_type, inputs, [name], name, **attributes)[0]
+
+    def copy(self, node: onnx.NodeProto) -> onnx.NodeProto:
+        """Add a copy of a node, and return it for modification."""
+        copied = onnx.NodeProto()
+        copied.CopyFrom(node)
+        self.nodes.append(copied)
+        return copied
+
+    def weight(self, name: str, value: Array) -> str:
+        """Add a weight, unless one of that name was added before."""
+        if name not in self._made:
+            self._made[name] = numpy_helper.from_array(value, name)
+        return name
+
+    def part(self, name: str, of: str, rows: slice) -> str:
+        """Add a slice of a weight, cached across all rewrites of the graph."""
+        parts = self.graph.parts
+        if name not in parts:
+            value = self.value(of)
+            assert value is not None, "a weight"
+            parts[name] = numpy_helper.from_array(value[rows], name)
+        self._made[name] = parts[name]
+        return name
+
+    def sizes(self, name: str) -> tuple[int, ...]:
+        """Return the shape of a weight."""
+        return tuple((self._given.get(name) or self._made[name]).dims)
+
+    def value(self, name: str) -> Array | None:
+        """Return a weight's value, or None for a computed tensor."""
+        found = self._given.get(name) or self._made.get(name)
+        return None if found is None else numpy_helper.to_array(found)
+
+    def whole(self, name: str) -> str:
+        """Ensure that a tensor exists unsplit, by concatenating its chunks if necessary."""
+        pieces = self.pieces.get(name)
+        if pieces is not None and name not in self._joined:
+            self._joined.add(name)
+            self.add("Concat", pieces.names, [name], f"{name}/join", axis=pieces.axis)
+        return name
+
+    def cut(self, name: str, axis: int, bounds: tuple[int, ...]) -> ChunkedTensor:
+        """Ensure that a tensor exists with the given chunks, by splitting it if necessary."""
+        found = self.pieces.get(name)
+        if found is not None and (found.axis, found.bounds) == (axis, bounds):
+            return found
+        prefix = f"{name}/cut{axis}x{len(bounds) - 1}"
+        alike = self._cuts.setdefault(prefix, [])
+        if bounds not in alike:
+            alike.append(bounds)
+        prefix += f"/{alike.index(bounds)}" if alike[0] != bounds else ""
+        pieces = ChunkedTensor(axis, tuple(f"{prefix}/{k}" for k in range(len(bounds) - 1)), bounds)
+        if pieces.names[0] in self._joined:
+            return pieces
+        self._joined.add(pieces.names[0])
+        sizes = np.array(pieces.sizes, np.int64)
+        if self.opset >= 13:
+            self.add(
+                "Split", [self.whole(name), self.weight(f"{prefix}/sizes", sizes)], pieces.names, prefix, axis=axis
+            )
+        else:
+            self.add("Split", [self.whole(name)], pieces.names, prefix, axis=axis, split=sizes.tolist())
+        return pieces
+
+    def graph_of(self) -> Graph:
+        """Return the rewritten graph, with unsplit outputs."""
+        given = self.graph.stripped
+        for output in given.graph.output:
+            self.whole(output.name)
+        read = {name for node in self.nodes for name in node_inputs(node)} | {x.name for x in given.graph.output}
+        model = onnx.ModelProto(ir_version=given.ir_version)
+        model.opset_import.extend(given.opset_import)
+        model.graph.name = given.graph.name
+        model.graph.input.extend(given.graph.input)
+        model.graph.output.extend(given.graph.output)
+        model.graph.node.extend(self.nodes)
+        model.functions.extend(given.functions)
+        weights = [x for x in chain(self._given.values(), self._made.values()) if x.name in read]
+        return parse_graph(model, self.graph.input_shapes, weights)
+
+
+_ELEMENTWISE = {
+    *("Abs", "Cast", "Ceil", "Celu", "Clip", "Dropout", "Elu", "Erf", "Exp", "Floor", "Gelu", "HardSigmoid"),
+    *("HardSwish", "Identity", "LeakyRelu", "Log", "Mish", "Neg", "Not", "Reciprocal", "Relu", "Round", "Selu"),
+    *("Sigmoid", "Sign", "Softplus", "Softsign", "Sqrt", "Tanh", "ThresholdedRelu"),
+}
+_BROADCAST = {"Add", "And", "Div", "Max", "Min", "Mod", "Mul", "Or", "Pow", "PRelu", "Sub", "Where", "Xor"}
+_AXIS_OPS = {"Softmax", "LogSoftmax", "LayerNormalization", "Hardmax"}
+
+
+def _propagate_chunks(rewriter: GraphRewriter, node: onnx.NodeProto) -> bool:
+    """Emit a node once per chunk of its input if the chunks are independent, and return whether they were."""
+    pieces = next((found for name in node.input if (found := rewriter.pieces.get(name))), None)
+    if pieces is None or node.domain not in ("", "ai.onnx") or any(node.output[1:]):
+        return False
+    if node.op_type == "Gather":
+        return _gather_from_chunk(rewriter, node, pieces)
+    axis = _output_axis(rewriter, node, pieces)
+    if axis is None:
+        return False
+    parts = _chunk_inputs(rewriter, node, pieces)
+    if parts is None:
+        return False
+    names = tuple(f"{node.output[0]}/{k}" for k in range(len(pieces.names)))
+    for k, name in enumerate(names):
+        copy = rewriter.copy(node)
+        copy.name = f"{node.name}/{k}"
+        copy.output[0] = name
+        for i, part in enumerate(parts):
+            copy.input[i] = part[k]
+    rewriter.pieces[node.output[0]] = ChunkedTensor(axis, names, pieces.bounds)
+    return True
+
+
+def _chunk_inputs(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> list[tuple[str, ...]] | None:
+    """Return each input's name for each chunk, or None if the inputs are chunked differently."""
+    parts = []
+    for i, name in enumerate(node.input):
+        found = rewriter.pieces.get(name)
+        if found is None:
+            shape = _chunk_shape(rewriter, node, pieces) if (node.op_type, i) == ("Reshape", 1) else name
+            parts.append((shape,) * len(pieces.names))
+        elif found.bounds == pieces.bounds:
+            parts.append(found.names)
+        else:
+            return None
+    return parts
+
+
+def _output_axis(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
+    """Return the chunk axis in a node's output, or None if the node needs the whole axis."""
+    if node.op_type in _ELEMENTWISE:
+        return pieces.axis
+    if node.op_type in _BROADCAST:
+        return _broadcast_axis(rewriter, node)
+    if node.op_type in _AXIS_OPS:
+        return pieces.axis if _preserves_chunk_axis(rewriter, node, pieces) else None
+    rule = _AXIS_RULES.get(node.op_type)
+    return rule(rewriter, node, pieces) if rule else None
+
+
+def _broadcast_axis(rewriter: GraphRewriter, node: onnx.NodeProto) -> int | None:
+    """Return the chunk axis if all chunked inputs agree on it and the other inputs broadcast along it."""
+    rank = len(_shape(rewriter, node.output[0]))
+    cut = {rank - len(_shape(rewriter, x)) + y.axis for x in node.input if (y := rewriter.pieces.get(x))}
+    if len(cut) != 1:
+        return None
+    (axis,) = cut
+    for name in node.input:
+        shape = _shape(rewriter, name)
+        own = axis - (rank - len(shape))
+        if name not in rewriter.pieces and own >= 0 and shape[own] != 1:
+            return None
+    return axis
+
+
+def _preserves_chunk_axis(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> bool:
+    """Return whether a node that operates on trailing axes leaves the chunk axis untouched."""
+    if node.input[0] not in rewriter.pieces:
+        return False
+    rank = len(_shape(rewriter, node.input[0]))
+    default = 1 if rewriter.opset < 13 and node.op_type != "LayerNormalization" else -1
+    first = int(get_attribute(node, "axis", default)) % rank
+    # Before opset 13, and in LayerNormalization, the operator spans all axes from this one on.
+    return pieces.axis < first
+
+
+def _squeeze_axis(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
+    axes = _axes(rewriter, node)
+    rank = len(_shape(rewriter, node.input[0]))
+    if axes is None:
+        axes = [i for i, size in enumerate(_shape(rewriter, node.input[0])) if size == 1]
+        if 1 in pieces.sizes:
+            return None  # a chunk of length 1 would lose its axis
+    removed = {axis % rank for axis in axes}
+    return None if pieces.axis in removed else pieces.axis - sum(axis < pieces.axis for axis in removed)
+
+
+def _unsqueeze_axis(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
+    axes = _axes(rewriter, node)
+    if axes is None:
+        return None
+    rank = len(_shape(rewriter, node.output[0]))
+    new = {axis % rank for axis in axes}
+    return [axis for axis in range(rank) if axis not in new][pieces.axis]
+
+
+def _transpose_axis(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
+    rank = len(_shape(rewriter, node.input[0]))
+    order = list(get_attribute(node, "perm", list(range(rank))[::-1]))
+    return order.index(pieces.axis)
+
+
+def _matmul_axis(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
+    left, right = node.input
+    rank = len(_shape(rewriter, left))
+    separable = left in rewriter.pieces and right not in rewriter.pieces and len(_shape(rewriter, right)) == 2
+    return pieces.axis if separable and rank >= 2 and pieces.axis < rank - 1 else None
+
+
+def _concat_axis(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
+    rank = len(_shape(rewriter, node.output[0]))
+    concat_axis = get_attribute(node, "axis", 0) % rank
+    alike = all(
+        (found := rewriter.pieces.get(name)) and (found.axis, found.bounds) == (pieces.axis, pieces.bounds)
+        for name in node.input
+    )
+    return pieces.axis if alike and concat_axis != pieces.axis else None
+
+
+def _reshape_axis(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
+    """Return the chunk axis if the reshape preserves it and all axes before it."""
+    axis = pieces.axis
+    before, after = _shape(rewriter, node.input[0]), _shape(rewriter, node.output[0])
+    fixed = rewriter.value(node.input[1]) is not None and not get_attribute(node, "allowzero", 0)
+    return axis if fixed and before[: axis + 1] == after[: axis + 1] else None
+
+
+def _chunk_shape(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> str:
+    shape = rewriter.value(node.input[1])
+    assert shape is not None
+    changed = shape.copy()
+    if changed[pieces.axis] > 0:
+        changed[pieces.axis] = 0  # 0 copies the chunk's own length
+    return rewriter.weight(f"{node.name}/shape", changed)
+
+
+def _gather_from_chunk(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> bool:
+    """Rewrite a Gather of one time step, usually the last, to read from the chunk that contains it."""
+    index = rewriter.value(node.input[1])
+    rank = len(_shape(rewriter, node.input[0]))
+    if index is None or index.ndim or node.input[0] not in rewriter.pieces:
+        return False
+    if get_attribute(node, "axis", 0) % rank != pieces.axis:
+        return False
+    step = int(index) % pieces.bounds[-1]
+    k = next(k for k in range(len(pieces.names)) if step < pieces.bounds[k + 1])
+    copy = rewriter.copy(node)
+    copy.input[0] = pieces.names[k]
+    copy.input[1] = rewriter.weight(f"{node.name}/step", np.array(step - pieces.bounds[k], index.dtype))
+    return True
+
+
+def _shape(rewriter: GraphRewriter, name: str) -> tuple[int, ...]:
+    if name in rewriter.graph.tensors:
+        return rewriter.graph.tensors[name].shape
+    value = rewriter.value(name)
+    return () if value is None else value.shape
+
+
+def _axes(rewriter: GraphRewriter, node: onnx.NodeProto) -> list[int] | None:
+    """Return the axes of a Squeeze or Unsqueeze: an attribute before opset 13, and an input since."""
+    found = get_attribute(node, "axes")
+    if found is not None:
+        return list(found)
+    value = rewriter.value(node.input[1]) if len(node.input) > 1 else None
+    return None if value is None else [int(axis) for axis in value.reshape(-1)]
+
+
+_AXIS_RULES: dict[str, Callable[[GraphRewriter, onnx.NodeProto, ChunkedTensor], int | None]] = {
+    "Concat": _concat_axis,
+    "MatMul": _matmul_axis,
+    "Reshape": _reshape_axis,
+    "Squeeze": _squeeze_axis,
+    "Transpose": _transpose_axis,
+    "Unsqueeze": _unsqueeze_axis,
+}
+
 
 RECURRENT = ("LSTM", "GRU", "RNN")
 
 
 def splittable_operators(graph: Graph) -> dict[str, int]:
     """Return the sequence length of each recurrent operator that can be split."""
-    opset = default_opset(graph.stripped)
+    opset = _default_opset(graph.stripped)
     return {
         node.name: graph.tensors[node.input[0]].shape[1 if RecurrentNode(node).batch_first else 0]
         for node in graph.stripped.graph.node
@@ -65,13 +381,10 @@ def split_recurrent(graph: Graph, steps: Mapping[str, int]) -> Graph:
     rewriter = GraphRewriter(graph)
     for node in graph.stripped.graph.node:
         chunk = steps.get(node.name, 0)
-        if (
-            node.name in possible
-            and node.name in steps
-            and _needs_split(RecurrentNode(node), chunk, possible[node.name])
-        ):
+        is_selected = node.name in possible and node.name in steps
+        if is_selected and _needs_split(RecurrentNode(node), chunk, possible[node.name]):
             _split_node(rewriter, node, chunk)
-        elif not propagate_chunks(rewriter, node):
+        elif not _propagate_chunks(rewriter, node):
             for name in graph.by_name[node.name].inputs:
                 rewriter.whole(name)
             rewriter.copy(node)
@@ -256,30 +569,28 @@ class _DirectionWriter:
         """Return this direction's initial state, with shape (1, rows, hidden)."""
         name = f"{self._name}/from/{state}"
         if self._node.batch_first:
-            (state,) = self._rewriter.add(
-                "Transpose", [self._rewriter.whole(state)], [f"{name}/t"], f"{name}/t", perm=[1, 0, 2]
-            )
+            state = self._rewriter.emit("Transpose", [self._rewriter.whole(state)], f"{name}/t", perm=[1, 0, 2])
         if len(self._node.directions) > 1:
             state = self._rewriter.cut(state, 0, (0, 1, 2)).names[self._side]
         if not self._node.input(4):
             return self._rewriter.whole(state)
         # A sequence of length 0 ends with a zero state, regardless of its initial state.
         some = self._nonempty_mask(self._node.input(4), f"{name}/some")
-        (share,) = self._rewriter.add("Cast", [some], [f"{name}/share"], f"{name}/share", to=self._element_type())
-        return self._rewriter.add("Mul", [self._rewriter.whole(state), share], [name], name)[0]
+        share = self._rewriter.emit("Cast", [some], f"{name}/share", to=self._element_type())
+        return self._rewriter.emit("Mul", [self._rewriter.whole(state), share], name)
 
     def _state_shape(self, x: str) -> str:
         name = f"{self._name}/shape"
         one = self._rewriter.weight("partition/one", np.array([1], np.int64))
         hidden = self._rewriter.weight(f"partition/{self._hidden}", np.array([self._hidden], np.int64))
-        (shape,) = self._rewriter.add("Shape", [x], [f"{name}/x"], f"{name}/x")
-        (rows,) = self._rewriter.add("Gather", [shape, one], [f"{name}/rows"], f"{name}/rows")
-        return self._rewriter.add("Concat", [one, rows, hidden], [name], name, axis=0)[0]
+        shape = self._rewriter.emit("Shape", [x], f"{name}/x")
+        rows = self._rewriter.emit("Gather", [shape, one], f"{name}/rows")
+        return self._rewriter.emit("Concat", [one, rows, hidden], name, axis=0)
 
     def _zeros(self, shape: str, state: int) -> str:
         name = f"{self._name}/zeros{state}"
         zero = helper.make_tensor("zero", self._element_type(), [1], [0.0])
-        return self._rewriter.add("ConstantOfShape", [shape], [name], name, value=zero)[0]
+        return self._rewriter.emit("ConstantOfShape", [shape], name, value=zero)
 
     def _element_type(self) -> int:
         datatype = self._rewriter.graph.tensors[self._node.input(0)].datatype
@@ -294,9 +605,9 @@ class _DirectionWriter:
         before = self._rewriter.weight(f"partition/int32/{start}", np.array(start, np.int32))
         zero = self._rewriter.weight("partition/int32/0", np.array(0, np.int32))
         most = self._rewriter.weight(f"partition/int32/{size}", np.array(size, np.int32))
-        (left,) = self._rewriter.add("Sub", [lengths, before], [f"{name}/left"], f"{name}/left")
-        (some,) = self._rewriter.add("Max", [left, zero], [f"{name}/some"], f"{name}/some")
-        return self._rewriter.add("Min", [some, most], [f"{name}/lengths"], f"{name}/lengths")[0]
+        left = self._rewriter.emit("Sub", [lengths, before], f"{name}/left")
+        some = self._rewriter.emit("Max", [left, zero], f"{name}/some")
+        return self._rewriter.emit("Min", [some, most], f"{name}/lengths")
 
     def _carry_states(self, lengths: str, before: list[str], after: list[str], name: str, count: int) -> list[str]:
         """Return the states after a chunk. Rows without steps in it keep theirs (ONNX Runtime would return zeros)."""
@@ -304,7 +615,7 @@ class _DirectionWriter:
             return after
         some = self._nonempty_mask(lengths, f"{name}/any")
         return [
-            self._rewriter.add("Where", [some, new, old], [f"{new}/kept"], f"{new}/kept")[0]
+            self._rewriter.emit("Where", [some, new, old], f"{new}/kept")
             for old, new in zip(before, after, strict=True)
         ]
 
@@ -312,8 +623,8 @@ class _DirectionWriter:
         """Return a mask of the rows with nonzero length, with shape (1, rows, 1)."""
         zero = self._rewriter.weight("partition/int32/0", np.array(0, np.int32))
         shape = self._rewriter.weight("partition/rows", np.array([1, -1, 1], np.int64))
-        (flat,) = self._rewriter.add("Greater", [lengths, zero], [f"{name}/flat"], f"{name}/flat")
-        return self._rewriter.add("Reshape", [flat, shape], [name], name)[0]
+        flat = self._rewriter.emit("Greater", [lengths, zero], f"{name}/flat")
+        return self._rewriter.emit("Reshape", [flat, shape], name)
 
 
 def _time_major_input(rewriter: GraphRewriter, recurrence: RecurrentNode) -> str:
@@ -326,10 +637,10 @@ def _time_major_input(rewriter: GraphRewriter, recurrence: RecurrentNode) -> str
     if pieces is not None and pieces.axis == 1:
         transposed = tuple(f"{name}/{k}" for k in range(len(pieces.names)))
         for piece, result in zip(pieces.names, transposed, strict=True):
-            rewriter.add("Transpose", [piece], [result], result, perm=[1, 0, 2])
+            rewriter.emit("Transpose", [piece], result, perm=[1, 0, 2])
         rewriter.pieces[name] = ChunkedTensor(0, transposed, pieces.bounds)
         return name
-    return rewriter.add("Transpose", [rewriter.whole(x)], [name], name, perm=[1, 0, 2])[0]
+    return rewriter.emit("Transpose", [rewriter.whole(x)], name, perm=[1, 0, 2])
 
 
 def _join_directions(
@@ -356,7 +667,7 @@ def _concat_directions(
     """Concatenate the directions' outputs, in the node's own axis order."""
     joined = f"{name}/sides" if permutation else name
     if len(parts) > 1:
-        rewriter.add("Concat", parts, [joined], joined, axis=axis)
+        rewriter.emit("Concat", parts, joined, axis=axis)
     elif permutation:
         joined = parts[0]
     else:

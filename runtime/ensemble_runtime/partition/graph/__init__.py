@@ -1,1 +1,0 @@
-"""ONNX models as graphs of operators, with the shapes of their tensors."""

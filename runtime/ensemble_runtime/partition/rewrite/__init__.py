@@ -1,1 +1,0 @@
-"""Graph rewrites that expose parallelism in a recurrent model."""

@@ -1,1 +1,0 @@
-"""Schedules a task graph on two devices."""
