@@ -15,14 +15,18 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.devices.binding import bind, reclaim_cores, release_cores
-from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
-from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.profiling.processes import GpuMemoryMeter, import_libraries, read_process_memory
-from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_spawner
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.profiling.processes import (
+    GpuMemoryMeter,
+    import_libraries,
+    process_exit_error,
+    read_process_memory,
+    reporting_errors,
+    start_process,
+)
 
 _POLL_SECONDS = 0.02
 _BATCHES = 4
@@ -83,11 +87,7 @@ def _measure_load(cell: PartitionedCell) -> PeakMemory:
     # This process already has its context. GPU memory is sampled from here, because the child closes sessions while it
     # loads.
     meter = GpuMemoryMeter(first) if first.kind is DeviceKind.GPU else None
-    context: Any = multiprocessing.get_context("spawn")
-    pipe, child_pipe = context.Pipe()
-    process = context.Process(target=_load_and_predict, args=(child_pipe, cell), daemon=True)
-    process.start()
-    child_pipe.close()
+    pipe, process = start_process(multiprocessing.get_context("spawn"), _load_and_predict, cell)
     try:
         before = _receive(pipe, process, cell)
         peak, gpu_bytes = _poll_peak(pipe, process.pid, meter)
@@ -115,12 +115,8 @@ def _receive(pipe: Connection, process: Any, cell: PartitionedCell) -> int:
     try:
         reply = pipe.recv()
     except (EOFError, ConnectionResetError):
-        process.join()
         where = f"member '{cell.member.name}' on {' and '.join(device.name for device in cell.devices)}"
-        if process.exitcode == -9:
-            raise OutOfMemoryError(f"{where}: the loading process was killed, most likely for lack of memory") from None
-        code = process.exitcode or 0
-        raise ModelInvalidError(f"{where}: the loading process {describe_exit(code)}{crash_hint(code)}") from None
+        raise process_exit_error(process, where, "loading") from None
     if isinstance(reply, EnsembleError):
         raise reply
     return int(reply)
@@ -163,11 +159,8 @@ def _memfd_sizes(descriptors: Iterable[Path]) -> Iterable[tuple[int, int]]:
 
 
 def _load_and_predict(pipe: Connection, cell: PartitionedCell) -> None:
-    os.dup2(2, 1)  # keep library output out of the command's records on stdout
-    die_with_spawner()
     name, first = cell.member.name, cell.devices[0]
-    try:
-        retain_freed_memory()  # as in serving
+    with reporting_errors(pipe, cell.member, first):
         bind(first)
         left = release_cores(first, cell.devices[1])
         import_libraries(cell.member)
@@ -183,7 +176,3 @@ def _load_and_predict(pipe: Connection, cell: PartitionedCell) -> None:
             compute()
         pipe.send(0)
         pipe.poll(None)  # until the parent has measured
-    except EnsembleError as error:
-        pipe.send(error)
-    except Exception as error:  # a model may raise anything
-        pipe.send(classify_error(error, f"member '{name}' on {first.name}: {summarize_error(error)}"))

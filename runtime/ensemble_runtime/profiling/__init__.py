@@ -1,1 +1,1 @@
-"""The profiling package."""
+"""Measures the latency, memory and interference of members, and checks their engines."""

@@ -12,7 +12,6 @@ from typing import Any
 
 from pydantic import Field
 
-from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import summarize_error, warm_up
 from ensemble_runtime.backends.registry import architecture_hash
 from ensemble_runtime.config import DeviceKind, Member
@@ -152,10 +151,6 @@ def _load(
 
         fuse_members(FusionGroup(members, models, paths, inputs, outputs, device), size, cache)
     elif ".stream." in engine:
-        _select_stream_engine(request, members[0], models[0], cache)
+        from ensemble_runtime.profiling.gpu import GpuProfiler
 
-
-def _select_stream_engine(request: EngineCheckRequest, member: Member, model: Model, cache: TuningCache) -> None:
-    from ensemble_runtime.profiling.gpu import GpuProfiler
-
-    GpuProfiler(member, model, request.inputs, request.outputs, cache).seconds(request.batch_size, lambda _: 0.0)
+        GpuProfiler(members[0], models[0], inputs, outputs, cache).seconds(size, lambda _: 0.0)

@@ -9,7 +9,6 @@ idle, because the profiles already include their effect.
 from __future__ import annotations
 
 import multiprocessing
-import os
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -20,16 +19,13 @@ from typing import Any
 
 from pydantic import Field
 
-from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.config import BatchSize, Device, DeviceKind, Member, Name, Schema, TensorSpec
 from ensemble_runtime.devices.binding import bind
-from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelInvalidError
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.profiling.processes import import_libraries, process_exit_error
+from ensemble_runtime.profiling.processes import import_libraries, process_exit_error, reporting_errors, start_process
 from ensemble_runtime.storage.cache import FetchedModel, fetch_member, verified_prepare_path
-from ensemble_runtime.util.process import die_with_spawner
 
 ROUNDS = 3
 RUN_SECONDS = 0.4
@@ -119,13 +115,8 @@ def _measure_pair(request: PairsRequest, pair: list[Member], models: list[Fetche
     peers: list[_PairProcess] = []
     try:
         for i, (member, model) in enumerate(zip(pair, models, strict=True)):
-            ours, theirs = context.Pipe()
-            process = context.Process(
-                target=_member_process, args=(theirs, request, member, model, turns[i], turns[1 - i]), daemon=True
-            )
-            process.start()
-            theirs.close()
-            peers.append(_PairProcess(f"member '{member.name}' on {request.device.name}", ours, process))
+            pipe, process = start_process(context, _member_process, request, member, model, turns[i], turns[1 - i])
+            peers.append(_PairProcess(f"member '{member.name}' on {request.device.name}", pipe, process))
         _receive_all(peers)  # both are loaded and warmed up
         return statistics.median(_measure_round(peers, turns) for _ in range(ROUNDS))
     finally:
@@ -170,10 +161,12 @@ def _receive_all(peers: Sequence[_PairProcess]) -> list[float]:
 def _member_process(
     pipe: Connection, request: PairsRequest, member: Member, result: FetchedModel, own_turn: Any, next_turn: Any
 ) -> None:
-    os.dup2(2, 1)  # keeps library output out of the records on stdout
-    die_with_spawner()
-    try:
-        compute = _load_batch_runner(request, member, result)
+    with reporting_errors(pipe, member, request.device):
+        bind(request.device)
+        import_libraries(member)
+        specs, size = (request.inputs, request.outputs), request.batch_sizes[member.name]
+        model = load_member(member, result.path, *specs, request.device, prepare=verified_prepare_path(result))
+        compute = SyntheticBatches(member.name, model, *specs, size).batch(size)
         pipe.send(0.0)
         while True:
             task, amount = pipe.recv()
@@ -182,21 +175,6 @@ def _member_process(
                 if task == "alone"
                 else _time_alternating(compute, amount, own_turn, next_turn)
             )
-    except EnsembleError as error:
-        pipe.send(error)
-    except Exception as error:  # a model may raise anything
-        pipe.send(classify_error(error, f"member '{member.name}' on {request.device.name}: {summarize_error(error)}"))
-
-
-def _load_batch_runner(request: PairsRequest, member: Member, result: FetchedModel) -> Callable[[], object]:
-    """Load the member, and return a function that computes a batch as its cell would."""
-    retain_freed_memory()
-    bind(request.device)
-    import_libraries(member)
-    prepare = verified_prepare_path(result)
-    model = load_member(member, result.path, request.inputs, request.outputs, request.device, prepare=prepare)
-    size = request.batch_sizes[member.name]
-    return SyntheticBatches(member.name, model, request.inputs, request.outputs, size).batch(size)
 
 
 def _time_free_running(compute: Callable[[], object], seconds: float) -> float:

@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Protocol, Self
+from typing import Any, Self
 
-from ensemble_runtime.backends.checks import classify_error, summarize_error
+from ensemble_runtime.backends.checks import classify_errors
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.sizes import input_mirror_bytes
 from ensemble_runtime.devices.binding import bind
@@ -82,10 +82,7 @@ class ProfilingProcess:
         self._start_process()
 
     def _start_process(self) -> None:
-        self._pipe, theirs = self._context.Pipe()
-        self._process = self._context.Process(target=_run_process, args=(theirs, *self._arguments), daemon=True)
-        self._process.start()
-        theirs.close()
+        self._pipe, self._process = start_process(self._context, _run_process, *self._arguments)
 
     def loaded(self) -> int:
         """Wait until the model is loaded, and return the bytes that it uses.
@@ -161,13 +158,35 @@ class _SharedString:
         self.array.value = message.encode()
 
 
-def process_exit_error(process: Any, where: str) -> EnsembleError:
-    """Return the error for a profiling process that exited without a result."""
+def start_process(context: Any, target: Callable[..., None], *arguments: object) -> tuple[Connection, Any]:
+    """Run `target(pipe, *arguments)` in a process of a `multiprocessing` context. Return its pipe and the process."""
+    ours, theirs = context.Pipe()
+    process = context.Process(target=target, args=(theirs, *arguments), daemon=True)
+    process.start()
+    theirs.close()
+    return ours, process
+
+
+@contextlib.contextmanager
+def reporting_errors(pipe: Connection, member: Member, device: Device) -> Iterator[None]:
+    """Enclose the work of a process from `start_process`: tie it to its parent, and send any error to the pipe."""
+    os.dup2(2, 1)  # keeps library output out of the records on stdout
+    die_with_spawner()
+    try:
+        with classify_errors(f"member '{member.name}' on {device.name}", EnsembleError):
+            retain_freed_memory()  # as in serving: page faults would make a batch a fifth slower
+            yield
+    except EnsembleError as error:
+        pipe.send(error)
+
+
+def process_exit_error(process: Any, where: str, activity: str = "profiling") -> EnsembleError:
+    """Return the error for a process that exited without a result."""
     process.join()
     code = process.exitcode or 0
     if code == -signal.SIGKILL:
-        return OutOfMemoryError(f"{where}: the profiling process was killed, most likely for lack of memory")
-    return ModelInvalidError(f"{where}: the profiling process {describe_exit(code)}{crash_hint(code)}")
+        return OutOfMemoryError(f"{where}: the {activity} process was killed, most likely for lack of memory")
+    return ModelInvalidError(f"{where}: the {activity} process {describe_exit(code)}{crash_hint(code)}")
 
 
 class BackgroundLoad:
@@ -234,17 +253,12 @@ def profiling_processes(
 
 def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copies: int, store: TextStore) -> None:
     """Load the member, then run commands: a batch size, whether to time it or to keep running it, and the turns."""
-    os.dup2(2, 1)  # keeps library output out of the records on stdout
-    die_with_spawner()
     name, cache = subject.member.name, TuningCache(store)
-    try:
-        retain_freed_memory()  # as in serving: page faults would make a batch a fifth slower
+    with reporting_errors(pipe, subject.member, device):
         bind(device)
         import_libraries(subject.member)
         on_gpu = device.kind is DeviceKind.GPU
-        meter: _MemoryMeter = (
-            GpuMemoryMeter(device).begin(input_mirror_bytes(subject.inputs)) if on_gpu else _CpuMemoryMeter()
-        )
+        meter = GpuMemoryMeter(device).begin(input_mirror_bytes(subject.inputs)) if on_gpu else _CpuMemoryMeter()
         path, prepare = verified_path(subject.model), verified_prepare_path(subject.model)
         load = partial(load_member, subject.member, path, subject.inputs, subject.outputs, device, prepare=prepare)
         model, loaded = load(cache=cache), 1
@@ -271,10 +285,6 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
             pipe.send(size)
             while not pipe.poll():
                 compute()
-    except EnsembleError as error:
-        pipe.send(error)
-    except Exception as error:  # a model may raise anything
-        pipe.send(classify_error(error, f"member '{name}' on {device.name}: {summarize_error(error)}"))
 
 
 def _fusion_timer(
@@ -329,12 +339,6 @@ def _mean_seconds(compute: Callable[[], object], min_runs: int, max_seconds: flo
         runs, spent = runs + 1, time.perf_counter() - start
         if (runs >= min_runs and spent >= MIN_SECONDS) or runs >= MAX_RUNS or spent >= max_seconds:
             return spent / runs
-
-
-class _MemoryMeter(Protocol):
-    def peak_bytes(self) -> int: ...
-
-    def extra_fields(self) -> dict[str, int]: ...
 
 
 class _CpuMemoryMeter:

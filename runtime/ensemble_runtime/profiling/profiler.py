@@ -340,14 +340,8 @@ def check(request: CheckRequest, cache: Path) -> Iterator[dict[str, Any]]:
         EnsembleError: A model contradicts the manifest, or does not match its pinned digest.
     """
     for member in request.members:
-        yield {
-            "member": member.name,
-            "checked": _is_available_locally(member, cache) and _can_load_and_run(member, request, cache),
-        }
-
-
-def _is_available_locally(member: Member, cache: Path) -> bool:
-    return all(is_available_locally(source, cache) for source in member.sources)
+        is_local = all(is_available_locally(source, cache) for source in member.sources)
+        yield {"member": member.name, "checked": is_local and _can_load_and_run(member, request, cache)}
 
 
 def _can_load_and_run(member: Member, request: CheckRequest, cache: Path) -> bool:

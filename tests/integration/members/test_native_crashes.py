@@ -115,7 +115,7 @@ def test_crash_during_profiling_names_member(core: Device, tmp_path: Path, monke
         measured.end()
 
 
-@pytest.mark.parametrize("task", ["_load_batch_runner", "_time_alternating"], ids=["loading", "alternating"])
+@pytest.mark.parametrize("task", ["load_member", "_time_alternating"], ids=["loading", "alternating"])
 def test_crash_during_interference_names_member(
     core: Device, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, task: str
 ) -> None:
