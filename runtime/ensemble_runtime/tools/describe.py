@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, UncheckedModel, make_trusted_source
-from ensemble_runtime.backends.checks import classify_error, make_plausible, summarize_error
+from ensemble_runtime.backends.checks import classify_errors, make_plausible, summarize_error
 from ensemble_runtime.backends.registry import architecture_hash, detect_format, get_backend, read_signature
 from ensemble_runtime.backends.trees.backend import ALLOW_PICKLE
 from ensemble_runtime.config import ModelSource
@@ -191,22 +191,16 @@ def sample_model(path: Path, signature: Signature) -> Sample:
         ModelInvalidError: The model cannot be loaded, or rejects all inputs that were tried.
         OutOfMemoryError: The model does not fit in memory.
     """
-    try:
+    with classify_errors("cannot be loaded", ModelInvalidError):
         run = get_backend(signature.format).open_unchecked(path, signature)
-    except ModelInvalidError:
-        raise
-    except Exception as error:  # model libraries raise arbitrary exceptions
-        raise classify_error(error, f"cannot be loaded: {summarize_error(error)}") from error
     named = {tensor.name: tensor.classes for tensor in signature.outputs or () if tensor.classes}
     if named:
         found = _probe(run, signature.inputs)
         outputs = (x.model_copy(update={"classes": named.get(x.name, ())}) for x in found.outputs)
         return found.model_copy(update={"outputs": tuple(outputs)})
     if format_info(signature.format).has_traced_shapes and (text := _with_variable_length(signature)) is not None:
-        try:  # a trace records the example's length, but text models usually accept others
+        with suppress(ModelInvalidError):  # a trace records the example's length, but text models usually accept others
             return _probe(run, text)
-        except ModelInvalidError:
-            pass
     try:
         return _probe(run, signature.inputs)
     except ModelInvalidError:
@@ -244,11 +238,8 @@ def _probe(run: UncheckedModel, inputs: Sequence[TensorSignature]) -> Sample:
         if failed is not None and variable == 1:
             longest = _bisect_max_length(run, inputs, longest, 2 * longest)
         try:
-            return _merge_runs(
-                shapes,
-                [(_PROBE_ROWS[0], long), (_PROBE_ROWS[1], _run_synthetic(run, inputs, _PROBE_ROWS[1], shorter))],
-                longest,
-            )
+            short = _run_synthetic(run, inputs, _PROBE_ROWS[1], shorter)
+            return _merge_runs(shapes, [(_PROBE_ROWS[0], long), (_PROBE_ROWS[1], short)], longest)
         except ModelInvalidError as error:
             raise ModelInvalidError(
                 f"the file declares a variable length, but the model accepts {longest} and rejects {shorter}: {error}"
@@ -275,15 +266,9 @@ def _run_synthetic(
 ) -> list[tuple[str | None, Any]]:
     random = np.random.default_rng(0)
     batch = [_synthetic_input(x, rows, length, random) for x in inputs]
-    try:
+    shapes = ", ".join(f"{x.name} {list(values.shape)}" for x, values in zip(inputs, batch, strict=True))
+    with classify_errors(f"inference failed on synthetic inputs ({shapes}, batch first)", ModelInvalidError):
         return run(batch)
-    except ModelInvalidError:
-        raise
-    except Exception as error:
-        shapes = ", ".join(f"{x.name} {list(values.shape)}" for x, values in zip(inputs, batch, strict=True))
-        raise classify_error(
-            error, f"inference failed on synthetic inputs ({shapes}, batch first): {summarize_error(error)}"
-        ) from error
 
 
 def _synthetic_input(tensor: TensorSignature, rows: int, length: int, random: np.random.Generator) -> Array:

@@ -16,8 +16,8 @@ from transformers.utils import cached_file
 
 from ensemble_runtime.backends.tokenizer import TOKEN_TENSORS
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
+from ensemble_runtime.tools.export.checkpoint import read_checkpoint
 from ensemble_runtime.tools.export.job import ExportJob, Tensors, format_keys, make_examples
-from ensemble_runtime.tools.export.state_dict import read_checkpoint
 from ensemble_runtime.tools.hub_metadata import parse_image_preprocessing
 
 _HEADS = {
