@@ -14,7 +14,7 @@ from __future__ import annotations
 import itertools
 import logging
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
@@ -126,11 +126,7 @@ def required_memory(config: RuntimeConfig) -> dict[str, int]:
     planned: dict[str, list[int | None]] = {}
     for cell in config.cells:
         planned.setdefault(cell.device, []).append(cell.scarce_bytes)
-    return {name: sum(sizes) for name, found in planned.items() if len(sizes := _without_none(found)) == len(found)}
-
-
-def _without_none(sizes: Iterable[int | None]) -> list[int]:
-    return [size for size in sizes if size is not None]
+    return {name: sum(filter(None, sizes)) for name, sizes in planned.items() if None not in sizes}
 
 
 def _assign_gpus(devices: Sequence[Device], needs: Mapping[str, int]) -> list[Device]:
@@ -139,9 +135,9 @@ def _assign_gpus(devices: Sequence[Device], needs: Mapping[str, int]) -> list[De
         return []
     found = _available_gpus()
     left = list(found)
-    taken: dict[str, Gpu] = {}
+    taken: dict[str, dict[str, object]] = {}
     for device in sorted(wanted, key=lambda device: device.uuid is None):  # GPUs named by UUID go first
-        gpu = _gpu_by_uuid(device, left) if device.uuid else _gpu_by_type(device, left)
+        gpu = next((x for x in left if x.uuid == device.uuid), None) if device.uuid else _gpu_by_type(device, left)
         if gpu is None:
             planned = device.uuid or f"{len(wanted)} GPUs"
             raise DeviceUnavailableError(f"{device.name}: planned {planned}, got {_format_gpus(found)}")
@@ -151,12 +147,8 @@ def _assign_gpus(devices: Sequence[Device], needs: Mapping[str, int]) -> list[De
                 f"got {gpu.uuid} with {gpu.free_bytes // MIB} MiB free"
             )
         left.remove(gpu)
-        taken[device.name] = gpu
-    return [device.model_copy(update=_identity_fields(taken[device.name])) for device in wanted]
-
-
-def _identity_fields(gpu: Gpu) -> dict[str, object]:
-    return {"uuid": gpu.uuid, "pci_bus_id": gpu.pci_bus_id, "exclusive": gpu.exclusive}
+        taken[device.name] = {"uuid": gpu.uuid, "pci_bus_id": gpu.pci_bus_id, "exclusive": gpu.exclusive}
+    return [device.model_copy(update=taken[device.name]) for device in wanted]
 
 
 def _available_gpus() -> tuple[Gpu, ...]:
@@ -173,10 +165,6 @@ def _format_gpus(found: Sequence[Gpu]) -> str:
     except ImportError:
         return "no GPU (the package nvidia-ml-py is not installed)"
     return nvidia.format_gpus(found)
-
-
-def _gpu_by_uuid(device: Device, gpus: Sequence[Gpu]) -> Gpu | None:
-    return next((gpu for gpu in gpus if gpu.uuid == device.uuid), None)
 
 
 def _gpu_by_type(device: Device, gpus: Sequence[Gpu]) -> Gpu | None:
@@ -205,11 +193,7 @@ def _assign_cores(devices: Sequence[Device]) -> list[Device]:
     if quota < len(allowed):
         return slots
     free = iter(allowed)
-    return [slot.model_copy(update={"cores": _take(free, core_count(slot.type))}) for slot in slots]
-
-
-def _take(cores: Iterator[int], count: int) -> tuple[int, ...]:
-    return tuple(itertools.islice(cores, count))
+    return [slot.model_copy(update={"cores": tuple(itertools.islice(free, core_count(slot.type)))}) for slot in slots]
 
 
 def _format_names(devices: Sequence[Device]) -> str:

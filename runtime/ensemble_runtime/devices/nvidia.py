@@ -204,7 +204,7 @@ def _query_gpu(index: int) -> _PhysicalGpu | None:
         if mode == pynvml.NVML_COMPUTEMODE_PROHIBITED:
             logger.warning("skipping GPU %d: its compute mode is Prohibited", index)
             return None
-        bus, instances = _pci_bus_id(handle), _mig_instances(handle)
+        bus, instances = _decode(pynvml.nvmlDeviceGetPciInfo(handle).busId).upper(), _mig_instances(handle)
         parts = [handle] if instances is None else instances
         uuids = [_decode(pynvml.nvmlDeviceGetUUID(part)) for part in (handle, *(instances or ()))]
         exclusive = mode in _EXCLUSIVE_MODES and not _MPS_CONTROL.exists()
@@ -247,10 +247,8 @@ def _mig_instances(handle: Any) -> list[Any] | None:
         return None
     instances = []
     for index in range(pynvml.nvmlDeviceGetMaxMigDeviceCount(handle)):
-        try:
+        with suppress(pynvml.NVMLError_NotFound):  # instance numbers have gaps
             instances.append(pynvml.nvmlDeviceGetMigDeviceHandleByIndex(handle, index))
-        except pynvml.NVMLError_NotFound:
-            continue  # instance numbers have gaps
     return instances
 
 
@@ -280,10 +278,6 @@ def _free_bytes(part: Any) -> int | None:
         return int(pynvml.nvmlDeviceGetMemoryInfo(part).free)
     except pynvml.NVMLError_NotSupported:
         return None
-
-
-def _pci_bus_id(handle: Any) -> str:
-    return _decode(pynvml.nvmlDeviceGetPciInfo(handle).busId).upper()
 
 
 def _decode(value: str | bytes) -> str:

@@ -1,1 +1,1 @@
-"""The util package."""
+"""Helpers that the operator and the runtime share."""
