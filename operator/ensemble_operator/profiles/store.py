@@ -19,7 +19,7 @@ import re
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import asdict, fields, replace
 from pathlib import Path
 from urllib.parse import quote
 
@@ -149,7 +149,7 @@ class ProfileStore:
             engine=profile.engine,
             sample=before.sample if before and before.points else self._sample,
             host=self._get_host(profile.device_type),
-            points=tuple(kept.get(point) or _to_stored_point(point) for point in profile.points),
+            points=tuple(kept.get(point) or _StoredPoint(**asdict(point)) for point in profile.points),
             **unknown,
         )
 
@@ -194,42 +194,12 @@ class ProfileStore:
 
 
 def _to_profile(stored: _StoredProfile) -> Profile:
-    points = tuple(sorted(map(_to_point, stored.points)))
-    return Profile(
-        stored.digest,
-        stored.device_type,
-        stored.precision,
-        points,
-        stored.partition,
-        stored.architecture,
-        stored.engine,
-    )
+    key, points = (stored.digest, stored.device_type, stored.precision), tuple(sorted(map(_to_point, stored.points)))
+    return Profile(*key, points, stored.partition, stored.architecture, stored.engine)
 
 
 def _to_point(stored: _StoredPoint) -> Point:
-    return Point(
-        stored.batch_size,
-        stored.seconds,
-        stored.memory_bytes,
-        stored.second_bytes,
-        stored.upload_seconds,
-        stored.download_seconds,
-        stored.context_bytes,
-        stored.further_seconds,
-    )
-
-
-def _to_stored_point(point: Point) -> _StoredPoint:
-    return _StoredPoint(
-        batch_size=point.batch_size,
-        seconds=point.seconds,
-        memory_bytes=point.memory_bytes,
-        second_bytes=point.second_bytes,
-        upload_seconds=point.upload_seconds,
-        download_seconds=point.download_seconds,
-        context_bytes=point.context_bytes,
-        further_seconds=point.further_seconds,
-    )
+    return Point(**{field.name: getattr(stored, field.name) for field in fields(Point)})
 
 
 def replace_file(path: Path, text: str) -> None:
