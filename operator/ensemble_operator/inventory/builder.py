@@ -34,7 +34,6 @@ from ensemble_operator.inventory.slices import (
 )
 from ensemble_operator.inventory.static import StaticInventory, assume_node_record, offer_static_gpus
 from ensemble_operator.inventory.usage import ClaimUsage, PodUsage, collect_foreign_devices
-from ensemble_runtime.config.gpu_support import GpuPlatform
 
 GPU_RESERVE_BYTES = 600 * 2**20
 LINUX = ("linux",)
@@ -118,21 +117,38 @@ def build_inventory(
         elif name in offers:
             source, offer = InventorySource.RESOURCE_SLICES, offers[name]
         elif list_gpu_resources(record):
-            source, offer = (
-                InventorySource.LABELS,
-                offer_labelled_gpus(record, firm, ours, reserve_bytes, broken.get(name, ())),
-            )
+            source = InventorySource.LABELS
+            offer = offer_labelled_gpus(record, firm, ours, reserve_bytes, broken.get(name, ()))
         else:
             source, offer = InventorySource.NONE, GpuOffer()
         if source is not InventorySource.STATIC:  # the static inventory is authoritative
             offer = _add_held_gpus(offer, [device.whole for device in kept.get(name, ())])
         ignored = (f"driver {driver} is not a known GPU driver" for driver in strangers.get(name, ()))
-        excluded = _explain_exclusion(record, platforms)
-        occupants = _assign_occupants(lower, offer.devices, ours, bound) if lower else ()
         by_type = {gpu.type: gpu for gpu in offer.devices}
         gpus = {kind: read_gpu_platform(gpu, record, slices_by_node.get(name, ())) for kind, gpu in by_type.items()}
-        notes = (*offer.notes, *sorted(ignored), *describe_other_vendors(record.allocatable))
-        found.append(_build_node(record, use, source, offer, notes, excluded, occupants, gpus))
+        cpu, memory = record.allocatable.get("cpu", 0), record.allocatable.get("memory", 0)
+        listed = Node(
+            name=name,
+            ready=record.ready,
+            excluded=_explain_exclusion(record, platforms),
+            devices=offer.devices,
+            cpu_millis=cpu,
+            memory_bytes=memory,
+            cpu_free_millis=max(0, cpu - use["cpu"]),
+            memory_free_bytes=max(0, memory - use["memory"]),
+            taints=record.taints,
+            pods_free=record.allocatable.get("pods", UNLIMITED_PODS) - use["pods"],
+            labels=record.labels,
+            source=source,
+            notes=(*offer.notes, *sorted(ignored), *describe_other_vendors(record.allocatable)),
+            memory_deficit_bytes=max(0, use["memory"] - memory),
+            occupants=_assign_occupants(lower, offer.devices, ours, bound) if lower else (),
+            foreign_gpus=sum(select_gpu_requests(use).values()) + len(offer.barred),
+            removable=KARPENTER_POOL in record.labels,
+            gpu_platforms=gpus,
+            closed_gpus=offer.closed,
+        )
+        found.append(listed)
     return Inventory(tuple(found))
 
 
@@ -190,37 +206,3 @@ def _add_held_gpus(offer: GpuOffer, kept: Collection[Device]) -> GpuOffer:
             del there[spare]
     devices = tuple(device for _, device in sorted((there | missing).items()))
     return replace(offer, devices=devices, closed=offer.closed.union(missing))
-
-
-def _build_node(
-    record: NodeRecord,
-    taken: Mapping[str, int],
-    source: InventorySource,
-    offer: GpuOffer,
-    notes: tuple[str, ...],
-    excluded: str | None,
-    occupants: tuple[Occupant, ...],
-    gpu_platforms: Mapping[str, GpuPlatform],
-) -> Node:
-    cpu, memory = record.allocatable.get("cpu", 0), record.allocatable.get("memory", 0)
-    return Node(
-        name=record.name,
-        ready=record.ready,
-        excluded=excluded,
-        devices=offer.devices,
-        cpu_millis=cpu,
-        memory_bytes=memory,
-        cpu_free_millis=max(0, cpu - taken.get("cpu", 0)),
-        memory_free_bytes=max(0, memory - taken.get("memory", 0)),
-        taints=record.taints,
-        pods_free=record.allocatable.get("pods", UNLIMITED_PODS) - taken.get("pods", 0),
-        labels=record.labels,
-        source=source,
-        notes=notes,
-        memory_deficit_bytes=max(0, taken.get("memory", 0) - memory),
-        occupants=occupants,
-        foreign_gpus=sum(select_gpu_requests(taken).values()) + len(offer.barred),
-        removable=KARPENTER_POOL in record.labels,
-        gpu_platforms=gpu_platforms,
-        closed_gpus=offer.closed,
-    )

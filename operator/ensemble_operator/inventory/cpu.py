@@ -67,14 +67,11 @@ def build_cpu_devices(
     count = count if limit is None else min(count, limit)
     kept = set(held)
     named = assign_slot_names("cpu", count + len(kept), kept, first=node.first_slot)
-    kind, type_, source = DeviceKind.CPU, f"cpu-{cores_per_device}", _get_source(node)
+    kind, type_ = DeviceKind.CPU, f"cpu-{cores_per_device}"
+    source = InventorySource.STATIC if node.source is InventorySource.STATIC else "Node"
     # The price of a GPU node is attributed to its GPUs.
     price = (node.price or 0.0) * MILLIS * cores_per_device / node.cpu_millis if not node.devices else 0.0
     return tuple(
         Device(name, node.name, kind, type_, memory, source=source, price=price, awaits=node.awaits)
         for name in [name for name in named if name not in kept][:count]
     )
-
-
-def _get_source(node: Node) -> str:
-    return InventorySource.STATIC if node.source is InventorySource.STATIC else "Node"

@@ -138,11 +138,6 @@ def _find_awaited_pool(pod: PodUsage, pools: Iterable[StaticPool]) -> StaticPool
     return next((pool for pool in pools if pool.name in names), None)
 
 
-def _make_planned_node_name(pool: str, number: int) -> str:
-    """Return a name with a slash, which no real node has."""
-    return f"{pool}/{number}"
-
-
 def make_pool_wildcard(pool: str) -> str:
     """Return the name that stands for all planned nodes of a pool."""
     return f"{pool}/*"
@@ -154,11 +149,8 @@ def get_pool_name(node: str) -> str:
 
 
 def _build_planned_node(pool: StaticPool, number: int, reserve_bytes: int) -> Node:
-    name, awaits, first = (
-        _make_planned_node_name(pool.name, number),
-        tuple(sorted(pool.labels.items())),
-        number * SLOTS_PER_NODE,
-    )
+    name = f"{pool.name}/{number}"  # no real node has a slash in its name
+    awaits, first = tuple(sorted(pool.labels.items())), number * SLOTS_PER_NODE
     cpu, memory = (pool.cores or 0) * 1000, (pool.memory_mib or 0) * _MIB
     gpus = tuple(_build_planned_gpus(pool, name, awaits, first, reserve_bytes))
     return Node(
