@@ -6,7 +6,6 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from ensemble_operator.cli.init.classes import align_classes
 from ensemble_operator.cli.init.inputs import infer_inputs
 from ensemble_operator.cli.init.tasks import (
     CLASSIFYING_KINDS,
@@ -36,6 +35,7 @@ from ensemble_operator.cli.init.tensors import (
     Hints,
     InspectedModel,
     Names,
+    align_classes,
     map_names,
     merge_tensors,
     most_common,
