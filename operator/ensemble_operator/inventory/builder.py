@@ -65,9 +65,6 @@ def build_inventory(
 
     Args:
         nodes: The cluster's nodes. It is empty if RBAC does not allow reading them.
-        pods: The resource usage of pods.
-        slices: The ResourceSlices.
-        claims: The allocated ResourceClaims.
         static: The static inventory. It overrides labels and slices on the nodes that it names.
         held: The names of the devices that our pods hold, by node.
         reserve_bytes: The memory of each GPU that members may not use.

@@ -31,7 +31,6 @@ class NodeAffinity:
         """Return whether the volume is accessible from a node.
 
         Args:
-            name: The node's name.
             labels: The node's labels. For a planned node, labels that are unknown are assumed to match.
             to_come: Whether the node is planned and does not exist yet.
         """
@@ -183,8 +182,6 @@ def must_leave(node: Node, terms: NodeConstraints, *, chosen: bool = False, runn
     """Return whether pods must leave a node because it is not ready, evicts them, or does not match the selector.
 
     Args:
-        node: The node.
-        terms: The ensemble's constraints.
         chosen: Whether the node was selected under these constraints. As in Kubernetes, losing a label later does not
             move pods. GPU feature discovery, for example, removes its labels when it stops.
         running: Whether the pod exists. It then stays on a NotReady node, or under a taint that it tolerates for a

@@ -51,12 +51,9 @@ def build_cpu_devices(
     """Build the devices cpu0, cpu1, ... of a node. The pod determines the actual cores at startup.
 
     Args:
-        node: The node.
-        cores_per_device: The cores of each device.
         free_millis: The millicores available for all devices. The default is what other pods leave.
         free_bytes: The memory available for all devices. The default is what other pods leave.
         held: Names that are in use, which the new devices avoid.
-        limit: The maximum number of devices.
     """
     memory = compute_memory_per_core(node) * cores_per_device
     millis = node.cpu_free_millis if free_millis is None else free_millis

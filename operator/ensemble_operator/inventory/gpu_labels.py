@@ -37,7 +37,6 @@ def offer_labelled_gpus(
     """Return the GPUs of a node that are available to all ensembles together.
 
     Args:
-        node: The node.
         taken: The requests of other pods on the node.
         held: The names of the node's devices that our pods hold. They are listed first.
         reserve_bytes: The memory of each GPU that is reserved for CUDA contexts and the driver.

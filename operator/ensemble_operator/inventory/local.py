@@ -22,8 +22,6 @@ def discover_local_devices(
     """Return the GPUs and CPU devices of this machine.
 
     Args:
-        cores_per_device: The number of cores in one CPU device.
-        node: The node name to give the devices.
         tell: Receives a warning for each GPU that is skipped.
 
     Raises:

@@ -113,7 +113,6 @@ class Node:
     price: float | None = None
     """The hourly price, if known."""
     spot: bool = False
-    """Whether it is a spot node."""
     pool: str | None = None
     """The pool that will provide the node, or None if the node exists."""
     awaits: tuple[tuple[str, str], ...] = ()

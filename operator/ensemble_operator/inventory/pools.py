@@ -57,8 +57,6 @@ def list_planned_nodes(
 
     Args:
         pools: The configured pools. Their order determines the node numbers.
-        nodes: The existing nodes.
-        pods: The resource usage of pods.
         reserve_bytes: The memory of each GPU that members may not use.
     """
     if not pools:
@@ -203,10 +201,7 @@ def observe_node_shapes(
     """Update the shapes of the pools from their existing nodes.
 
     Args:
-        pools: The configured pools.
-        nodes: The existing nodes.
         pods: The resource usage of pods. DaemonSet pods reduce the capacity of every node.
-        before: The shapes observed so far.
     """
     if not pools:
         return {}

@@ -130,7 +130,6 @@ def offer_published_gpus(
     our pods already hold.
 
     Args:
-        slices: All ResourceSlices.
         allocated: The devices allocated to other claims.
         held: The names of the devices that our pods hold, by node.
         reserve_bytes: The memory of each GPU that members may not use.

@@ -79,7 +79,6 @@ def explain(plan: Plan, *, cells: int | None = None) -> Explanation:
     """Report a plan's bottleneck, the utilization of each device, and the reason for each cell's placement.
 
     Args:
-        plan: The plan.
         cells: Maximum number of cells to explain. Each needs its own search.
     """
     if plan.problem.folded:

@@ -40,7 +40,6 @@ def _compare_fusion(problem: Problem, groups: Sequence[Sequence[Fold]], solve: S
     """Return the unfused plans and those that fuse every architecture that benefits, best first.
 
     Args:
-        problem: The problem.
         groups: The candidate fused groups of each architecture.
         solve: See `compete`.
     """

@@ -23,7 +23,6 @@ def given_plan(problem: Problem, cells: Mapping[tuple[str, str, str], int]) -> P
     """Evaluate the given cells as a plan.
 
     Args:
-        problem: Devices and members.
         cells: (node, device, member) -> batch size.
 
     Raises:

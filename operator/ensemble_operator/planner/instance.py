@@ -86,7 +86,6 @@ class Instance:
 
     @cached_property
     def nodes(self) -> int:
-        """The number of nodes."""
         return int(self.node_of.max()) + 1
 
     @cached_property

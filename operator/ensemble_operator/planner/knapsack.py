@@ -19,9 +19,7 @@ def best_options(instance: Instance, kind: int, members: Sequence[int], work: Fl
     """Choose an option for each member on one device.
 
     Args:
-        instance: The problem.
         kind: The device's type.
-        members: The members on the device.
         work: (M,) rows of each member that the device processes per ensemble row.
 
     Returns:

@@ -68,7 +68,6 @@ def quantile(pipeline: Pipeline, *, rate: float, request_rows: int, part: float 
     Args:
         pipeline: Cells with their shares.
         rate: Arrival rate in rows per second.
-        request_rows: Rows per request.
         part: The quantile, between 0 and 1.
     """
     on: list[list[_CellLoad]] = [[] for _ in range(pipeline.devices)]
@@ -159,7 +158,6 @@ def _sojourn_distribution(
     Args:
         pipeline: All cells, including interchangeable ones on other devices.
         servers: Stationary states by device.
-        device: The device.
         visits: The load on the cells that the request uses in one stage.
         alone: Whether the device has other cells, which add no time while it is otherwise idle.
     """

@@ -27,11 +27,8 @@ def html_page(
     """Render a complete page.
 
     Args:
-        title: The title.
-        intro: A line below the title.
         sections: The heading and HTML of each section.
         remarks: Notes shown before the sections.
-        style: Additional CSS.
     """
     body = "".join(f"<section><h2>{escape(head)}</h2>{part}</section>" for head, part in sections)
     markup = "".join(f"<p>{escape(remark)}</p>" for remark in remarks)

@@ -90,14 +90,10 @@ def html(
     """Render a self-contained HTML report with key figures, the matrix, utilization, reasons and the scaling curve.
 
     Args:
-        plan: The plan.
-        explanation: The plan's explanation.
         more: The effect of one more device of each type.
         points: Rates by device count.
         measured: The measured throughput in rows per second.
         change: Hypothetical devices added or removed, by type.
-        saving: The gain from the cascade.
-        name: The name of the ensemble.
     """
     sections = [("Summary", figures(_key_figures(plan, measured, saving)))]
     if len(points) > 1:

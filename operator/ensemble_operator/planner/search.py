@@ -32,7 +32,6 @@ class Budget:
         return self.spent < self.evaluations and not self.stop()
 
     def spend(self) -> None:
-        """Count one evaluation."""
         self.spent += 1
 
 
@@ -40,9 +39,7 @@ def bounded_greedy(instance: Instance, start: Matrix, budget: Budget, *, neighbo
     """Apply the best single-cell change until none raises the rate (the second step of paper A).
 
     Args:
-        instance: The problem.
         start: A feasible matrix.
-        budget: The search budget.
         neighbours: Maximum changes to evaluate per round, most promising first.
 
     Returns:

@@ -41,7 +41,6 @@ def make_plan(
 
     Args:
         problem: Devices, members with their profiles, and the objective.
-        seed: Random seed of the search.
         evaluations: Maximum matrices to evaluate.
         exact_nodes: If positive, finish with the integer program, limited to this many branch-and-bound nodes. This
             solves small problems optimally and tightens the bound of larger ones.

@@ -94,7 +94,6 @@ class ProfileStore:
         """Open a store.
 
         Args:
-            root: The folder.
             host: The key of CPU profiles (see `read_cpu_model`).
             row_bytes: The maximum size of an input row.
             sample: The digest of the rows that are profiled. If it is set, profiles of other rows count as absent.
@@ -104,7 +103,6 @@ class ProfileStore:
         self._size = "" if row_bytes is None else f".{row_bytes}B"
 
     def load(self, keys: Iterable[ProfileKey]) -> ProfileTable:
-        """Load the stored profiles for these keys."""
         found = [stored for key in keys if (stored := self._read(*key)) and stored.points]
         factors = {(s.device_type, s.digest, other): factor for s in found for other, factor in s.interference.items()}
         return ProfileTable(build_table(map(_to_profile, found)).profiles, factors)
@@ -115,7 +113,6 @@ class ProfileStore:
         If it has no architecture, its fusion costs are measured the next time that it is planned with similar members.
 
         Args:
-            profile: The profile.
             interference: Maps another model's digest to the ratio of concurrent to sequential throughput.
         """
         path = self._path(*get_key(profile))

@@ -34,7 +34,6 @@ class ProfileRequest:
 
     @property
     def key(self) -> ProfileKey:
-        """The key of the profile."""
         return self.digest, self.device_type, self.precision, self.partition
 
 

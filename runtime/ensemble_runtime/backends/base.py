@@ -253,7 +253,6 @@ def match_tensors(
     Args:
         field: `inputs` or `outputs`.
         found: The model's tensor names; None for an unnamed tensor.
-        specs: The manifest's tensors.
         overrides: The member's mapping from a manifest name to the model's name or index.
 
     Raises:

@@ -89,8 +89,6 @@ def find_working_length(model: Model, inputs: Sequence[TensorSpec], preferred: i
     Audio models, for example, reject inputs shorter than their first window.
 
     Args:
-        model: The loaded model.
-        inputs: The manifest's inputs.
         preferred: The first length to try. It is also returned if none works, so that errors refer to it.
     """
     maximum = max((spec.max_length for spec in inputs if not spec.fixed), default=0)
@@ -152,7 +150,6 @@ def relative_difference(
 
     Args:
         expected: One array per output.
-        found: The arrays to compare with them.
         scales: The magnitude of each output; by default the largest expected value.
     """
     if any(a.shape != b.shape for a, b in zip(expected, found, strict=True)):

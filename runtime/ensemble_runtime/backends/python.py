@@ -134,7 +134,6 @@ class PythonModel:
         self._instance, self._inputs, self._outputs = instance, inputs, outputs
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`."""
         batch = {own.name: _copy_input(values, own) for own, values in zip(self._inputs, inputs, strict=True)}
         with contextlib.redirect_stdout(sys.stderr):
             results = self._instance.predict(batch)

@@ -64,10 +64,8 @@ class SimulatedFusedModel(SimulatedModel):
         self._members = tuple(members)
 
     def seconds(self, rows: int) -> list[float]:
-        """See `SimulatedModel.seconds`."""
         up, compute, down = zip(*(member.seconds(rows) for member in self._members), strict=True)
         return [max(up), sum(compute), sum(down)]
 
     def answers(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `SimulatedModel.answers`."""
         return [result for member in self._members for result in member.answers(inputs)]

@@ -64,7 +64,6 @@ class Tokenizer:
             path: A ``tokenizer.json``. Its truncation and padding lengths are ignored; the model determines them.
             tensors: The tensors to produce, named as in `TOKEN_TENSORS`.
             longest: Truncation length. Texts are truncated on the right, the longer text of a pair first.
-            limits: The limits of a bucket.
 
         Raises:
             ModelInvalidError: The file cannot be read, or the package is not installed.
@@ -145,7 +144,6 @@ def token_specs(inputs: Sequence[TensorSignature], names: Mapping[str, str], lon
     """Return the specs of the tokenizer outputs that a model consumes.
 
     Args:
-        inputs: The model's inputs.
         names: The member's input name overrides.
         longest: Maximum tokens per row.
 

@@ -21,7 +21,6 @@ class FixedBatchModel:
         self.ignores_precision: bool = getattr(model, "ignores_precision", False)
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`."""
         rows = len(inputs[0])
         if rows == self.size == self._step:
             return self._model.predict(inputs)
@@ -43,11 +42,9 @@ class PostprocessedModel(ABC):
     """A model plus a postprocessing step. They are separable so that the underlying models can be fused."""
 
     def __init__(self, model: Model) -> None:
-        """Wrap `model`."""
         self.model = model
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`."""
         return self.postprocess(self.model.predict(inputs))
 
     @abstractmethod
@@ -64,7 +61,6 @@ class PostprocessedFusedModel:
         self._steps = [postprocessing_steps(member) for member in members]
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`."""
         results = self._fused.predict(inputs)
         found: list[Array] = []
         for i, steps in enumerate(self._steps):

@@ -92,7 +92,6 @@ class CudaContext:
             ) from error
 
     def make_current(self) -> None:
-        """Make the context current on the calling thread."""
         self.calls["cuCtxSetCurrent"](self._context)
 
     def _load_function(self, name: str, types: tuple[Any, ...]) -> Callable[..., int]:
@@ -148,7 +147,6 @@ class Stream:
         self._download(copy.host_address, copy.device_address, copy.size, self.handle)
 
     def copy_on_device(self, to: int, source: int, size: int) -> None:
-        """Enqueue a device-to-device copy."""
         self._copy_on_device(to, source, size, self.handle)
 
     def clear(self, address: int, size: int) -> None:

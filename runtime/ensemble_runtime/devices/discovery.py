@@ -110,7 +110,6 @@ def resolve_slots(devices: Sequence[Device], needs: Mapping[str, int] = MappingP
     """Assign a device to each slot, and validate the devices that already have an identity.
 
     Args:
-        devices: The planned devices.
         needs: Required free GPU memory by device name. The default is the device's planned memory.
 
     Raises:

@@ -44,7 +44,6 @@ class SimulatedClock:
         self._seconds = [seconds for _, seconds in points]
 
     def seconds(self, batch: int) -> float:
-        """Return the duration of a batch of `batch` rows."""
         sizes, seconds = self._sizes, self._seconds
         if batch <= sizes[0] or len(sizes) == 1:
             return seconds[0] * max(1.0, batch / sizes[0])

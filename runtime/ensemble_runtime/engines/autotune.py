@@ -106,8 +106,6 @@ def autotune(
         subject: What is tuned, for the log, such as ``member 'a'``.
         reference: The unoptimized model. It is selected if no candidate wins.
         candidates: The engines to try, in order. They may be generated lazily unless a cached decision exists.
-        benchmark: Verifies and times the results.
-        policy: How to select.
         reference_ratio: Multiplies a candidate's `max_time_ratio` when it competes with the reference.
         cache: Records the decision, and the engine to blame for a crash. Its demoted engines are not tried.
         key: The name of the decision in the cache.
@@ -319,7 +317,6 @@ class ModelBenchmark(Benchmark[Model]):
     """The inputs and the reference's outputs of each batch."""
 
     def verify(self, result: Model, tolerance: float | None) -> str | None:
-        """See `Benchmark.verify`."""
         tolerance = self.tolerance if tolerance is None else tolerance
         self.record_cases(tolerance)
         for batch, expected in self._cases:
@@ -328,7 +325,6 @@ class ModelBenchmark(Benchmark[Model]):
         return None if self._cases else UNVERIFIED
 
     def time(self, best: Model, challenger: Model, size: int) -> Sequence[float]:
-        """See `Benchmark.time`."""
         batch = synthetic_inputs(best, self.inputs, size)
         return time_calls([partial(model.predict, batch) for model in (best, challenger)])
 
@@ -407,8 +403,6 @@ def find_distinct_rows(
     With such rows, a verification notices swapped or stale outputs.
 
     Args:
-        model: The reference model.
-        inputs: Its inputs.
         length: The length of variable dimensions.
         tolerance: The allowed error, relative to the largest output value.
         max_batch_size: The largest batch that the model may be given.

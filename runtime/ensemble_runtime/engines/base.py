@@ -75,7 +75,6 @@ class ModelTarget:
 
     @property
     def file_bytes(self) -> int:
-        """The size of the model's files."""
         if "bytes" not in self.scratch:  # finding external data reads the whole file
             self.scratch["bytes"] = total_model_bytes(self.path) if self.path.is_file() else 0
         return int(self.scratch["bytes"])

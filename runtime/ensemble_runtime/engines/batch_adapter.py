@@ -43,7 +43,6 @@ class BatchAdapter:
     outputs: Sequence[Array]
     """One table of shape (rows, *shape) per output."""
     specs: Sequence[TensorSpec]
-    """The output specs."""
     shared: RowCache | None = None
     """The cache of preprocessed rows that this member shares with others."""
     sums: FusedSums | None = None

@@ -32,15 +32,12 @@ class ChannelsLastEngine(Engine[ModelTarget, Model]):
     max_time_ratio = 1.05
 
     def applies(self, target: ModelTarget) -> bool:
-        """See `Engine.applies`."""
         return isinstance(target.model, TorchModel)
 
     def tolerance(self, target: ModelTarget) -> float | None:
-        """See `Engine.tolerance`."""
         return _TF32_TOLERANCE if target.member.precision is Precision.FP32 else None
 
     def build(self, target: ModelTarget) -> Model | None:
-        """See `Engine.build`."""
         assert isinstance(target.model, TorchModel)
         tf32 = target.member.precision is not Precision.FP32_STRICT
         module = optimize_convolutions(target.model.module, channels_last=tf32)
@@ -111,5 +108,4 @@ def _set_argument(
 
 
 def _read_attribute(module: torch.fx.GraphModule, node: Any) -> Any:
-    """Return the module attribute that a `get_attr` node reads."""
     return None if node is None else attrgetter(node.target)(module)

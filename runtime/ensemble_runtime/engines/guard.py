@@ -58,7 +58,6 @@ class EngineGuard:
 
         Args:
             expected: The reference's outputs.
-            actual: The engine's outputs.
             started: The `perf_counter` at which the sample began.
             first: The index of the first of these outputs among the scales.
         """
@@ -139,13 +138,11 @@ class PaddedModel:
     """Pads batches to a few sizes with their own rows. On a GPU, libraries plan their kernels again for each shape."""
 
     def __init__(self, model: Model) -> None:
-        """Wrap a model."""
         self.model = model
         self._largest: dict[tuple[int, ...], int] = {}
         """The largest batch so far for each row shape. Padding stays below it, and so within the profiled memory."""
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`."""
         count, shape = len(inputs[0]), inputs[0].shape[1:]
         largest = max(count, self._largest.get(shape, 0))
         padding = min(1 << (count - 1).bit_length(), largest) - count

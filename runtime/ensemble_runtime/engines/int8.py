@@ -22,19 +22,15 @@ class Int8Engine(OpenVinoEngine):
     precisions = (Precision.INT8,)
 
     def tolerance(self, target: ModelTarget) -> float | None:
-        """See `Engine.tolerance`."""
         return _TOLERANCE if Precision.INT8 in native_precisions() else None
 
     def select_type(self, target: ModelTarget) -> str:
-        """See `OpenVinoEngine.select_type`."""
         return "bf16" if {Precision.INT8, Precision.BF16} <= native_precisions() else "f32"
 
     def read_source(self, target: ModelTarget) -> Path | bytes | None:
-        """See `OpenVinoEngine.read_source`."""
         return _quantize(target) if Precision.INT8 in native_precisions() else super().read_source(target)
 
     def build(self, target: ModelTarget) -> Model | None:
-        """See `Engine.build`."""
         reference: Any = target.model
         is_quantized = Precision.INT8 in native_precisions()
         session = compile_session(target, self.name, self.select_type(target), partial(self.read_source, target))

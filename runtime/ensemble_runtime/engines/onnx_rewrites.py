@@ -21,12 +21,10 @@ class _RewriteEngine(Engine[ModelTarget, Model]):
     """Runs a rewritten graph in a second session."""
 
     def applies(self, target: ModelTarget) -> bool:
-        """See `Engine.applies`."""
         is_plain = isinstance(target.model, OnnxModel) and target.model.runs_file and not target.member.dropout
         return is_plain and target.file_bytes <= _MAX_GRAPH_BYTES
 
     def build(self, target: ModelTarget) -> Model | None:
-        """See `Engine.build`."""
         assert isinstance(target.model, OnnxModel)
         if (cached := target.artifacts.read(self.name)) is not None:
             import onnx
@@ -39,7 +37,6 @@ class _RewriteEngine(Engine[ModelTarget, Model]):
         return target.model.with_graph(graph, is_converted=_needs_fp16(target))
 
     def store(self, target: ModelTarget, result: Model) -> None:
-        """See `Engine.store`."""
         if self.name in target.scratch:
             target.artifacts.write(self.name, target.scratch[self.name].SerializeToString())
 
@@ -55,7 +52,6 @@ class Float16Engine(_RewriteEngine):
     max_time_ratio = 1.05  # a tie means that launching kernels dominates, which a CUDA graph removes
 
     def applies(self, target: ModelTarget) -> bool:
-        """See `Engine.applies`."""
         return super().applies(target) and _needs_fp16(target)
 
     def _rewrite(self, target: ModelTarget) -> Any:
@@ -70,7 +66,6 @@ class FusedAttentionEngine(_RewriteEngine):
     priority = 20
 
     def applies(self, target: ModelTarget) -> bool:
-        """See `Engine.applies`."""
         is_pinned = target.member.is_engine_pinned(self.name)
         if target.device.kind is not DeviceKind.GPU:  # it saves a few percent there, and adds seconds to the start
             return is_pinned and target.member.precision.full and super().applies(target)

@@ -83,7 +83,6 @@ class OpenVinoEngine(Engine[ModelTarget, Model]):
     precisions: tuple[Precision, ...] = (Precision.FP32, Precision.FP32_STRICT, *_HALF_TYPES)
 
     def applies(self, target: ModelTarget) -> bool:
-        """See `Engine.applies`."""
         member = target.member
         if not self.supports(target.model) or member.precision not in self.precisions or member.dropout:
             return False
@@ -96,11 +95,9 @@ class OpenVinoEngine(Engine[ModelTarget, Model]):
         return bool(getattr(model, "runs_file", False))
 
     def bind(self, target: ModelTarget) -> Candidate[Model]:
-        """See `Engine.bind`."""
         return replace(super().bind(target), max_time_ratio=_FP32_TIME_RATIO if target.member.precision.full else 1.0)
 
     def tolerance(self, target: ModelTarget) -> float | None:
-        """See `Engine.tolerance`."""
         return None if target.member.precision.full else _HALF_TOLERANCE
 
     def select_type(self, target: ModelTarget) -> str:
@@ -119,7 +116,6 @@ class OpenVinoEngine(Engine[ModelTarget, Model]):
         return target.path if is_plain else bytes(model.read_graph().SerializeToString())
 
     def build(self, target: ModelTarget) -> Model | None:
-        """See `Engine.build`."""
         model: OnnxModel = target.model  # type: ignore[assignment]
         compute_type = self.select_type(target)
         session = compile_session(target, self.name, compute_type, partial(self.read_source, target))
@@ -127,7 +123,6 @@ class OpenVinoEngine(Engine[ModelTarget, Model]):
         return None if session is None else model.with_session(session, is_converted=is_converted)
 
     def store(self, target: ModelTarget, result: Any) -> None:
-        """See `Engine.store`."""
         result.session.store(target, self.name)
 
 

@@ -188,7 +188,6 @@ class _MemberBenchmark(ModelBenchmark):
         return super().verify(result, _NARROW_TOLERANCE) if is_wide and mismatch == UNVERIFIED else mismatch
 
     def time(self, best: Model, challenger: Model, size: int) -> Sequence[float]:
-        """See `Benchmark.time`."""
         if not self.uses_cpu_time:
             return super().time(best, challenger, size)
         batch = synthetic_inputs(best, self.inputs, size)

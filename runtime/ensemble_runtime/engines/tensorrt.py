@@ -44,17 +44,14 @@ class TensorRtEngine(Engine[ModelTarget, Model]):
     """Builds one TensorRT engine for all batch sizes and lengths."""
 
     def applies(self, target: ModelTarget) -> bool:
-        """See `Engine.applies`."""
         model, member = target.model, target.member
         is_plain = isinstance(model, OnnxModel) and model.runs_file and model.has_plain_io
         return is_plain and member.is_engine_pinned(self.name) and member.precision in _PRECISION_OPTIONS
 
     def tolerance(self, target: ModelTarget) -> float | None:
-        """See `Engine.tolerance`."""
         return 1e-2 if target.member.precision.full else 0.1
 
     def build(self, target: ModelTarget) -> Model:
-        """See `Engine.build`."""
         try:
             return TensorRtModel(target, f"{self.name} {_load_library()}")
         except Exception as error:  # a pin is a request, so its failure is worth more than a line at level INFO
@@ -62,7 +59,6 @@ class TensorRtEngine(Engine[ModelTarget, Model]):
             raise
 
     def store(self, target: ModelTarget, result: Model) -> None:
-        """See `Engine.store`."""
         assert isinstance(result, TensorRtModel)
         result.store(target)
 
@@ -98,7 +94,6 @@ class TensorRtModel:
         self._model = target.model.with_session(session, is_converted=True)
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`."""
         starts = range(0, len(inputs[0]), MAX_ROWS)
         parts = [self._model.predict([x[start : start + MAX_ROWS] for x in inputs]) for start in starts]
         return parts[0] if len(parts) == 1 else [np.concatenate(outputs) for outputs in zip(*parts, strict=True)]

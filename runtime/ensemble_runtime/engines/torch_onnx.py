@@ -79,17 +79,14 @@ class OnnxRuntimeEngine(Engine[ModelTarget, Model]):
     propagates_out_of_memory = True
 
     def applies(self, target: ModelTarget) -> bool:
-        """See `Engine.applies`."""
         is_slow = _is_emulated(target) and target.file_bytes >= SMALL_MODEL_BYTES
         return isinstance(target.model, TorchModel) and (target.model.precision is torch.float32 or is_slow)
 
     def build(self, target: ModelTarget) -> Model | None:
-        """See `Engine.build`."""
         graph = export_member(target, reload=not target.member.precision.full)
         return None if graph is None else _with_session(target, OnnxSession(graph, target.device))
 
     def store(self, target: ModelTarget, result: Model) -> None:
-        """See `Engine.store`."""
         store_export(target)
 
 
@@ -99,18 +96,15 @@ class TorchOpenVinoEngine(OpenVinoEngine):
     priority = 30
 
     def supports(self, model: Model) -> bool:
-        """See `OpenVinoEngine.supports`."""
         return isinstance(model, TorchModel)
 
     def build(self, target: ModelTarget) -> Model | None:
-        """See `Engine.build`."""
         if (graph := export_member(target, reload=not target.member.precision.full)) is None:
             return None
         session = compile_session(target, self.name, self.select_type(target), lambda: graph.model)
         return None if session is None else _with_session(target, OnnxSession(graph, target.device, session))
 
     def store(self, target: ModelTarget, result: Any) -> None:
-        """See `Engine.store`."""
         store_export(target)
         result.module.session.store(target, self.name)
 
@@ -172,7 +166,6 @@ def export_to_onnx(
 
     Args:
         module: An FP32 module on CPU: TorchScript, or the flat graph of an exported program.
-        example: Example inputs.
         variable: The dynamic axes of each input.
 
     Returns:

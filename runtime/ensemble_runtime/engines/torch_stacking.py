@@ -29,7 +29,6 @@ class StackedTensor:
 
     @property
     def rank(self) -> int:
-        """The rank of one member's tensor."""
         return int(self.all.dim()) - 1
 
 
@@ -355,7 +354,6 @@ _POOLING_OPS = {"adaptive_avg_pool1d", "adaptive_avg_pool2d", "avg_pool1d", "avg
 
 
 def _unstack(output: Any, count: int) -> Sequence[torch.Tensor]:
-    """Return each member's tensor."""
     return output.all.unbind(0) if isinstance(output, StackedTensor) else [output] * count
 
 
@@ -436,7 +434,6 @@ _DTYPES: Mapping[int, torch.dtype] = {
 
 
 def _dtype(kind: int | None) -> torch.dtype | None:
-    """Return the dtype for a TorchScript dtype code."""
     return None if kind is None else _DTYPES[kind]
 
 
@@ -489,7 +486,6 @@ class StackedModule(torch.nn.Module):  # type: ignore[misc]  # torch has no type
         Args:
             scripts: The members' modules, on CPU.
             indices: The indices of the required outputs among each member's.
-            device: The device to compute on.
 
         Raises:
             UnstackableError: The graphs differ, or contain an unsupported operator.
@@ -502,7 +498,6 @@ class StackedModule(torch.nn.Module):  # type: ignore[misc]  # torch has no type
         self._output_indices = indices
 
     def forward(self, *inputs: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """Compute all members."""
         values: dict[str, Any] = dict(zip(self._input_names, inputs, strict=True))
         for step in self._steps:
             result = step.compute([_resolve(values, args) for args in step.args])

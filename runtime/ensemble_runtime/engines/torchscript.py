@@ -19,11 +19,9 @@ class TorchScriptEngine(Engine[ModelTarget, Model]):
     max_time_ratio = None
 
     def applies(self, target: ModelTarget) -> bool:
-        """See `Engine.applies`."""
         return isinstance(target.model, TorchModel) and has_torchscript()
 
     def build(self, target: ModelTarget) -> Model:
-        """See `Engine.build`."""
         assert isinstance(target.model, TorchModel)
         script = shared_script(target)
         with torch.inference_mode():

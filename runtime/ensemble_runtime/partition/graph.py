@@ -44,7 +44,6 @@ def resolve_shapes(model: onnx.ModelProto, shapes: Shapes, large: Weights) -> di
 
     Args:
         model: A model without its large weights, whose constants are initializers.
-        shapes: The shape of each input.
         large: The large weights, needed to run the model if inference is incomplete.
 
     Raises:
@@ -84,8 +83,6 @@ def _strip_large_weights(
 
     Args:
         given: The source of everything except nodes and weights.
-        nodes: The nodes.
-        weights: All weights, by name.
 
     Returns:
         The model, and its large weights uncopied, so that several models can share them.
@@ -245,7 +242,6 @@ class Graph:
 
     @cached_property
     def by_name(self) -> Mapping[str, Operator]:
-        """The operators by name."""
         return {operator.name: operator for operator in self.operators}
 
     @cached_property
@@ -308,7 +304,6 @@ def parse_graph(model: onnx.ModelProto, shapes: Shapes, weights: Iterable[onnx.T
     Args:
         model: An ONNX model with embedded weights.
         shapes: The shape of each input, including the batch dimension.
-        weights: Additional initializers.
 
     Raises:
         ModelInvalidError: The model is invalid, an input has no shape, an intermediate value is not a tensor, or an
@@ -415,7 +410,6 @@ def _constant_value(node: onnx.NodeProto) -> onnx.TensorProto | None:
 
 
 def _to_dense(sparse: onnx.SparseTensorProto) -> onnx.TensorProto:
-    """Convert a sparse initializer to a dense one."""
     values, places = numpy_helper.to_array(sparse.values), numpy_helper.to_array(sparse.indices)
     dense = np.zeros(tuple(sparse.dims), values.dtype)
     if places.ndim == 1:

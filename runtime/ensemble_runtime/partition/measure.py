@@ -64,8 +64,6 @@ def measure_operators(graph: Graph, devices: Sequence[Device], budget: float = m
     """Measure a graph's operators on one or two devices.
 
     Args:
-        graph: The graph.
-        devices: The devices.
         budget: The GPU memory budget in bytes.
 
     Returns:
@@ -95,8 +93,6 @@ def measure_placement(
     """Measure each of two CPU devices on its own operators, concurrently and without synchronization.
 
     Args:
-        graph: The graph.
-        placement: The device of each operator.
         devices: Two CPU sets.
         shares: Weights that apportion a call's time among its operators; 1 for those not listed.
 

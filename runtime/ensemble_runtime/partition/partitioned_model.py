@@ -93,7 +93,6 @@ class PartitionedModel:
         self._executor.close()
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`."""
         outputs = self._executor.compute([inputs[i] for i in self._inputs])
         return [cast_output(outputs[i], spec) for i, spec in self._outputs]
 
@@ -116,7 +115,6 @@ class PartitionTarget:
 
     @property
     def minimizes_memory(self) -> bool:
-        """Whether the objective is Memory."""
         return self.partition.objective is PartitionObjective.MEMORY
 
     @property
@@ -135,7 +133,6 @@ class PartitionTarget:
         return [random_rows(spec, self.batch_size, 1, np.random.default_rng(0)) for spec in self.inputs]
 
     def load_whole(self, device: Device) -> OnnxModel:
-        """Load the unpartitioned model on one device."""
         return OnnxModel(self.member, self.path, self.inputs, self.outputs, device)
 
     def warn(self, message: str) -> None:
@@ -160,7 +157,6 @@ class SplitEngine(Engine[SplitTarget, Model]):
         return target.base.devices[1].kind is DeviceKind.CPU and target.base.member.allows_engine(self.name)
 
     def build(self, target: SplitTarget) -> Model:
-        """See `Engine.build`."""
         return PartitionedModel(target.names, target.proposal, target.base.outputs, target.base.devices)
 
     def close(self, result: Model) -> None:
@@ -176,7 +172,6 @@ class MultithreadedEngine(Engine[PartitionTarget, Model]):
         return are_pinned_cpus(target.devices) and target.member.allows_engine(self.name)
 
     def build(self, target: PartitionTarget) -> Model:
-        """See `Engine.build`."""
         return load_multithreaded(target.member, target.path, target.inputs, target.outputs, target.devices)
 
 
@@ -245,8 +240,6 @@ def load_split(
     Args:
         member: An ONNX member. Without `partition` settings, latency is minimized.
         path: The model file, with its digest already verified.
-        inputs: The manifest's inputs.
-        outputs: The manifest's outputs.
         devices: The scarce device, to which this process is bound, and a CPU set.
         batch_size: The batch size to optimize for. Other sizes also work.
         reserved_bytes: The plan's reservation on the first device. For Latency, it limits only a GPU.
@@ -285,11 +278,9 @@ class _PartitionBenchmark(Benchmark[Any]):
         self.sizes = (self.target.batch_size,)
 
     def verify(self, result: Model, tolerance: float | None) -> str | None:
-        """See `Benchmark.verify`."""
         return mismatch(result, self.batches, output_tolerance(self.target.member.precision, self.target.devices))
 
     def time(self, best: Model | None, challenger: Model, size: int) -> Sequence[float]:
-        """See `Benchmark.time`."""
         if best is None:
             return self.reference_seconds, *time_models([challenger], self.target.full_batch)
         return time_models([challenger, best], self.target.full_batch)[::-1]

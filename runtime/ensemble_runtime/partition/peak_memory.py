@@ -136,7 +136,6 @@ def _peak_host_bytes(process: int) -> int:
 
 
 def _child_pids(process: int) -> list[int]:
-    """Return the children of all threads of a process."""
     found: list[int] = []
     with contextlib.suppress(OSError):
         for thread in Path(f"/proc/{process}/task").iterdir():

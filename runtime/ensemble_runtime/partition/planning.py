@@ -138,7 +138,6 @@ class CostModel:
 
         Args:
             devices: The devices, with the scarce one first. With `simulated`, only the second must exist.
-            simulated: The cost model of a simulated first device.
             reserved_bytes: The memory budget on the scarce device in bytes, capped at a GPU's memory.
 
         Raises:
@@ -207,9 +206,6 @@ def choose_plan(
     """Find the best placement among measured variants.
 
     Args:
-        variants: The graph's variants.
-        wanted: The objective.
-        costs: The devices' cost model.
         chart: Also compute the Pareto front and, for a small graph, the exact optimum.
 
     Raises:
@@ -230,8 +226,6 @@ def replan(variants: Sequence[GraphVariant], wanted: Partition, costs: CostModel
     Co-located workers can make everything slower than when the plan was profiled.
 
     Args:
-        variants: The graph's variants.
-        wanted: The objective.
         costs: The devices' cost model. A candidate over its budget is chosen only if all are.
 
     Raises:
@@ -255,7 +249,6 @@ def measure_variants(
 
     Args:
         graph: The unmodified graph.
-        costs: The devices' cost model.
         on_progress: Called with the number of measured variants and their total.
 
     Raises:

@@ -240,7 +240,6 @@ def _predict_serving(
     """Predict the outcome of a cell's autotuning: its seconds, its schedule, and whether it has a second process.
 
     Args:
-        planned: The plan.
         wanted: The objective. For Latency, the unpartitioned model also competes.
         ran: The plan's measured seconds, or None if it was not run.
         threads: The multithreaded session's seconds, or None if it was not run.

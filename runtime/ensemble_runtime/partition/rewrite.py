@@ -31,7 +31,6 @@ class ChunkedTensor:
 
     @property
     def sizes(self) -> tuple[int, ...]:
-        """The length of each chunk."""
         return tuple(end - start for start, end in pairwise(self.bounds))
 
 
@@ -57,7 +56,6 @@ class GraphRewriter:
     def add(
         self, op_type: str, inputs: Sequence[str], outputs: Sequence[str], name: str, **attributes: object
     ) -> tuple[str, ...]:
-        """Add a node and return its outputs."""
         self.nodes.append(helper.make_node(op_type, inputs, outputs, name=name, **attributes))
         return tuple(outputs)
 
@@ -373,7 +371,6 @@ def split_recurrent(graph: Graph, steps: Mapping[str, int]) -> Graph:
     """Return an equivalent graph with some recurrent operators split.
 
     Args:
-        graph: The graph.
         steps: Time steps per chunk, by operator; 0 splits by direction only. Operators that are not listed, or not in
             `splittable_operators`, stay unchanged.
     """
@@ -488,7 +485,6 @@ def _split_node(rewriter: GraphRewriter, node: onnx.NodeProto, steps: int) -> No
     """Emit a node's directions and chunks, and register its outputs.
 
     Args:
-        rewriter: The graph being built.
         node: A node from `splittable_operators`.
         steps: Time steps per chunk. With 0 or the full length, the time axis is not split.
     """
@@ -555,7 +551,6 @@ class _DirectionWriter:
         return _DirectionOutputs(tuple(chunks), tuple(states))
 
     def _weight_slice(self, name: str) -> str:
-        """Return this direction's slice of a weight."""
         if not name or len(self._node.directions) == 1:
             return name
         return self._rewriter.part(f"{name}/{self._direction}", name, slice(self._side, self._side + 1))

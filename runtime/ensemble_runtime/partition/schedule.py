@@ -135,7 +135,6 @@ class SchedulingProblem:
         return found
 
     def can_run(self, task: int, device: int) -> bool:
-        """Return whether a task can run on a device."""
         return math.isfinite(self.seconds[task][device])
 
     @cached_property
@@ -211,16 +210,13 @@ class Schedule:
 
     @cached_property
     def scarce_bytes(self) -> int:
-        """Bytes on the scarce device."""
         return self.instance.scarce_bytes(self.device)
 
     @cached_property
     def other_bytes(self) -> int:
-        """Bytes on the other device."""
         return self.instance.device_bytes(self.device, OTHER)
 
     def finish(self, task: int) -> float:
-        """Return a task's finish time."""
         return self.starts[task] + self.instance.seconds[task][self.device[task]]
 
     def order(self, device: int) -> tuple[int, ...]:

@@ -402,9 +402,7 @@ def prove_bytes(
     """Minimize the bytes on the scarce device subject to a makespan limit. Return None if the graph is too large.
 
     Args:
-        instance: The problem.
         seconds: The makespan limit.
-        nodes: The node limit.
         tolerance: Relative improvement over the local search below which solutions are ignored.
 
     Raises:

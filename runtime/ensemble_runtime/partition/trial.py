@@ -46,7 +46,6 @@ class Proposal:
     """A proposed partition of a model over two devices."""
 
     graph: Graph
-    """The rewritten graph."""
     placement: Placement
     steps: int | None
     """Time steps per chunk; 0 if split by direction only; None if not split."""
@@ -139,8 +138,6 @@ def reference_batches(whole: Model, inputs: Sequence[TensorSpec], rows: int) -> 
     """Record batches for verification, so that the unpartitioned model can be released first.
 
     Args:
-        whole: The unpartitioned model.
-        inputs: The manifest's inputs.
         rows: The batch size.
 
     Raises:
@@ -158,8 +155,6 @@ def mismatch(model: Model, batches: Sequence[ReferenceBatch], tolerance: float) 
     """Describe how a model's outputs differ from the recorded ones, or return None if they match.
 
     Args:
-        model: The partitioned model.
-        batches: The recorded batches.
         tolerance: The allowed error, relative to each output's largest magnitude.
 
     Raises:

@@ -47,7 +47,6 @@ class GpuProfiler:
         cache: TuningCache | None = None,
         rows: Sample = (),
     ) -> None:
-        """Prepare to profile a loaded model."""
         self._member, self._model, self._inputs, self._outputs = member, model, inputs, outputs
         self._cache, self._rows = cache or TuningCache(), rows
         self._samples: dict[int, list[dict[str, float]]] = {}

@@ -203,7 +203,6 @@ class BackgroundLoad:
         """Make all copies run batches of a size. Copies that fail are dropped.
 
         Args:
-            size: The batch size.
             memory_bytes: The member's last measured memory use. Twice that must be free for each copy, because members
                 that are too large for their device are profiled too.
         """

@@ -64,7 +64,6 @@ def measure_fusion_cost(
     If the measurement fails, the records are yielded unchanged, so that the caller does not request it again.
 
     Args:
-        subject: The member.
         device: A CPU set or a GPU.
         known: The records, by batch size.
         is_quick: Measure nothing, and assume that fusion saves only the dispatch to each member.

@@ -131,7 +131,6 @@ def _with_float64_inputs(complete: Signature, declared: Signature) -> Signature:
 
 
 def _local_path(file: str, request: DescriptionRequest, cache: Path) -> Path:
-    """Return the local path of a file."""
     if file not in request.digests:
         return Path(file).absolute()
     return fetch(ModelSource(uri=file, format=ModelFormat.ONNX, sha256=request.digests[file]), cache).path
@@ -184,7 +183,6 @@ def sample_model(path: Path, signature: Signature) -> Sample:
     """Run a model on synthetic inputs.
 
     Args:
-        path: The model file.
         signature: Its signature, with a shape and a datatype for every input.
 
     Raises:
@@ -249,7 +247,6 @@ def _probe(run: UncheckedModel, inputs: Sequence[TensorSignature]) -> Sample:
 
 
 def _bisect_max_length(run: UncheckedModel, inputs: Sequence[TensorSignature], works: int, fails: int) -> int:
-    """Bisect for the maximum input length between one that works and one that fails."""
     tried = works + 1  # most limits are powers of two, so try the next length first
     while fails - works > 1:
         try:

@@ -45,7 +45,6 @@ def text_columns_for(inputs: Sequence[TableInput], exclude: str | None = None) -
     """Select the columns that feed text inputs: all of them if every input is text, otherwise by name.
 
     Args:
-        inputs: The ensemble's inputs.
         exclude: The label column.
     """
     texts = [tensor for tensor in inputs if _is_text_input(tensor)]
@@ -107,8 +106,6 @@ def map_columns(
     ``NAME_1`` ... An ensemble's only input may also take columns by position, if their number matches.
 
     Args:
-        inputs: The ensemble's inputs.
-        arrays: The parsed arrays or columns.
         chosen: The columns to use, in order; by default all.
         warn: Receives one message if columns are ignored, and one if they are taken by position.
 

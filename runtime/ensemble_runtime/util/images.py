@@ -53,7 +53,6 @@ class ImageLayout:
         return width, height
 
     def get_row_shape(self, size: Size) -> tuple[int, ...]:
-        """Return the shape of the row for an image of this size, after resizing."""
         import numpy as np
 
         width, height = self.fit_size(size)
@@ -112,7 +111,6 @@ def open_image(file: Path | IO[bytes], source: str, formats: tuple[str, ...] | N
     """Open an image without decoding its pixels.
 
     Args:
-        file: The image file.
         source: The file's name in messages.
         formats: The accepted formats, by Pillow's names; by default all.
 

@@ -14,7 +14,6 @@ class JsonFormatter(logging.Formatter):
     """Formats a record's time, level, logger, process, message and `extra` fields as JSON."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the record as one line of JSON."""
         entry: dict[str, object] = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname,

@@ -201,7 +201,6 @@ def infer_image_signature(
     """Infer the signature of an image ensemble, and the preprocessing graph of each model.
 
     Args:
-        models: The members.
         size: Height and width of the input images; -1 accepts any size.
         normalize: Normalization for all models; by default each model's published one.
         hints: The options that override the evidence.
@@ -295,7 +294,6 @@ def infer_text_signature(
     """Infer the signature of a text ensemble with server-side tokenization.
 
     Args:
-        models: The members.
         shapes: Shapes given by the user; the shape of `text` selects single texts or pairs.
         hints: The options that override the evidence.
 

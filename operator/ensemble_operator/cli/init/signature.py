@@ -159,7 +159,6 @@ class _OutputBuilder:
         """The value of `combination.predictions`."""
 
     def build(self) -> tuple[EnsembleTensor, ...]:
-        """Return the ensemble's outputs."""
         if detectors := self._find_detectors():
             return (self._build_detections(detectors),)
         self._indices = _match_outputs(self._models, self._flags, self._decisions)
@@ -500,7 +499,6 @@ class _OutputBuilder:
         return [detector for detector in found if detector]
 
     def _build_detections(self, detectors: Sequence[Detector]) -> EnsembleTensor:
-        """Return the only output of an ensemble of detectors."""
         first = [
             model.sample.outputs[next(iter(x.indices.values()))]
             for model, x in zip(self._models, detectors, strict=True)

@@ -118,9 +118,7 @@ def infer_task(
     Any classifier with one distribution per row gets the kind MultiClass; see `fit_task`.
 
     Args:
-        models: The members.
         column: The corresponding output of each member.
-        name: The output's name.
         is_primary: Whether this is the main output, which the metadata describes.
 
     Raises:
@@ -183,7 +181,6 @@ def guess_task(column: Sequence[SampleOutput], name: str, *, expects_classes: bo
 
     Args:
         column: The corresponding output of each member.
-        name: The output's name.
         expects_classes: The user chose a voting rule, which suggests class scores.
         may_be_logits: Whether values alone may suggest logits.
     """

@@ -106,7 +106,6 @@ class Decisions:
     """The decisions that no evidence supports; each ends with the option that settles it."""
 
     def add(self, message: str, *, is_guess: bool = False) -> None:
-        """Record a decision."""
         (self.guesses if is_guess else self.notes).append(message)
 
 
@@ -245,11 +244,9 @@ def align_classes(
     """Return the ensemble's class list, and each model's own list if it differs.
 
     Args:
-        models: The members.
         declared: Each model's class names in output order; empty if the file has none.
         counts: Each model's number of classes; -1 if its output does not show it.
         hints: `--classes`, which names the classes of the ensemble or renames those of one member.
-        decisions: Receives the assumptions.
 
     Raises:
         EnsembleError: The class sets overlap only in part, or `--classes` does not fit a model.

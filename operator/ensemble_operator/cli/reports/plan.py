@@ -26,7 +26,6 @@ def render_plan(plan: Plan, measured: float | None = None) -> RenderableType:
     """Render the allocation matrix and the plan's predictions.
 
     Args:
-        plan: The plan.
         measured: Its measured throughput in rows per second.
     """
     from rich.console import Group

@@ -46,7 +46,6 @@ class OnnxBackend(ModelBackend):
         return False
 
     def read_signature(self, path: Path) -> Signature:
-        """See `ModelBackend.read_signature`."""
         import onnx
 
         try:
@@ -75,7 +74,6 @@ class OnnxBackend(ModelBackend):
         outputs: tuple[TensorSpec, ...],
         device: Device,
     ) -> Model:
-        """See `ModelBackend.load`."""
         from ensemble_runtime.backends.onnx.model import OnnxModel, with_dynamic_batch
 
         arguments = member, path, inputs, outputs, device
@@ -83,7 +81,6 @@ class OnnxBackend(ModelBackend):
         return model if model.fixed_batch is None else with_dynamic_batch(model, arguments)
 
     def open_unchecked(self, path: Path, signature: Signature) -> UncheckedModel:
-        """See `ModelBackend.open_unchecked`."""
         import onnxruntime
 
         from ensemble_runtime.backends.onnx.graph import with_portable_locale
@@ -114,13 +111,11 @@ class OnnxBackend(ModelBackend):
         return run
 
     def read_evidence(self, path: Path) -> ModelEvidence:
-        """See `ModelBackend.read_evidence`."""
         from ensemble_runtime.backends.onnx.graph import read_graph
 
         return read_onnx_evidence(read_graph(path))
 
     def architecture_parts(self, path: Path) -> Iterable[bytes]:
-        """See `ModelBackend.architecture_parts`."""
         from ensemble_runtime.backends.onnx.graph import architecture_parts
 
         return architecture_parts(path)

@@ -86,7 +86,6 @@ def cast_graph_io(path: Path, changed: Any, wanted: Mapping[str, np.dtype[Any]])
     """Add Cast nodes so that a graph's inputs and outputs have the wanted types.
 
     Args:
-        path: The model file.
         changed: An already rewritten graph to use instead of the file, or None.
         wanted: Types by input or output name.
 
@@ -113,10 +112,8 @@ def add_sum_outputs(path: Path, changed: Any, tensors: Sequence[str], terms: Seq
     """Return a graph with additional outputs, named by `sum_name`, that are weighted sums of existing outputs.
 
     Args:
-        path: The model file.
         changed: An already rewritten graph to use instead of the file, or None.
         tensors: The output names that the terms index.
-        terms: The terms of each sum.
     """
     model = _copy_or_read(path, changed)
     graph = model.graph

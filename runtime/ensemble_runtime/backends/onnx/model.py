@@ -95,10 +95,6 @@ class OnnxModel:
 
         Args:
             member: The member, with its precision and tensor name overrides.
-            path: The model file.
-            inputs: The manifest's inputs.
-            outputs: The manifest's outputs.
-            device: The device to run on.
             spins: Let intra-op threads spin instead of sleeping.
             any_batch: Reject a model with a static batch size.
             changed: A rewritten graph to load instead of the file; see `backends.onnx.graph`.
@@ -356,9 +352,6 @@ def create_session(
 
     Args:
         model: The serialized model, or its path.
-        device: The device to run on.
-        chosen: The session options.
-        stream: The CUDA stream to run in.
         tf32: Allow TF32 matrix multiplication on a GPU.
         graphs: Enable CUDA graph capture.
 

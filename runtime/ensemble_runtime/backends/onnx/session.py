@@ -45,7 +45,6 @@ def retry_with_extensions(options: Any, load: Callable[[], T]) -> T:
 
     Args:
         options: The session options that `load` uses.
-        load: Creates the session.
 
     Raises:
         ModelInvalidError: The package is not installed.
@@ -75,7 +74,6 @@ def create_cpu_session(model: bytes | str, options: Any, **kwargs: Any) -> Any:
 
     Args:
         model: The serialized model, or its path.
-        options: The session options.
         kwargs: Other arguments of `InferenceSession`.
 
     Raises:

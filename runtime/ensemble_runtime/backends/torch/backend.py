@@ -47,7 +47,6 @@ class _TorchBackend(ModelBackend):
         outputs: tuple[TensorSpec, ...],
         device: Device,
     ) -> Model:
-        """See `ModelBackend.load`."""
         from ensemble_runtime.backends.torch.model import load_torch
 
         return load_torch(member, path, inputs, outputs, device)
@@ -57,13 +56,11 @@ class TorchExportBackend(_TorchBackend):
     """Archives of ``torch.export.save``. The graph is JSON, so reading a signature does not import torch."""
 
     def detect(self, path: Path) -> bool:
-        """See `ModelBackend.detect`."""
         names = _archive_entries(path)
         is_export = "archive_format" in names or "serialized_exported_program.json" in names
         return is_export and "constants.pkl" not in names
 
     def read_signature(self, path: Path) -> Signature:
-        """See `ModelBackend.read_signature`."""
         program = _read_program(path)
         values, specs = program["graph"]["tensor_values"], program["signature"]
         inputs = [_tensor_name(spec["user_input"]["arg"]) for spec in specs["input_specs"] if "user_input" in spec]
@@ -76,7 +73,6 @@ class TorchExportBackend(_TorchBackend):
         )
 
     def open_unchecked(self, path: Path, signature: Signature) -> UncheckedModel:
-        """See `ModelBackend.open_unchecked`."""
         import torch
 
         from ensemble_runtime.backends.torch.export import load_export
@@ -86,11 +82,9 @@ class TorchExportBackend(_TorchBackend):
         return partial(_run_module, program.module, [output.name for output in signature.outputs or ()])
 
     def read_evidence(self, path: Path) -> ModelEvidence:
-        """See `ModelBackend.read_evidence`."""
         return read_export_evidence(_read_program(path))
 
     def architecture_parts(self, path: Path) -> Iterable[bytes]:
-        """See `ModelBackend.architecture_parts`."""
         return export_parts(path)
 
 
@@ -98,11 +92,9 @@ class TorchScriptBackend(_TorchBackend):
     """Archives of ``torch.jit.save``. A traced model has input shapes; a scripted one has only input names."""
 
     def detect(self, path: Path) -> bool:
-        """See `ModelBackend.detect`."""
         return "constants.pkl" in _archive_entries(path)
 
     def read_signature(self, path: Path) -> Signature:
-        """See `ModelBackend.read_signature`."""
         import torch
 
         from ensemble_runtime.backends.torch.graph import input_dtype, load_script
@@ -124,7 +116,6 @@ class TorchScriptBackend(_TorchBackend):
         return Signature(format=self.name, inputs=tuple(inputs))
 
     def open_unchecked(self, path: Path, signature: Signature) -> UncheckedModel:
-        """See `ModelBackend.open_unchecked`."""
         import torch
 
         from ensemble_runtime.backends.torch.graph import cast_weights, load_script
@@ -133,13 +124,11 @@ class TorchScriptBackend(_TorchBackend):
         return partial(_run_module, module, ())
 
     def read_evidence(self, path: Path) -> ModelEvidence:
-        """See `ModelBackend.read_evidence`."""
         from ensemble_runtime.backends.torch.graph import load_script
 
         return read_script_evidence(load_script(path, "cpu"))
 
     def architecture_parts(self, path: Path) -> Iterable[bytes]:
-        """See `ModelBackend.architecture_parts`."""
         return script_parts(path)
 
 

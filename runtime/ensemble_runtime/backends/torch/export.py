@@ -59,7 +59,6 @@ def check_export(path: Path, allow_pickle: bool) -> None:
     """Check that ``torch.export.load`` will execute no code from the file.
 
     Args:
-        path: The archive.
         allow_pickle: Accept archives that can execute code.
 
     Raises:

@@ -101,8 +101,6 @@ class TorchModel:
             forward: Takes positional inputs. It returns tensors, which may be nested in tuples, lists and dicts.
             signature: The model's names for them.
             member: Supplies the precision and the overrides of tensor names.
-            inputs: The manifest's inputs.
-            outputs: The manifest's outputs.
             device: The device that the inputs are copied to.
 
         Raises:
@@ -138,7 +136,6 @@ class TorchModel:
         self._passes_through = self.device.type == "cpu" and in_order and self._types == wanted
 
     def _input_dtype(self, argument: Argument, spec: TensorSpec) -> torch.dtype:
-        """Return the dtype that an input is cast to."""
         given = _TYPES[spec.datatype]
         if given.is_floating_point and argument.dtype is not None and not argument.dtype.is_floating_point:
             name = str(argument.dtype).removeprefix("torch.")
@@ -223,7 +220,6 @@ class TorchModel:
         return False
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`."""
         if self._run_arrays is not None and self._passes_through and self._output_indices is not None:
             found = self._run_arrays(inputs)
             return [

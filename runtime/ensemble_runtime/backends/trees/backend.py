@@ -51,7 +51,6 @@ class TabularBackend(ModelBackend):
         return False
 
     def detect(self, path: Path) -> bool:
-        """See `ModelBackend.detect`."""
         return has_magic(path, self.name) or super().detect(path)
 
     def read_signature(self, path: Path) -> Signature:
@@ -59,7 +58,6 @@ class TabularBackend(ModelBackend):
         return self.read_source_signature(path, None)
 
     def read_source_signature(self, path: Path, source: ModelSource | None) -> Signature:
-        """See `ModelBackend.read_source_signature`."""
         estimator = self._open(path, source)
         features, is_wide = estimator.features, estimator.needs_float64
         if is_wide is None:
@@ -93,16 +91,13 @@ class TabularBackend(ModelBackend):
         outputs: tuple[TensorSpec, ...],
         device: Device,
     ) -> Model:
-        """See `ModelBackend.load`."""
         return TabularModel(self._open(path, member.model, thread_count(device)), member, inputs, outputs)
 
     def open_unchecked(self, path: Path, signature: Signature) -> UncheckedModel:
-        """See `ModelBackend.open_unchecked`."""
         estimator = self._open(path)
         return lambda batch: [(estimator.output, self._predict(path, estimator, batch[0]))]
 
     def read_evidence(self, path: Path) -> ModelEvidence:
-        """See `ModelBackend.read_evidence`."""
         estimator = self._open(path)
         names = json.dumps([feature.name for feature in estimator.features], ensure_ascii=False)
         # XGBoost's objective for two independent labels is also the one for two classes.

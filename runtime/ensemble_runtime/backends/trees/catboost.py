@@ -27,7 +27,6 @@ class CatBoostBackend(TabularBackend):
     """Loads a model. Training with `use_best_model` has already dropped the trees after the best iteration."""
 
     def parse(self, path: Path, threads: int) -> Estimator:
-        """See `TabularBackend.parse`."""
         import catboost
 
         return wrap_model(catboost.CatBoost().load_model(str(path)), threads)

@@ -36,7 +36,6 @@ class LightGBMBackend(TabularBackend):
     """Loads a booster. `save_model` has already dropped the trees after the best iteration."""
 
     def parse(self, path: Path, threads: int) -> Estimator:
-        """See `TabularBackend.parse`."""
         return parse_text(path.read_text("utf-8-sig"), threads)  # also converts CRLF, on which LightGBM aborts
 
 

@@ -138,7 +138,6 @@ class Estimator:
 
     @property
     def output(self) -> str:
-        """The name of the only output."""
         names = {LastOperator.CLASSIFIER: "probabilities", LastOperator.SIGMOID: "probabilities"}
         return self.output_name or (self.operator and names.get(self.operator)) or "prediction"
 
@@ -205,7 +204,6 @@ class TabularModel:
         return self.estimator.transform(matrix)
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`."""
         matrix = self.encode(inputs)
         values = self.predictor(matrix).reshape(len(matrix), -1)
         if self.is_classifier and values.shape[1] <= 2:

@@ -41,15 +41,12 @@ class SKLearnBackend(TabularBackend):
     """Serves `predict_proba` of a classifier, its `decision_function` if it has no probabilities, or else `predict`."""
 
     def detect(self, path: Path) -> bool:
-        """See `ModelBackend.detect`."""
         return super().detect(path) or _is_skops(path) or _is_compressed_pickle(path)
 
     def is_pickled(self, path: Path) -> bool:
-        """See `TabularBackend.is_pickled`."""
         return not _is_zip(path)
 
     def parse(self, path: Path, threads: int) -> Estimator:
-        """See `TabularBackend.parse`."""
         model = _load(path)
         model = getattr(model, "best_estimator_", model)
         return _wrap_booster(model, threads) or _wrap_estimator(model, threads)

@@ -38,7 +38,6 @@ class XGBoostBackend(TabularBackend):
     """Loads a booster, and predicts with the trees up to its best iteration, as `XGBClassifier` does."""
 
     def parse(self, path: Path, threads: int) -> Estimator:
-        """See `TabularBackend.parse`."""
         import xgboost
 
         booster = xgboost.Booster(params={"nthread": threads})

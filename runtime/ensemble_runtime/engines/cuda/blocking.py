@@ -27,7 +27,6 @@ class BlockingStreamModel:
 
         Args:
             model: Computes batches of all other shapes.
-            inputs: The model's inputs.
             sizes: The ascending batch sizes for each length of the variable dimensions.
             factory: The result of the model's stream engine.
         """
@@ -50,7 +49,6 @@ class BlockingStreamModel:
             )
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`."""
         program = self.programs.get(_row_shapes(inputs))
         if program is None or len(inputs[0]) > program.sizes[-1]:
             return self._model.predict(inputs)
@@ -87,7 +85,6 @@ class DevicePreprocessedModel:
         self._run_step: Callable[..., None] = getattr(step_factory(model.stream), "run_from_host")  # noqa: B009
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`."""
         buffers, limit = self._program.inputs, self._program.sizes[-1]
         if len(inputs[0]) > limit:
             parts = [self.predict([x[i : i + limit] for x in inputs]) for i in range(0, len(inputs[0]), limit)]

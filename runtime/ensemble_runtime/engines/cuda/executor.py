@@ -48,11 +48,9 @@ class SyncExecutor:
         self.scales: Sequence[float] = ()
 
     def rebind(self, adapter: BatchAdapter, _: object) -> SyncExecutor:
-        """See `BatchExecutor.rebind`."""
         return SyncExecutor(replace(adapter, model=self._adapter.model))
 
     def begin(self, rows: Rows, _: RequestIds, *, individually: bool = True) -> LaunchBatch:
-        """See `BatchExecutor.begin`."""
 
         def compute() -> FinishBatch:
             bad = self._adapter.compute(rows, individually=individually)
@@ -74,7 +72,6 @@ class ThreadBoundModel:
         self._model, self._thread = model, thread
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`."""
         return self._thread.submit(self._model.predict, inputs).result()
 
 

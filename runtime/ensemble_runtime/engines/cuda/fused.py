@@ -49,7 +49,6 @@ class ConcurrentExecutor:
             self.scales = ()
 
     def rebind(self, adapter: BatchAdapter, device_inputs: DeviceInputs) -> ConcurrentExecutor:
-        """See `BatchExecutor.rebind`."""
         pairs = zip(self._executors, _split_adapter(adapter, len(self._executors)), strict=True)
         executors = [executor.rebind(part, device_inputs) for executor, part in pairs]
         return ConcurrentExecutor(executors, self._threads, adapter)
@@ -122,7 +121,6 @@ class GpuFusedModel:
         """The measured seconds per batch on separate streams and fused, by batch size."""
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`."""
         return [output for model in self._active for output in model.predict(inputs)]
 
     def select_executor(

@@ -43,11 +43,9 @@ class OnnxStreamEngine(Engine[Model, CompilerFactory]):
     _graphs = False
 
     def applies(self, target: Model) -> bool:
-        """See `Engine.applies`."""
         return isinstance(target, OnnxModel) and target.has_plain_io
 
     def build(self, target: Model) -> CompilerFactory:
-        """See `Engine.build`."""
         assert isinstance(target, OnnxModel)
         return partial(OnnxCompiler, target, graphs=self._graphs)
 
@@ -59,7 +57,6 @@ class OnnxGraphEngine(OnnxStreamEngine):
     _graphs = True
 
     def applies(self, target: Model) -> bool:
-        """See `Engine.applies`."""
         release = tuple(int(part) for part in onnxruntime.__version__.split(".")[:2])
         return release >= _MIN_GRAPH_RELEASE and super().applies(target)
 

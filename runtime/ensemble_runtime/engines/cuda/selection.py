@@ -61,9 +61,7 @@ def select_executor(
 
     Args:
         member: Supplies the name and the precision.
-        inputs: The manifest's inputs.
         adapter: The model and the tables that it will serve.
-        max_batch_size: The largest batch.
         device_inputs: The mirror of the adapter's inputs.
         cache: Records the decision, and holds the demoted engines.
 

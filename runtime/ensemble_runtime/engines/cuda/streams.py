@@ -126,7 +126,6 @@ class StreamExecutor:
 
         Args:
             device_inputs: The mirror of the adapter's inputs.
-            program: The compiled model.
             adapter: The member's tables; `rebind` replaces them.
 
         Raises:
@@ -145,14 +144,12 @@ class StreamExecutor:
         device_inputs.allocate()
 
     def rebind(self, adapter: BatchAdapter, device_inputs: DeviceInputs) -> StreamExecutor:
-        """See `BatchExecutor.rebind`."""
         executor = copy(self)
         device_inputs.allocate()
         executor._adapter, executor._device_inputs = adapter, device_inputs
         return executor
 
     def begin(self, rows: Rows, requests: RequestIds, *, individually: bool = True) -> LaunchBatch:
-        """See `BatchExecutor.begin`."""
         buffers, count, ranges = self._free.get(), len(requests), contiguous_ranges(rows)
         needs_all = individually or self._adapter.sums is None or self._postprocessing
         batch = _Batch(buffers, rows, count, slice(None if needs_all else self._output_count, None))

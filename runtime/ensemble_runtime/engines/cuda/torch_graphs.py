@@ -36,11 +36,9 @@ class TorchStreamEngine(Engine[Model, CompilerFactory]):
     _graphs = False
 
     def applies(self, target: Model) -> bool:
-        """See `Engine.applies`."""
         return isinstance(target, TorchModel)
 
     def build(self, target: Model) -> CompilerFactory:
-        """See `Engine.build`."""
         assert isinstance(target, TorchModel)
         return partial(TorchCompiler, target, graphs=self._graphs)
 
@@ -103,7 +101,6 @@ class TorchCompiler:
         self._build_run = self._torch.capture if graphs else self._torch.eager
 
     def compile(self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], sizes: Sequence[int]) -> list[Run]:
-        """See `StreamCompiler.compile`."""
         input_tensors, output_tensors = map(self._torch.tensor, inputs), map(self._torch.tensor, outputs)
         compute = partial(self._compute, list(input_tensors), list(output_tensors))
         with search_convolution_algorithms():

@@ -378,20 +378,17 @@ class NodeContext:
 
     node: Any
     attributes: Mapping[str, Any]
-    """The node's attributes."""
     operands: tuple[Value | None, ...]
     """The node's inputs, with None for omitted ones."""
     dims: tuple[Dims | None, ...]
     """The shapes of the node's outputs."""
 
     def input(self, index: int) -> Value:
-        """Return a required input."""
         if (value := self.optional_input(index)) is None:
             raise UnstackableError(f"{self.node.op_type} without its input {index}")
         return value
 
     def optional_input(self, index: int) -> Value | None:
-        """Return an optional input, or None."""
         return self.operands[index] if index < len(self.operands) else None
 
     @property

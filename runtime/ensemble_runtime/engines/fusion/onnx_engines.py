@@ -63,7 +63,6 @@ class ExternalWeights:
     """
 
     def __init__(self) -> None:
-        """Start empty."""
         self.contents: dict[str, Array] = {}
         """The raw bytes, by the external-data location that the graphs refer to."""
 
@@ -81,7 +80,6 @@ class ExternalWeights:
         return stripped
 
     def array(self, tensor: Any) -> Array:
-        """Return the value of an initializer."""
         if tensor.data_location != TensorProto.EXTERNAL:
             small: Array = numpy_helper.to_array(tensor)
             return small
@@ -117,11 +115,9 @@ class _OnnxFusionEngine(Engine[FusionGroup, Model]):
     propagates_out_of_memory = True
 
     def applies(self, target: FusionGroup) -> bool:
-        """See `Engine.applies`."""
         return all(isinstance(model, OnnxModel) and model.has_plain_io for model in target.models)
 
     def build(self, target: FusionGroup) -> Model | None:
-        """See `Engine.build`."""
         if (needed := _MEMORY_FACTOR * target.file_bytes) > (free := available_memory()):
             logger.info("engine '%s' needs %d MiB of memory, but only %d are free", self.name, needed >> 20, free >> 20)
             return None
@@ -164,7 +160,6 @@ class StackedOnnxEngine(_OnnxFusionEngine):
     priority = 10
 
     def applies(self, target: FusionGroup) -> bool:
-        """See `Engine.applies`."""
         return super().applies(target) and target.can_gain_from_stacking
 
     def _join(

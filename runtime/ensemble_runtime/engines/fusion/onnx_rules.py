@@ -39,7 +39,6 @@ def _broadcast(
     """Apply a broadcasting operator for all members.
 
     Args:
-        builder: The graph.
         operands: The operator's inputs. At least one differs between members.
         output_dims: The shape of one member's output.
         compute: Adds the operator for the given input names, and returns its output name.

@@ -35,13 +35,11 @@ class MergedTorchEngine(Engine[FusionGroup, Model]):
     propagates_out_of_memory = True
 
     def applies(self, target: FusionGroup) -> bool:
-        """See `Engine.applies`."""
         models = [model for model in target.models if isinstance(model, TorchModel)]
         has_same_inputs = len(models) == len(target.models) and len({model.input_layout for model in models}) == 1
         return has_same_inputs and has_torchscript()
 
     def build(self, target: FusionGroup) -> Model:
-        """See `Engine.build`."""
         first = _first_model(target)
         scripts = _load_scripts(target, first.device)
         if len(set(target.paths)) < len(target.paths):
@@ -71,7 +69,6 @@ class StackedTorchEngine(Engine[FusionGroup, Model]):
         )
 
     def build(self, target: FusionGroup) -> Model:
-        """See `Engine.build`."""
         first = _first_model(target)
         stacked = StackedModule(_load_scripts(target), first.output_indices, first.device)
         with suppress_warnings(), torch.inference_mode():
@@ -85,13 +82,11 @@ class _ExportFusionEngine(Engine[FusionGroup, Model]):
     propagates_out_of_memory = True
 
     def applies(self, target: FusionGroup) -> bool:
-        """See `Engine.applies`."""
         first = target.models[0]
         is_cpu_fp32 = isinstance(first, TorchModel) and first.device.type == "cpu" and first.precision is torch.float32
         return is_cpu_fp32 and target.is_small
 
     def build(self, target: FusionGroup) -> Model | None:
-        """See `Engine.build`."""
         from ensemble_runtime.backends.onnx.graph import constants_to_initializers
         from ensemble_runtime.engines.torch_onnx import ExportedGraph, OnnxSession, export_member, store_export
 

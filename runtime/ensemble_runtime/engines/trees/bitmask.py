@@ -31,7 +31,6 @@ class BitmaskTreeEngine(TreeEngine):
     priority = 20
 
     def compile(self, nodes: Nodes, target: ModelTarget) -> Transform | None:
-        """See `TreeEngine.compile`."""
         is_supported = nodes.value.shape[1] == 1 and np.bincount(nodes.tree[nodes.is_leaf]).max() <= 1 << _MAX_DIGITS
         return BitmaskForest(nodes).add_up if is_supported else None
 
@@ -79,7 +78,6 @@ class _DenseLayout:
             self.leaves = np.vstack([np.where(is_leaf, self.leaves, x[self.leaves]) for x in (nodes.right, nodes.left)])
 
     def find_digits(self, splits: Array) -> Iterator[tuple[int, Array]]:
-        """See `_SparseLayout.find_digits`."""
         sets = np.empty((*self._levels[-1].shape, splits.shape[1]), np.uint64)
         sets[0] = _ALL_ROWS
         for digit, own in enumerate(self._levels):

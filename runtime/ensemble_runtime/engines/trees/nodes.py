@@ -114,11 +114,9 @@ class TreeEngine(Engine[ModelTarget, Model]):
     max_time_ratio = 0.95
 
     def applies(self, target: ModelTarget) -> bool:
-        """See `Engine.applies`."""
         return isinstance(target.model, TabularModel) and target.model.estimator.read_forest is not None
 
     def build(self, target: ModelTarget) -> Model | None:
-        """See `Engine.build`."""
         assert isinstance(target.model, TabularModel)
         nodes = flatten_forest(target)
         if nodes is None or (link := nodes.forest.link) is None or (add_up := self.compile(nodes, target)) is None:
@@ -169,7 +167,6 @@ class ThresholdBenchmark(Benchmark[Model]):
     sizes = _SIZES
 
     def __init__(self, target: ModelTarget) -> None:
-        """Compare with the target's model."""
         self._target, self._random = target, np.random.default_rng(0)
 
     @cached_property

@@ -19,7 +19,6 @@ class OnnxTreeEngine(TreeEngine):
     priority = 10
 
     def compile(self, nodes: Nodes, target: ModelTarget) -> Transform:
-        """See `TreeEngine.compile`."""
         options = session_options(target.device)
         session = onnxruntime.InferenceSession(convert_to_onnx(nodes), options, providers=["CPUExecutionProvider"])
         tables, to_code = nodes.tables, nodes.forest.to_code

@@ -76,8 +76,6 @@ class PartitionExecutor:
         The calling thread must be bound to the first device.
 
         Args:
-            graph: The graph.
-            placement: The device and order of each operator.
             devices: A GPU or a CPU set, and a CPU set.
 
         Raises:
@@ -242,8 +240,6 @@ def bind_cpu_run(session: Any, names: Mapping[str, str], run: Run, memory: HostM
     Args:
         session: The session of the run's operators.
         names: The session's tensor names, by graph tensor name.
-        run: The run.
-        memory: The buffers.
     """
     binding = session.io_binding()
     for name in run.inputs:
@@ -311,14 +307,12 @@ class SecondProcessClient:
         Args:
             memory: Shared memory that starts with the flags.
             flags: Size of the flags in bytes.
-            remote_runs: The runs, in order.
         """
         self._programs += 1
         self._call("bind", self._programs, memory.size, flags, remote_runs, descriptor=memory.descriptor)
         return self._programs
 
     def drop(self, program_id: int) -> None:
-        """Release a bound program."""
         self._call("drop", program_id)
 
     def start(self, program_id: int) -> int:
@@ -340,7 +334,6 @@ class SecondProcessClient:
         return None
 
     def close(self) -> None:
-        """Stop the process."""
         self._peer.close()
         while self._descriptors:
             os.close(self._descriptors.pop())

@@ -118,11 +118,7 @@ class GpuRun:
         """Prepare the run's copies and events.
 
         Args:
-            gpu: The GPU.
             run: Enqueues the session's kernels.
-            transfers: The run's transfers.
-            memory: The buffers that the run is bound to.
-            uploads: The batch's uploads.
             queued: Number of uploads that earlier runs enqueue.
         """
         self._gpu, self._run, self._transfers, self._memory = gpu, run, transfers, memory
@@ -156,7 +152,6 @@ class GpuMemory:
         """Allocate uninitialized buffers.
 
         Args:
-            host: The corresponding host buffers.
             plan: The byte ranges to allocate, and which of them are constant.
             gpu: Provides the shared buffer for non-constant ranges.
         """
@@ -207,8 +202,6 @@ def bind_gpu_runs(
     Args:
         runs: All runs of a program. The other device's runs only determine the transfers.
         sessions: The session of each run. GPU sessions must use the GPU's compute stream.
-        memory: The host buffers.
-        gpu: The GPU.
         given: See `plan_transfers`.
         taken: See `plan_transfers`.
 

@@ -74,10 +74,6 @@ class Program:
 def build_program(graph: Graph, placement: Placement) -> Program:
     """Split a placed graph into runs.
 
-    Args:
-        graph: The graph.
-        placement: The device of each operator.
-
     Raises:
         ModelInvalidError: The placement omits an operator, or its order is not topological.
     """

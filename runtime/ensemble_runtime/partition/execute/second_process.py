@@ -74,7 +74,6 @@ class FlagChannel:
 
         Args:
             flags: The result of `flag_view`.
-            flag: The flag's index.
             sequence: The batch's sequence number.
         """
         if not _TOTAL_STORE_ORDER:
@@ -86,7 +85,6 @@ class FlagChannel:
             os.eventfd_write(self._other, 1)
 
     def is_set(self, flags: memoryview, flag: int, sequence: int) -> bool:
-        """Return whether a flag is set."""
         if flags[flag] != sequence:
             return False
         if not _TOTAL_STORE_ORDER:
@@ -243,7 +241,6 @@ class _SecondProcess:
                 raise DeviceUnavailableError(f"{device.name}: cannot pin to its cores: {error.strerror}") from error
 
     def open(self, number: int) -> None:
-        """Open a session."""
         assert self._device is not None, "begun"
         descriptor = recv_handle(self._peer)
         try:

@@ -34,7 +34,6 @@ class Subgraph:
     """Operators with canonical tensor names, so that structurally identical subgraphs compare equal."""
 
     nodes: tuple[bytes, ...]
-    """The serialized nodes."""
     inputs: tuple[tuple[str, str], ...]
     """Name and datatype of each input."""
     weights: tuple[str, ...]
@@ -46,12 +45,7 @@ class Subgraph:
         return str(onnx.NodeProto.FromString(self.nodes[0]).op_type)
 
     def model(self, graph: Graph, outputs: Sequence[str]) -> onnx.ModelProto:
-        """Build an ONNX model of the subgraph.
-
-        Args:
-            graph: The graph that holds the weights.
-            outputs: Output names within the subgraph.
-        """
+        """Build an ONNX model of the subgraph."""
         model = self._without_weights(graph, outputs)
         model.graph.initializer.extend(graph.weight(name) for name in self.weights)
         return model
@@ -99,7 +93,6 @@ def extract_subgraph(graph: Graph, operators: Sequence[str]) -> SubgraphCall:
     """Extract the subgraph of some operators.
 
     Args:
-        graph: The graph.
         operators: Operator names in topological order.
     """
     chosen = [graph.by_name[name] for name in operators]
@@ -131,8 +124,6 @@ def open_session(model: bytes | str, device: Device, stream: int | None = None) 
 
     Args:
         model: The serialized model, or its path.
-        device: The device.
-        stream: The CUDA stream to compute on.
 
     Raises:
         ModelInvalidError: ONNX Runtime rejects the model.
@@ -159,13 +150,7 @@ def make_run_callable(session: Any, binding: Any, *, asynchronous: bool = False)
 
 
 def evaluate_prelude(graph: Graph, prelude: Sequence[str], found: Mapping[str, Tensor]) -> dict[str, Array]:
-    """Evaluate the shape-only operators on the host and return their outputs.
-
-    Args:
-        graph: The graph.
-        prelude: The operators' names.
-        found: The shape of every tensor.
-    """
+    """Evaluate the shape-only operators on the host and return their outputs."""
     if not prelude:
         return {}
     call, inside = extract_subgraph(graph, prelude), set(prelude)
@@ -218,7 +203,6 @@ class AsyncRuns:
 
         Args:
             session: A session whose operators all run on the GPU.
-            binding: Its I/O binding.
             memory: The bound buffers, kept alive for the replay.
         """
         calls, key = self._calls, id(session)

@@ -56,7 +56,6 @@ class ByteRange:
 
     @property
     def size(self) -> int:
-        """The size in bytes."""
         return self.stop - self.start
 
 
@@ -64,7 +63,6 @@ class SharedMemoryPool:
     """Memory that a program's input shapes share, which is safe because only one batch executes at a time."""
 
     def __init__(self) -> None:
-        """Create an empty pool."""
         self._last: SharedMemory | None = None
         self._common = 0
 
@@ -137,7 +135,6 @@ class HostMemory:
         return self._buffer[base + span.start : base + span.stop]
 
     def span(self, name: str) -> ByteRange:
-        """Return a tensor's byte range."""
         start = self._offset(name)
         return ByteRange(root_tensor(self._program.views, name), start, start + self._found[name].bytes)
 
@@ -149,7 +146,6 @@ class HostMemory:
         return "cpu", 0, np.dtype(at.datatype), at.shape, self.address(self.span(name))
 
     def address(self, span: ByteRange) -> int:
-        """Return the host address of a byte range."""
         return int(self._buffer.ctypes.data) + self._at[span.buffer] + span.start
 
     def at(self, name: str, called: str) -> TensorLocation:
@@ -184,7 +180,6 @@ class RunTransfers:
     queued_after: int
     """Number of uploads enqueued by the end of the run, including those prefetched for later runs."""
     download: tuple[ByteRange, ...]
-    """Ranges to download after the run."""
 
 
 @dataclass(frozen=True)
@@ -214,7 +209,6 @@ def plan_transfers(
 
     Args:
         runs: The runs in topological order.
-        span: Returns a tensor's byte range.
         on_host: By GPU run, the inputs that its session reads in host memory, such as shapes.
         given: Tensors that the host writes before each batch.
         taken: Tensors that the host reads after each batch.

@@ -65,7 +65,6 @@ class ExportJob:
                 raise ManifestError(f"--{name} does not apply to {subject}; omit it, or export this model separately")
 
     def write_config(self, config: Mapping[str, Any]) -> None:
-        """Write ``config.json``."""
         (self.folder / "config.json").write_text(json.dumps(config, indent=2))
 
     def write_model(
