@@ -19,6 +19,7 @@ REMEDIES: Mapping[str, str] = {
     "UpgradeBlocked": "free devices for the new revision, or change spec.rollout",
     "ProgressDeadlineExceeded": _EDIT,
     "RolledBack": _EDIT,
+    "AwaitingPromotion": "run `ensemblectl promote` to replace the pods without an analysis, or `ensemblectl abort`",
     "ApiError": "check the namespace's quotas, admission policies and RBAC permissions; the request is retried",
     "Unschedulable": "free capacity on a node, or allow more nodes in spec.placement",
     "SchedulingGated": "the controller that set the gate, such as Kueue, must admit the pod",

@@ -9,7 +9,8 @@ from pydantic import Field, PlainValidator, StringConstraints, WithJsonSchema, m
 
 from ensemble_operator.api.contradiction import refuse
 from ensemble_runtime.config import Schema
-from ensemble_runtime.config.base import Choice
+from ensemble_runtime.config.analysis import Analysis
+from ensemble_runtime.config.base import Choice, optional
 
 _MAX_COUNT = 1000
 _PERCENTAGE = r"^(100|[1-9]?[0-9])%$"
@@ -113,6 +114,14 @@ class Rollout(Schema):
             "WhenFree: if free devices would serve better, start a replanned replica there and delete the old "
             "one when the new one is ready. Never: keep a replica's plan until it loses a device."
         ),
+    )
+    in_place: bool | None = optional(
+        "Whether the strategy RollingUpdate changes settings and replaces members inside running pods where it can. "
+        "Pods on CPUs then request memory for a second copy of their largest member. Default: true."
+    )
+    analysis: Analysis | None = optional(
+        "Compare a changed member with the serving one on live traffic, and promote it only if it passes. A changed "
+        "member that cannot be loaded in place waits for `ensemblectl promote`."
     )
 
     @model_validator(mode="after")

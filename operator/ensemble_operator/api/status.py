@@ -9,11 +9,16 @@ from pydantic import ConfigDict, Field, StringConstraints
 
 from ensemble_operator.api.schema import keyed_list
 from ensemble_runtime.config import MAX_MEMBERS, Name, Schema
+from ensemble_runtime.config.analysis import Verdict
 
 Text = Annotated[str, StringConstraints(max_length=1024)]
 LongText = Annotated[str, StringConstraints(max_length=32768)]
 MAX_ENGINES = 16
 MAX_SCALING_DECISIONS = 5
+IN_PLACE = "InPlace"
+COMMAND_ANNOTATION = "ensembles.dev/rollout-command"
+"""The ensemble's annotation that decides a rollout by hand: `promote:ID` or `abort:ID`, with `status.rollout.id`."""
+PROMOTE, ABORT = "promote", "abort"
 
 
 class ConditionType(StrEnum):
@@ -122,6 +127,38 @@ class AutoscalingStatus(Schema):
     )
 
 
+class RolloutPhase(StrEnum):
+    """The progress of a change to the pods."""
+
+    PROFILING = "Profiling"
+    LOADING = "Loading"
+    ANALYZING = "Analyzing"
+    HELD = "AwaitingPromotion"
+    SWITCHING = "Switching"
+    REPLACING = "Replacing"
+    COMPLETE = "Complete"
+    ROLLED_BACK = "RolledBack"
+
+
+UNDECIDED_PHASES = (RolloutPhase.PROFILING, RolloutPhase.LOADING, RolloutPhase.ANALYZING, RolloutPhase.HELD)
+"""The phases in which no client has seen the change."""
+
+
+class RolloutStatus(Schema):
+    """The version that serves, and the latest change to it."""
+
+    version: Text = Field(description="The version that the pods are to serve. Responses name it as `revision`.")
+    candidate: Text | None = Field(None, description="The version that is undecided, or was rolled back.")
+    id: Text | None = Field(None, description="Present while `ensemblectl promote` or `abort` can decide the change.")
+    method: Text | None = Field(None, description="InPlace, or the strategy with which the pods are replaced.")
+    message: Text | None = Field(None, description="Why this method is used.")
+    phase: Text | None = Field(None, description=f"{', '.join(RolloutPhase)}.")
+    analysis: Verdict | None = Field(None, description="The figures of the analysis.")
+    estimated_members: tuple[Name, ...] | None = Field(
+        None, max_length=MAX_MEMBERS, description="Members whose memory and speed are a guess, for lack of a profile."
+    )
+
+
 class EnsembleStatus(Schema):
     """The most recently observed state and plan. Fields that a newer operator wrote are ignored."""
 
@@ -134,6 +171,7 @@ class EnsembleStatus(Schema):
     replicas: int | None = Field(None, ge=0, description="Replicas that exist.")
     ready_replicas: int | None = Field(None, ge=0, description="Replicas that are ready.")
     autoscaling: AutoscalingStatus | None = Field(None, description="State of the built-in autoscaler.")
+    rollout: RolloutStatus | None = Field(None, description="The version that serves, and the latest change to it.")
     selector: str | None = Field(None, max_length=2048, description="Label selector of the pods, for autoscalers.")
     members: str | None = Field(None, max_length=64, description="Ready members out of all members, e.g. 3/4.")
     devices: int | None = Field(None, ge=0, description="Devices that the plan uses.")

@@ -11,7 +11,7 @@ from typing import TypeVar
 from pydantic import ValidationError
 
 from ensemble_operator.api.document import spell
-from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.faults import explain
 from ensemble_operator.controller.kube.records import (
     EnsembleRecord,
@@ -27,10 +27,12 @@ from ensemble_operator.inventory.static import StaticInventory, parse_static_inv
 from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
 from ensemble_operator.manifests.profiling import RowSize
 from ensemble_operator.manifests.resource_limits import ResourceLimits
+from ensemble_operator.manifests.revision import RolloutState
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.scaling import Scale, ScalingOptions
-from ensemble_operator.profiles.profile import Point
+from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import Partition
+from ensemble_runtime.config.analysis import Analysis
 from ensemble_runtime.errors import EnsembleError
 
 ObjectKey = tuple[str, str]
@@ -173,6 +175,23 @@ class Rollback:
 
 
 @dataclass(frozen=True, slots=True)
+class Candidate:
+    """A desired spec that no client sees yet. The last good spec serves until it is promoted."""
+
+    spec: EnsembleSpec
+    digests: Mapping[str, str]
+    state: RolloutState
+    analysis: Analysis | None
+    """The analysis that it needs because a member changed."""
+    obstacle: str | None
+    """Why it cannot be loaded into the running pods, whatever their plans."""
+    profiles: Mapping[tuple[str, str], Profile] = field(default_factory=dict)
+    """The profiles of its new models, by member and device type."""
+    estimates: Mapping[str, str] = field(default_factory=dict)
+    """See `RolloutState.estimates`."""
+
+
+@dataclass(frozen=True, slots=True)
 class Victim:
     """A pod that must terminate before another ensemble can have its devices."""
 
@@ -210,9 +229,17 @@ class Decision:
     rows: RowSize | None = None
     """The row size that its models are profiled with."""
     revision: str | None = None
+    version: str = ""
+    """The ID of the version that the pods of `revision` are to serve."""
+    state: RolloutState = field(default_factory=RolloutState)
+    """The rollout state of the effective spec."""
+    candidate: Candidate | None = None
+    """Set while a change is undecided. Plans and digests then belong to the last good spec revision."""
+    estimated: tuple[str, ...] = ()
+    """The members for which the profile of their previous model stands in."""
     missing: tuple[MissingProfile, ...] = ()
     background: tuple[MissingProfile, ...] = ()
-    """Fusion costs to profile in the background. Planning does not wait for them."""
+    """Profiles that planning does not wait for: those of the candidate, or else estimated ones and fusion costs."""
     plans: Mapping[int, Plan] = field(default_factory=dict)
     """Plan by replica index."""
     replicas: int | None = None

@@ -53,6 +53,7 @@ from ensemble_operator.controller.reconciler import Reconciler
 from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.controller.status.observer import PodObserver
+from ensemble_operator.controller.status.update_observer import UpdateObserver
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.logs import JsonFormatter
 
@@ -120,6 +121,7 @@ async def run(settings: Settings) -> None:
                 ),
                 loop.run(),
                 PodObserver(cache, loop.update_stats, is_managed=loop.is_managed).run(),
+                UpdateObserver(loop.list_updating_pods, loop.update_reports).run(),
                 Autoscaler(cache, loop).run(),
                 monitor_crds(kube, metrics),
                 _monitor_namespaces(kube, settings, namespaces),

@@ -50,7 +50,7 @@ class Preemptor:
         victim: Victim | None = None
         try:
             objects = build_replica_objects(
-                ensemble, uid, nomination.replica, nomination.plan, decision.digests, settings
+                ensemble, uid, nomination.replica, nomination.plan, decision.digests, settings, decision.revision
             )
             for pod in (body for body in objects if body["kind"] == "Pod"):
                 await self._kube.apply(pod, dry_run=True)

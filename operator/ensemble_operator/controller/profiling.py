@@ -165,7 +165,7 @@ class ProfilingManager:
                 pod_key = (one.record.namespace, missing.pod)
                 if pod_key in wanted or missing.last_error is not None:
                     continue
-                if missing.known and self._is_postponed(pod_key, existing.get(pod_key), now):
+                if missing in one.decision.background and self._is_postponed(pod_key, existing.get(pod_key), now):
                     continue
                 if pod_key in existing:
                     wanted[pod_key] = (one, missing)
@@ -194,7 +194,7 @@ class ProfilingManager:
     def _postpone(self, pod_key: ObjectKey, reason: str, now: float) -> None:
         """Retry background profiling later, and log the reason, since no condition reports it."""
         self.backoff.record_failure(pod_key, reason, now)
-        logger.warning("profiling of fusion costs postponed: %s", reason, extra={"pod": "/".join(pod_key)})
+        logger.warning("background profiling postponed: %s", reason, extra={"pod": "/".join(pod_key)})
 
     def _collect_results(
         self,

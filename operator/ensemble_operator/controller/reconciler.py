@@ -63,7 +63,8 @@ from ensemble_operator.controller.profiling import (
     apply_profiling_actions,
     with_api_errors,
 )
-from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, compute_changes, release_held_budget
+from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, compute_changes
+from ensemble_operator.controller.rollout.in_place import PodReport
 from ensemble_operator.controller.rollout.strategy import DeletionBudget, select_removals
 from ensemble_operator.controller.scheduler.rejections import NodeRejections
 from ensemble_operator.controller.settings import Settings
@@ -131,6 +132,7 @@ def take_snapshots(
     observed: Mapping[str, RuntimeStats],
     contested: str | None,
     scaling: Mapping[str, ScalingReport],
+    reports: Mapping[str, PodReport],
 ) -> list[EnsembleSnapshot]:
     """Return one snapshot per ensemble, sorted by name. Ensembles edited since scheduling wait for the next cycle.
 
@@ -142,6 +144,7 @@ def take_snapshots(
         observed: Runtime statistics by ensemble UID.
         contested: Names a second operator for these ensembles.
         scaling: The autoscaler's reports by ensemble UID.
+        reports: The states of in-place updates by pod UID.
     """
     # A pod that disappeared during scheduling still counts: the decision could not use its devices yet.
     terminating = {key: pod for key, pod in scheduled.pods.items() if pod.own is not None and pod.own.deleting}
@@ -172,7 +175,8 @@ def take_snapshots(
             if victims and "/".join(key) in victims:  # a budget that waits for a drain must not block a preemption
                 decision = replace(decision, replaceable=False)
             own = pods.get((record.namespace, uid), {}), children.get(uid, {}), frozenset(edited.get(uid, ()))
-            existing = ObservedObjects(*own, tuple(spec_revisions.get(uid, ())))
+            states = {name: reports[pod.uid] for name, pod in own[0].items() if pod.uid in reports}
+            existing = ObservedObjects(*own, tuple(spec_revisions.get(uid, ())), states)
             stats, report = observed.get(uid, RuntimeStats()), scaling.get(uid, _NO_SCALING)
             snapshots.append(EnsembleSnapshot(record, decision, existing, stats, contested, report))
     return snapshots
@@ -267,6 +271,9 @@ class Reconciler:
         self._backoff, self._rejections = Backoff(), NodeRejections(settings.node_patience_seconds)
         self._observed: dict[str, RuntimeStats] = {}
         self._scaling: Mapping[str, ScalingReport] = {}
+        self._updating: dict[str, list[tuple[ManagedPod, float]]] = {}
+        """By ensemble, the pods that an in-place update waits for, each with the progress deadline."""
+        self._reports: Mapping[str, PodReport] = {}
         self._snapshots: dict[str, EnsembleSnapshot] = {}
         self._preemptor = Preemptor(kube, cache)
         self._claims = SharedClaims(kube, cache, self._pod_settings)
@@ -292,6 +299,16 @@ class Reconciler:
         """Store the autoscaler's reports by ensemble UID, and trigger a cycle if they changed."""
         if reports != self._scaling:
             self._scaling = reports
+            self.trigger()
+
+    def list_updating_pods(self) -> list[tuple[ManagedPod, float]]:
+        """Return the pods that in-place updates wait for, each with its progress deadline in seconds."""
+        return [one for pods in self._updating.values() for one in pods]
+
+    def update_reports(self, reports: Mapping[str, PodReport]) -> None:
+        """Store the reports of those pods by UID, and trigger a cycle if they changed."""
+        if reports != self._reports:
+            self._reports = reports
             self.trigger()
 
     def get_observed_rate(self, uid: str) -> float | None:
@@ -385,7 +402,14 @@ class Reconciler:
         decisions = self._claims.with_errors(decisions)
         contested = next(filter(None, (election.contested for election in self._elections)), None)
         snapshots = take_snapshots(
-            self._cache, decisions, state, self._writer.is_edited, self._observed, contested, self._scaling
+            self._cache,
+            decisions,
+            state,
+            self._writer.is_edited,
+            self._observed,
+            contested,
+            self._scaling,
+            self._reports,
         )
         self._snapshots |= {snapshot.record.uid: snapshot for snapshot in snapshots}
         budget = DeletionBudget(0 if self._is_first_cycle else self._settings.max_pod_changes)
@@ -524,12 +548,10 @@ class Reconciler:
         """Advance one ensemble by one rollout step, and write its status."""
         record, uid = snapshot.record, snapshot.record.uid
         ensemble = self._effective_ensemble(record, snapshot.decision) if snapshot.decision.spec_error is None else None
-        if ensemble is None:
-            now = release_held_budget(Owner(record.name, record.namespace, uid), snapshot.existing)
-        else:
-            moment = datetime.now(UTC)
-            settings = namespace_pod_settings(record.namespace, self._pod_settings, self._cache)
-            now = compute_changes(record, ensemble, snapshot.decision, snapshot.existing, settings, moment)
+        settings = namespace_pod_settings(record.namespace, self._pod_settings, self._cache)
+        now = compute_changes(record, ensemble, snapshot.decision, snapshot.existing, settings, datetime.now(UTC))
+        deadline = ensemble.spec.rollout.progress_timeout_seconds if ensemble else 0
+        self._updating[uid] = [(snapshot.existing.pods[name], deadline) for name in now.update.polled]
         self._due[uid] = time.monotonic() + now.due if now.due is not None else math.inf
         stuck = frozenset(snapshot.existing.pods[name].uid for name in now.stuck)
         if stuck != self._stuck.get(uid, frozenset()):
@@ -583,6 +605,10 @@ class Reconciler:
         """Apply and delete objects, and return whether everything was done in this cycle."""
         record, complete = snapshot.record, True
         await _run_all(self._writer.apply(body) for body in now.apply if body["kind"] != "Pod")
+        await _run_all(
+            self._writer.annotate_pod(record.namespace, name, snapshot.existing.pods[name].uid, annotations)
+            for name, annotations in now.update.annotations.items()
+        )
         pods = {body["metadata"]["name"]: body for body in now.apply if body["kind"] == "Pod"}
         for name in [name for name in pods if self._backoff.is_waiting(("pod", record.uid, name), time.monotonic())]:
             del pods[name]
@@ -617,13 +643,19 @@ class Reconciler:
 
     async def _run_profiling(self, snapshots: list[EnsembleSnapshot], budget: DeletionBudget) -> None:
         """Start profiling pods, and collect the results of finished ones."""
-        waiting = [
-            ProfilingRequest(
-                snapshot.record, self._effective_ensemble(snapshot.record, snapshot.decision), snapshot.decision
+        waiting = []
+        for record, decision in (
+            (s.record, s.decision) for s in snapshots if s.decision.missing or s.decision.background
+        ):
+            ensemble, candidate = self._effective_ensemble(record, decision), decision.candidate
+            waiting.append(
+                ProfilingRequest(record, ensemble, replace(decision, background=()) if candidate else decision)
             )
-            for snapshot in snapshots
-            if snapshot.decision.missing or snapshot.decision.background
-        ]
+            if candidate is not None:
+                ensemble = ensemble.model_copy(update={"spec": candidate.spec})
+                waiting.append(
+                    ProfilingRequest(record, ensemble, replace(decision, digests=candidate.digests, missing=()))
+                )
         namespaces = {key[0] for resource in (PODS, CONFIG_MAPS, TEMPLATES) for key in self._cache.all(resource)}
         foreign_namespaces, now = {name for name in namespaces if not self.is_managed(name)}, time.monotonic()
         actions = self._profiling.next_actions(waiting, self._cache, self._pod_settings, now, foreign_namespaces)
@@ -661,7 +693,7 @@ class Reconciler:
         """Drop the state of deleted ensembles."""
         alive = {record.uid for record in self._cache.all(ENSEMBLES).values()}
         tables: tuple[dict[str, Any], ...] = self._done, self._reconciled_at, self._due, self._observed, self._stuck
-        for table in (*tables, self._snapshots):
+        for table in (*tables, self._snapshots, self._updating):
             for uid in table.keys() - alive:
                 del table[uid]
         self._parsed.retain(alive)

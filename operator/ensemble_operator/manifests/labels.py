@@ -10,6 +10,7 @@ from typing import Any
 
 from ensemble_operator.inventory.device import Device, GpuShare
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.config.updates import Update
 
 MANAGER = "ensemble-operator"
 GROUP = "ensembles.dev"
@@ -32,6 +33,14 @@ MOVABLE = f"{GROUP}/movable"
 """Set on pods that consolidation may move. Pods of older releases lack it, so that an upgrade restarts nothing."""
 ROW_BYTES = f"{GROUP}/row-bytes"
 """Set on profiling pods: the maximum size of the rows that they profile with."""
+UPDATE = f"{GROUP}/update"
+"""The `Update` that a pod's runtime reads through the downward API. Pods of older releases lack it."""
+VERSION, CANDIDATE = f"{GROUP}/version", f"{GROUP}/candidate"
+"""The IDs of the versions in that `Update`."""
+MODEL_BYTES = f"{GROUP}/model-bytes"
+"""The part of a pod's memory limit that models may use."""
+_MAX_UPDATE_LENGTH = 128 * 1024
+"""Half of the API server's limit for all annotations of an object."""
 
 HEAD, REMOTE = "head", "shard"
 SERVING, PROFILER = "shard", "profiler"
@@ -118,6 +127,24 @@ def annotate_stage_ratios(reached: Iterable[float]) -> Labels:
     """Return the annotation with the fraction of rows that the plan expects at each cascade stage."""
     shares = list(reached)
     return {REACHED: _dump_compact(shares)} if shares else {}
+
+
+def annotate_update(update: Update) -> Labels:
+    """Return the annotations that deliver an update to a pod, or none if it is too large."""
+    text, candidate = update.model_dump_json(by_alias=True, exclude_none=True), update.candidate
+    found = {UPDATE: text, VERSION: update.current.id, CANDIDATE: candidate.id if candidate else ""}
+    return found if len(text.encode()) <= _MAX_UPDATE_LENGTH else {}
+
+
+def parse_versions(annotations: Mapping[str, str]) -> tuple[str, str]:
+    """Return the IDs of the current version and the candidate that a pod was given. An absent one is empty."""
+    return annotations.get(VERSION, ""), annotations.get(CANDIDATE, "")
+
+
+def parse_model_bytes(annotations: Mapping[str, str]) -> int:
+    """Return the memory that a pod's models may use, or 0 if it is unknown."""
+    text = annotations.get(MODEL_BYTES, "")
+    return int(text) if text.isdecimal() else 0
 
 
 def parse_row_bytes(annotations: Mapping[str, str]) -> int | None:

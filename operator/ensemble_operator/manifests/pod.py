@@ -11,6 +11,7 @@ from ensemble_operator.api.placement import Placement, Spot
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.static import SPOT_LABELS
 from ensemble_operator.inventory.usage import CONTAINER, MANAGED_BY, MANAGER, SHARED_GPU
+from ensemble_operator.manifests import labels
 from ensemble_operator.manifests import model_volumes as models
 from ensemble_operator.manifests.exposure import TOKEN_FOLDER
 from ensemble_operator.manifests.model_volumes import CACHE, FetchStep
@@ -19,9 +20,11 @@ from ensemble_operator.manifests.resources import Resources, format_memory
 from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.config import DeviceKind, Serving
+from ensemble_runtime.config.updates import UPDATE_FILE_VARIABLE
 
 CONFIG_FOLDER = "/etc/ensemble"
 CONFIG_FILE = "config.json"
+_UPDATE_FOLDER, _UPDATE_FILE = "/etc/ensemble-update", "update.json"
 TERMINATION_LOG = "/dev/termination-log"
 PRE_STOP_SECONDS = 5
 """The time for endpoint updates to propagate, after which a terminating pod gets no new requests."""
@@ -151,6 +154,20 @@ def add_serving_settings(spec: Object, limits: Serving) -> Object:
         "restartPolicy": "Always",
         "terminationGracePeriodSeconds": grace,
     }
+
+
+def add_update_volume(spec: Object) -> Object:
+    """Let the runtime read the pod's `Update` annotation. Unlike a ConfigMap, the kubelet refreshes it at once.
+
+    The path is in the environment, because a custom image with an older runtime would reject an unknown flag.
+    """
+    container, *others = spec["containers"]
+    mount = {"name": "update", "mountPath": _UPDATE_FOLDER, "readOnly": True}
+    variable = {"name": UPDATE_FILE_VARIABLE, "value": f"{_UPDATE_FOLDER}/{_UPDATE_FILE}"}
+    container = container | {"volumeMounts": [*container["volumeMounts"], mount], "env": [*container["env"], variable]}
+    item = {"path": _UPDATE_FILE, "fieldRef": {"fieldPath": f"metadata.annotations['{labels.UPDATE}']"}}
+    volume = {"name": "update", "downwardAPI": {"items": [item]}}
+    return spec | {"containers": [container, *others], "volumes": [*spec["volumes"], volume]}
 
 
 def add_shard_settings(spec: Object, ensemble: str, pod: str) -> Object:

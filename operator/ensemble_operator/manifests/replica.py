@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_operator.api.rollout import Strategy
 from ensemble_operator.inventory.node import parse_quantity
 from ensemble_operator.manifests import labels, model_volumes
 from ensemble_operator.manifests.exposure import mount_serving_secrets
@@ -27,11 +29,19 @@ from ensemble_operator.manifests.pod import (
     TERMINATION_LOG,
     add_serving_settings,
     add_shard_settings,
+    add_update_volume,
     build_claim_template,
     build_pod_spec,
 )
 from ensemble_operator.manifests.prediction_log import add_log_destination
-from ensemble_operator.manifests.resources import PodPlan, compute_resources, split_plan_by_pod
+from ensemble_operator.manifests.resource_limits import MEMORY
+from ensemble_operator.manifests.resources import (
+    PodPlan,
+    compute_resources,
+    compute_spare_bytes,
+    get_cell_bytes,
+    split_plan_by_pod,
+)
 from ensemble_operator.manifests.revision import (
     SPEC_REVISION_LABEL,
     hash_pod_revision,
@@ -48,6 +58,7 @@ from ensemble_operator.manifests.runtime_config import (
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig
+from ensemble_runtime.config.updates import Update, Version
 
 STACKING = "stacking"
 
@@ -64,10 +75,17 @@ def build_replica_objects(
     plan: Plan,
     digests: Mapping[str, str],
     settings: PodSettings,
+    revision: str | None = None,
+    version: str = "",
 ) -> list[Object]:
-    """Build the ConfigMap, the pod and, if GPUs are claimed by UUID, the claim template for each node of a replica."""
+    """Build the ConfigMap, the pod and, if GPUs are claimed by UUID, the claim template for each node of a replica.
+
+    `revision` and `version` default to the spec's hash, from which they differ after an in-place update.
+    """
     owner, own = Owner.of(ensemble, uid), hash_pod_revision(ensemble.spec, digests)
-    return _ReplicaBuilder(ensemble, owner, copy, plan, digests, settings, own, hash_replica(plan, own)).objects()
+    revision = revision or own
+    identity = revision, version or own, hash_replica(plan, revision)
+    return _ReplicaBuilder(ensemble, owner, copy, plan, digests, settings, *identity).objects()
 
 
 def compute_gpu_pod_memory(ensemble: InferenceEnsemble, plan: Plan, digests: Mapping[str, str]) -> dict[str, int]:
@@ -79,13 +97,16 @@ def compute_gpu_pod_memory(ensemble: InferenceEnsemble, plan: Plan, digests: Map
     stated = ensemble.spec.placement.resources.requests.get("memory")
     return {
         part.node: parse_quantity(stated) if stated else compute_resources(part, plan, config, torch=True).memory_bytes
-        for part, config in _build_configs(ensemble, plan, digests, lambda part: f"shard-{part.index}")
+        for part, config in build_pod_configs(ensemble, plan, digests)
         if part.of(DeviceKind.GPU)
     }
 
 
-def _build_configs(
-    ensemble: InferenceEnsemble, plan: Plan, digests: Mapping[str, str], pod_name: Callable[[PodPlan], str]
+def build_pod_configs(
+    ensemble: InferenceEnsemble,
+    plan: Plan,
+    digests: Mapping[str, str],
+    pod_name: Callable[[PodPlan], str] = lambda part: f"shard-{part.index}",
 ) -> list[tuple[PodPlan, RuntimeConfig]]:
     """Return each pod of a replica with its configuration, the head first."""
     head, *rest = split_plan_by_pod(plan)
@@ -106,10 +127,11 @@ class _ReplicaBuilder:
     digests: Mapping[str, str]
     settings: PodSettings
     revision: str
+    version: str
     hash: str
 
     def objects(self) -> list[Object]:
-        configs = _build_configs(self.ensemble, self.plan, self.digests, self.pod_name)
+        configs = build_pod_configs(self.ensemble, self.plan, self.digests, self.pod_name)
         return [body for part, config in configs for body in self._build_pod_objects(part, config)]
 
     def pod_name(self, part: PodPlan) -> str:
@@ -125,10 +147,12 @@ class _ReplicaBuilder:
         single = [device for device in part.of(DeviceKind.GPU) if device.driver and device.share is None]
         image = self.settings.image(self.ensemble, part.devices)
         has_torch = image in (self.settings.image_full, *self.settings.gpu_images.values())
+        resources = compute_resources(part, self.plan, config, torch=has_torch)
+        spare = self._compute_spare_bytes(part, resources.memory_bytes)
         spec = build_pod_spec(
             node=_get_target_node(part),
             devices=part.devices,
-            resources=compute_resources(part, self.plan, config, torch=has_torch),
+            resources=replace(resources, memory_bytes=resources.memory_bytes + spare),
             image=image,
             command=["serve", *_FILE_OPTIONS, *(["--fetched"] if fetches else []), f"{CONFIG_FOLDER}/{CONFIG_FILE}"],
             config_map=config_name,
@@ -138,7 +162,7 @@ class _ReplicaBuilder:
             fetches=fetches,
             claim_template=name if single else None,
         )
-        spec = add_serving_settings(spec, config.serving)
+        spec = add_update_volume(add_serving_settings(spec, config.serving))
         if part.head:
             spec = mount_serving_secrets(spec, self.ensemble.spec.serving)
             spec = add_log_destination(spec, self.ensemble.spec.serving)
@@ -148,6 +172,10 @@ class _ReplicaBuilder:
         notes = labels.annotate_devices(part.devices, part.cells) | labels.annotate_stage_ratios(
             cascade.reached if cascade else ()
         )
+        limit = parse_quantity(spec["containers"][0]["resources"]["limits"][MEMORY])
+        models = sum(get_cell_bytes(cell, self.plan) for cell in part.cells)
+        notes[labels.MODEL_BYTES] = str(max(0, limit - resources.memory_bytes + models))
+        notes |= labels.annotate_update(Update(current=Version.of(config, self.version)))
         plain = labels.build_common_labels(self.owner.name)
         given = self.ensemble.spec.placement
         marks = {
@@ -165,6 +193,15 @@ class _ReplicaBuilder:
             *claim,
             {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec},
         ]
+
+    def _compute_spare_bytes(self, part: PodPlan, needed: int) -> int:
+        """Return the memory to request for in-place updates. It is 0 if the namespace's limits would be exceeded."""
+        spec = self.ensemble.spec
+        if spec.rollout.in_place is False or spec.rollout.strategy is not Strategy.ROLLING_UPDATE:
+            return 0
+        spare, rules = compute_spare_bytes(part, self.plan), self.settings.rules
+        allowed = min(rules.most.get(MEMORY, math.inf), rules.hard.get(MEMORY, math.inf) / max(1, spec.replicas))
+        return spare if needed + spare <= allowed else 0
 
     def _build_labels(self, part: PodPlan, config_hash: str) -> labels.Labels:
         return {

@@ -76,6 +76,8 @@ CONTEXT_BYTES = 512 * MIB
 NO_LIMITS = ResourceLimits()
 _MIN_LIMIT_BYTES = 64 * MIB
 """The smallest limit of a cell on a shared GPU. torch allocates in blocks of up to 20 MiB."""
+_GROWTH = 1.25
+"""The size of a retrained model, relative to the previous one, that a pod has spare memory for."""
 _BUFFERED_BODIES = 2
 """The number of maximum-size request bodies that a gateway may buffer outside the arena."""
 
@@ -142,6 +144,21 @@ def compute_resources(part: PodPlan, plan: Plan, config: RuntimeConfig, *, torch
         gpus=tuple(sorted(anonymous.items())),
         exclusive=bool(cores),
     )
+
+
+def compute_spare_bytes(part: PodPlan, plan: Plan) -> int:
+    """Return the host memory for a second copy of a pod's largest member, within the memory of its CPU devices.
+
+    A pod with GPUs needs none: it requests host memory for their weights, and uses that only while it loads them.
+    """
+    if part.of(DeviceKind.CPU) != part.devices:
+        return 0
+    sizes = Counter[object]()
+    groups = {name: group for group in plan.problem.folded for name in group}
+    for cell in part.cells:
+        sizes[groups.get(cell[1], cell[1])] += get_host_bytes(cell, plan)
+    unused = sum(device.memory_bytes for device in part.devices) - sizes.total()
+    return max(0, min(_round_up_to_mib(int(_GROWTH * max(sizes.values()))), unused // MIB * MIB))
 
 
 def compute_extra_gateway_millis(gateways: int) -> int:

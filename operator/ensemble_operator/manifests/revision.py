@@ -13,13 +13,18 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any
+from typing import Any, Self
+
+from pydantic import ConfigDict, Field
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Goal
+from ensemble_operator.api.status import RolloutPhase
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object, Owner, append_suffix, hash_json
 from ensemble_operator.planner.plan import Plan
+from ensemble_runtime.config import Schema
+from ensemble_runtime.config.analysis import Verdict
 
 POD_TEMPLATE_VERSION = 1
 """Increase this only if the pods of older operators must be replaced, because it restarts every ensemble."""
@@ -107,6 +112,8 @@ FAILURE_ANNOTATION = f"{labels.GROUP}/failure"
 """The reason why the revision was rolled back."""
 ON_GPUS_ANNOTATION = f"{labels.GROUP}/on-gpus"
 """Maps comma-separated members that run, or last ran, on GPUs to the replicas in which they do."""
+STATE_ANNOTATION = f"{labels.GROUP}/rollout"
+"""The `RolloutState` of the revision."""
 
 _UNVERSIONED_FIELDS = {"replicas", "autoscaling", "suspend", "mode", "priority", "preemption", "rollout", "service"}
 
@@ -118,6 +125,31 @@ class RolloutFailure:
     asked: str
     """The `hash_desired_spec` at the time of the rollback. The rollout is retried when it changes."""
     message: str
+
+
+class RolloutState(Schema):
+    """How a spec revision is rolled out, and how far that has come. It is empty if no pod had to change."""
+
+    model_config = ConfigDict(extra="ignore")
+
+    id: str = Field("", description="A command must name it, so that it does not apply to a later rollout.")
+    version: str = Field("", description="The version's ID in the pods. Default: the `hash_pod_revision`.")
+    method: str = ""
+    reason: str = Field("", description="Why the method is used.")
+    phase: RolloutPhase | None = None
+    since: float = Field(0.0, description="The Unix time at which the analysis began.")
+    approved: bool = Field(False, description="Whether it was promoted by hand.")
+    verdict: Verdict | None = None
+    estimates: dict[str, str] = Field({}, description="Maps unprofiled digests to those whose profiles stand in.")
+
+    @property
+    def is_promoted_in_place(self) -> bool:
+        """Whether the pods of the previous spec revision serve this one."""
+        return self.phase in (RolloutPhase.SWITCHING, RolloutPhase.COMPLETE)
+
+    def update(self, **fields: Any) -> Self:
+        """Return a copy with other values."""
+        return self.model_copy(update=fields)
 
 
 def dump_versioned_fields(spec: EnsembleSpec) -> Object:
@@ -168,6 +200,8 @@ def build_controller_revision(
     served: bool = False,
     failure: RolloutFailure | None = None,
     accelerated: Mapping[int, frozenset[str]] = MappingProxyType({}),
+    revision: str | None = None,
+    state: RolloutState | None = None,
 ) -> Object:
     """Build the ControllerRevision that stores a spec revision.
 
@@ -179,12 +213,16 @@ def build_controller_revision(
         served: Whether all replicas of the revision have been ready.
         failure: The reason why it was rolled back.
         accelerated: The members that run, or last ran, on GPUs, by replica.
+        revision: The revision of its pods, if that is not the spec's hash.
+        state: The state of its rollout.
     """
     spec_hash = hash_spec_revision(spec, digests)
-    marks = {labels.REVISION: hash_pod_revision(spec, digests), SPEC_REVISION_LABEL: spec_hash}
+    marks = {labels.REVISION: revision or hash_pod_revision(spec, digests), SPEC_REVISION_LABEL: spec_hash}
     notes = {FORMAT_ANNOTATION: "v1alpha1"} | ({SERVED_ANNOTATION: "true"} if served else {})
     if failure is not None:
         notes[FAILURE_ANNOTATION] = json.dumps({"asked": failure.asked, "message": failure.message})
+    if state is not None and state != RolloutState():
+        notes[STATE_ANNOTATION] = state.model_dump_json(by_alias=True, exclude_defaults=True)
     if accelerated:
         notes[ON_GPUS_ANNOTATION] = json.dumps(
             _group_replicas_by_members(accelerated), sort_keys=True, separators=(",", ":")

@@ -31,13 +31,12 @@ def members(served: Served, count: int, **fields: Any) -> list[dict[str, Any]]:
     return [member(served.cluster.models, one, **fields) for one in CLASSIFIERS[:count]]
 
 
-def test_weight_member_and_rule_change_under_load_without_a_failed_request(served: Callable[..., Served]) -> None:
+def test_new_rule_and_added_member_roll_out_under_load_without_a_failed_request(served: Callable[..., Served]) -> None:
     ensemble = served("changes", members=2, devices=ONE_CORE)
     ensemble.apply()
     ensemble.wait()
     changes: list[dict[str, Any]] = [
         {"combination": {"rule": "WeightedMean", "predictions": "Probabilities"}},
-        {"members": [member(ensemble.cluster.models, one, weight=1.0 + i) for i, one in enumerate(CLASSIFIERS[:2])]},
         {"members": members(ensemble, 3)},
     ]
     with ensemble.load() as load:

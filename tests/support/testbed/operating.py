@@ -121,6 +121,8 @@ def digest(name: str) -> str:
 
 def ensemble(name: str, namespace: str, members: Mapping[str, float] | None = None, **spec: Any) -> Manifest:
     """An ensemble of GPU members by name and weight."""
+    if members:  # KWOK's pods have no runtime that could take new weights
+        spec["rollout"] = {"inPlace": False, **spec.get("rollout", {})}
     members = members or {"a": 1.0, "b": 1.0}
     return {
         "apiVersion": "ensembles.dev/v1alpha1",

@@ -94,6 +94,8 @@ def _header_lines(body: KubeObject, status: Mapping[str, Any]) -> Iterator[str]:
     if is_stale(body):
         yield "the operator has not observed the current spec yet; this status describes an earlier one"
     yield f"plan {status.get('plan') or _NONE}: {predicted[0]} rows/s predicted, {predicted[1]} observed"
+    if rollout := status.get("rollout"):
+        yield from _rollout_lines(rollout)
     if status.get("bottleneck"):
         yield f"bottleneck: {status['bottleneck']}"
     for url in status.get("endpoints") or ():
@@ -102,6 +104,16 @@ def _header_lines(body: KubeObject, status: Mapping[str, Any]) -> Iterator[str]:
         sources = ", ".join(inventory.get("sources") or ()) or "no source"
         devices, free = inventory.get("devices", 0), inventory.get("free", 0)
         yield f"inventory: {devices} eligible devices, {free} free ({sources})"
+
+
+def _rollout_lines(rollout: Mapping[str, Any]) -> Iterator[str]:
+    yield f"version: {rollout['version']}" + (f", candidate {rollout['candidate']}" if "candidate" in rollout else "")
+    if "method" in rollout:
+        yield f"rollout: {rollout.get('phase')}, {rollout['method']}: {rollout.get('message', '')}".removesuffix(": ")
+    if "analysis" in rollout:
+        yield f"analysis: {rollout['analysis']['message']}"
+    if members := rollout.get("estimatedMembers"):
+        yield f"not profiled yet, so memory and speed are a guess: {', '.join(members)}"
 
 
 def _matrix_rows(status: Mapping[str, Any]) -> list[list[str]]:

@@ -14,6 +14,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from ensemble_operator.api.profile import ModelProfile
+from ensemble_operator.api.status import COMMAND_ANNOTATION
 from ensemble_operator.controller.kube.resources import (
     CHILDREN,
     CLAIMS,
@@ -51,7 +52,9 @@ from ensemble_operator.manifests.revision import (
     ON_GPUS_ANNOTATION,
     SERVED_ANNOTATION,
     SPEC_REVISION_LABEL,
+    STATE_ANNOTATION,
     RolloutFailure,
+    RolloutState,
 )
 from ensemble_operator.manifests.services import AWAITS_REPLACEMENT
 from ensemble_runtime.errors import ModelEvictedError
@@ -88,6 +91,9 @@ class SpecRevisionRecord:
     failure: RolloutFailure | None
     accelerated: Mapping[int, frozenset[str]] = field(default_factory=dict)
     """By replica, the members that last ran on GPUs."""
+    revision: str = ""
+    """The revision of the pods that serve it."""
+    state: RolloutState = field(default_factory=RolloutState)
 
 
 def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevisionRecord | None:
@@ -106,12 +112,24 @@ def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevis
         accelerated = {
             int(replica): frozenset(members.split(",")) for members, replicas in groups for replica in replicas
         }
+        state = RolloutState.model_validate_json(annotations.get(STATE_ANNOTATION, "{}"), extra="ignore")
     except (LookupError, TypeError, ValueError, AttributeError):
         return None
     ordinal, served = int(body.get("revision", 0)), annotations.get(SERVED_ANNOTATION) == "true"
-    created = meta["creationTimestamp"]
+    created, revision = meta["creationTimestamp"], meta["labels"].get(labels.REVISION, "")
     return SpecRevisionRecord(
-        owner, meta["name"], spec_revision, ordinal, created, content, digests, served, failure, accelerated
+        owner,
+        meta["name"],
+        spec_revision,
+        ordinal,
+        created,
+        content,
+        digests,
+        served,
+        failure,
+        accelerated,
+        revision,
+        state,
     )
 
 
@@ -129,6 +147,8 @@ class EnsembleRecord:
     """The spec, as canonical JSON."""
     status: str = field(compare=False)
     """The status, as canonical JSON."""
+    command: str = ""
+    """The last `ensemblectl promote` or `abort`; see `COMMAND_ANNOTATION`."""
 
     def manifest(self) -> dict[str, Any]:
         """Return the manifest for `InferenceEnsemble` to validate."""
@@ -255,6 +275,7 @@ def _parse_ensemble(body: Body) -> EnsembleRecord:
         deleting="deletionTimestamp" in meta,
         document=to_canonical_json(body.get("spec") or {}),
         status=to_canonical_json(body.get("status") or {}),
+        command=(meta.get("annotations") or {}).get(COMMAND_ANNOTATION, ""),
     )
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from http import HTTPStatus
 from typing import Any
 
 from ensemble_operator.controller.kube.cache import ObjectCache
@@ -62,6 +63,21 @@ class ObjectWriter:
         body = {"apiVersion": resource.api_version, "kind": resource.kind, "metadata": metadata}
         # An apply by the usual field manager would remove all fields that this body omits.
         self._cache.observe(resource, await self._kube.apply(body, manager=f"{MANAGER}-adoption"))
+
+    async def annotate_pod(self, namespace: str, name: str, uid: str, annotations: Mapping[str, str]) -> None:
+        """Set annotations of the pod with this UID, if it still exists.
+
+        Raises:
+            KubeError: The request failed.
+        """
+        metadata = {"name": name, "namespace": namespace, "uid": uid, "annotations": dict(annotations)}
+        body = {"apiVersion": PODS.api_version, "kind": PODS.kind, "metadata": metadata}
+        try:
+            self._cache.observe(PODS, await self._kube.apply(body, manager=f"{MANAGER}-update"))
+        except KubeError as error:
+            if error.status != HTTPStatus.CONFLICT:
+                raise
+        self._on_change()
 
     async def delete(
         self, resource: Resource, namespace: str, name: str, uid: str, *, immediately: bool = False

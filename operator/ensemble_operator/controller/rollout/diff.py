@@ -27,7 +27,14 @@ from ensemble_operator.controller.kube.resources import (
     TEMPLATES,
     Resource,
 )
-from ensemble_operator.controller.rollout.history import Progress, check_progress, seconds_until_stuck, update_history
+from ensemble_operator.controller.rollout.history import (
+    HistoryUpdate,
+    Progress,
+    check_progress,
+    seconds_until_stuck,
+    update_history,
+)
+from ensemble_operator.controller.rollout.in_place import PodReport, UpdateStep, next_update_step
 from ensemble_operator.controller.rollout.strategy import (
     DesiredPodSet,
     PodRemoval,
@@ -70,6 +77,8 @@ class ObservedObjects:
     edited: frozenset[ChildKey] = frozenset()
     """Children that were edited since they were applied."""
     spec_revisions: tuple[SpecRevisionRecord, ...] = ()
+    reports: Mapping[str, PodReport] = field(default_factory=dict)
+    """By name, the reports of the pods that an in-place update waits for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,11 +116,13 @@ class Changes:
     """Whether evictions are blocked because a replacement for a replica on a draining node is starting."""
     due: float | None = None
     """Seconds until the changes must be recomputed even if nothing is observed."""
+    update: UpdateStep = field(default_factory=UpdateStep)
+    history: HistoryUpdate = field(default_factory=HistoryUpdate)
 
 
 def compute_changes(
     record: EnsembleRecord,
-    ensemble: InferenceEnsemble,
+    ensemble: InferenceEnsemble | None,
     decision: Decision,
     existing: ObservedObjects,
     settings: PodSettings,
@@ -121,12 +132,40 @@ def compute_changes(
 
     Args:
         record: The ensemble's record.
-        ensemble: The ensemble with its effective spec.
+        ensemble: The ensemble with its effective spec, or None if the spec is invalid.
         decision: The scheduler's result.
         existing: The observed child objects.
         settings: Installation-wide pod settings.
         now: The current time.
     """
+    if ensemble is None:
+        changes = release_held_budget(Owner(record.name, record.namespace, record.uid), existing)
+    else:
+        changes = _compute_object_changes(record, ensemble, decision, existing, settings, now)
+    renderable = ensemble if changes.problem is None else None
+    update = next_update_step(
+        record, renderable, decision, existing.pods, existing.reports, existing.spec_revisions, now
+    )
+    history = update.history or changes.history
+    return replace(
+        changes,
+        apply=(*history.write, *changes.apply),
+        delete=(*changes.delete, *(Deletion(REVISIONS, e.name, "no rollback needs it") for e in history.delete)),
+        due=min((left for left in (changes.due, update.due) if left and left > 0), default=None),
+        update=update,
+        history=history,
+    )
+
+
+def _compute_object_changes(
+    record: EnsembleRecord,
+    ensemble: InferenceEnsemble,
+    decision: Decision,
+    existing: ObservedObjects,
+    settings: PodSettings,
+    now: datetime,
+) -> Changes:
+    """Return the objects to create, replace and delete for the effective spec."""
     owner, rollout = Owner.of(ensemble, record.uid), ensemble.spec.rollout
     timeout = rollout.progress_timeout_seconds
     terminating = seconds_until_stuck(existing.pods, timeout, now)
@@ -148,8 +187,9 @@ def compute_changes(
     try:
         for pod_set in wanted:
             if set(pod_set.pods) & set(step.create) or _is_config_missing(pod_set, ensemble.metadata.name, existing):
+                plan, identity = plans[pod_set.replica], (decision.revision, decision.version)
                 rendered = build_replica_objects(
-                    ensemble, record.uid, pod_set.replica, plans[pod_set.replica], decision.digests, settings
+                    ensemble, record.uid, pod_set.replica, plan, decision.digests, settings, *identity
                 )
                 objects += [o for o in rendered if o["kind"] != "Pod" or o["metadata"]["name"] in step.create]
     except EnsembleError as error:
@@ -170,7 +210,6 @@ def compute_changes(
             sorted(
                 (
                     *(o for o in map(with_digest, (*shared, *shard_objects)) if _needs_apply(o, existing)),
-                    *history.write,
                     *token,
                     *(with_digest(o) if o["kind"] != "Pod" else o for o in objects),
                 ),
@@ -178,10 +217,8 @@ def compute_changes(
             )
         ),
         remove=(*step.delete, *([PodRemoval(unready, "it stayed unready past the deadline")] if unready else ())),
-        delete=(
-            *_find_unused_objects(ensemble.metadata.name, existing, needed, keep_service=decision.suspended),
-            *(Deletion(REVISIONS, spec_revision.name, "no rollback needs it") for spec_revision in history.delete),
-        ),
+        delete=tuple(_find_unused_objects(ensemble.metadata.name, existing, needed, keep_service=decision.suspended)),
+        history=history,
         steps=step,
         progress=progress,
         proven=proven,

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.controller.decision import Decision
@@ -117,6 +118,16 @@ def find_last_good(spec_revisions: Iterable[SpecRevisionRecord], excluded: str) 
     return max(served, key=lambda e: (e.ordinal, e.spec_revision), default=None)
 
 
+def find_valid_record(
+    spec_revisions: Sequence[SpecRevisionRecord], spec_revision: str, spec: EnsembleSpec
+) -> SpecRevisionRecord | None:
+    """Return the record of a spec revision, unless it is from an earlier attempt or another one has served since."""
+    found = next((e for e in spec_revisions if e.spec_revision == spec_revision), None)
+    if found is None or any(e.served and e.ordinal > found.ordinal for e in spec_revisions):
+        return None
+    return found if found.failure is None or found.failure.asked == hash_desired_spec(spec) else None
+
+
 def find_failure(
     spec_revisions: Iterable[SpecRevisionRecord], spec_revision: str, spec: EnsembleSpec
 ) -> RolloutFailure | None:
@@ -154,28 +165,15 @@ def update_history(
     obsolete = tuple(e for e in others if e not in kept)
     if decision.rollback is not None:
         return HistoryUpdate(delete=obsolete)
-    asked = hash_desired_spec(spec)
-    if current is not None and (
-        _is_stale_failure(current.failure, asked) or any(e.ordinal > current.ordinal for e in kept)
-    ):
+    if current is not None and find_valid_record(written, present, spec) is None:
         return HistoryUpdate(delete=(*obsolete, current))  # a retry starts with a fresh record
     served = progress.complete or (current is not None and current.served)
     failure = current.failure if current is not None and not served else None
     if progress.late is not None and not served and failure is None and find_last_good(others, present) is not None:
-        failure = RolloutFailure(asked, progress.late)
-    if current is not None and (current.served, current.failure, current.accelerated) == (
-        served,
-        failure,
-        decision.accelerated,
-    ):
+        failure = RolloutFailure(hash_desired_spec(spec), progress.late)
+    fields: dict[str, Any] = {"served": served, "failure": failure, "accelerated": decision.accelerated}
+    fields |= {"revision": decision.revision, "state": decision.state}
+    if current is not None and all(getattr(current, name) == value for name, value in fields.items()):
         return HistoryUpdate(delete=obsolete)
     ordinal = current.ordinal if current is not None else 1 + max((e.ordinal for e in written), default=0)
-    body = build_controller_revision(
-        owner, spec, decision.digests, ordinal, served=served, failure=failure, accelerated=decision.accelerated
-    )
-    return HistoryUpdate((body,), obsolete)
-
-
-def _is_stale_failure(failure: RolloutFailure | None, asked: str) -> bool:
-    """Return whether the failure was recorded for a different desired spec."""
-    return failure is not None and failure.asked != asked
+    return HistoryUpdate((build_controller_revision(owner, spec, decision.digests, ordinal, **fields),), obsolete)

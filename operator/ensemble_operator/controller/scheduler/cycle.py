@@ -11,12 +11,14 @@ import logging
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.rollout import Mode, Strategy
+from ensemble_operator.api.status import PROMOTE, UNDECIDED_PHASES
 from ensemble_operator.controller.decision import (
+    Candidate,
     ClusterIndex,
     ClusterOverview,
     ClusterState,
@@ -28,8 +30,8 @@ from ensemble_operator.controller.decision import (
     Rollback,
     have_ratios_drifted,
 )
-from ensemble_operator.controller.kube.records import EnsembleRecord, PodRecord
-from ensemble_operator.controller.rollout.history import find_failure, find_last_good
+from ensemble_operator.controller.kube.records import EnsembleRecord, PodRecord, SpecRevisionRecord
+from ensemble_operator.controller.rollout.history import find_failure, find_last_good, find_valid_record
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.allocation import Grant
 from ensemble_operator.controller.scheduler.cache import SchedulerCache
@@ -61,6 +63,7 @@ from ensemble_operator.controller.scheduler.profiles import (
 from ensemble_operator.controller.scheduler.rejections import NO_SURGE, QUEUED
 from ensemble_operator.controller.scheduler.scaling import ReplicaScaler
 from ensemble_operator.controller.scheduler.shortfall import explain_no_devices
+from ensemble_operator.controller.scheduler.versions import ServedSpec, add_estimates, begin_rollout, choose_revision
 from ensemble_operator.inventory.builder import LINUX
 from ensemble_operator.inventory.constraints import NodeConstraints, is_draining, restrict_to_nodes
 from ensemble_operator.inventory.device import Device
@@ -80,16 +83,6 @@ from ensemble_runtime.config.gpu_support import FRAMEWORKS, CudaBuild
 from ensemble_runtime.errors import EnsembleError
 
 logger = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class _RollbackTarget:
-    """An earlier spec that has served."""
-
-    document: str
-    """The spec as canonical JSON."""
-    spec: EnsembleSpec
-    digests: Mapping[str, str]
 
 
 class _SchedulingCycle:
@@ -192,35 +185,35 @@ class _SchedulingCycle:
         by_uri = self._cluster.digests_by_uri.get(key[0], {})
         found = ((m.name, m.digest or by_uri.get(m.model.uri)) for m in spec.members)
         digests: Mapping[str, str] = {name: known for name, known in found if known is not None}
-        plan_only = spec.mode is Mode.PLAN_ONLY
-        rollback, before = self._find_rollback_target(record, spec, digests) if not plan_only else (None, None)
+        draft, before = self._choose_version(record, spec, digests)
         if before is not None:
-            spec, digests = before.spec, before.digests
+            spec, digests = before.spec, before.record.digests
             record = replace(record, document=before.document)
         constraints = self._build_constraints(key, spec)
         offer = self._offers.get(spec, constraints)
         rows = self._rows.get(key[0], spec, digests.values())
-        table, without_folds = self._cache.get_profiles(key[0], self._cluster.profiles.get(key[0], ()), rows)
+        measured, without_folds = self._cache.get_profiles(key[0], self._cluster.profiles.get(key[0], ()), rows)
+        table = add_estimates(measured, draft.state.estimates)
         needed, missing = self._find_missing_profiles(record, spec, digests, offer, constraints, table, key[0])
         unknown = [m.name for m in spec.members if m.name not in digests]
-        own, spec_revision = self._cache.get_hashes(record, spec, digests) if not unknown else (None, "")
-        pods = self._pods_by_owner[record.uid]
-        draft = Decision(
-            plan_only=plan_only,
+        own, pods = draft.revision, self._pods_by_owner[record.uid]
+        draft = replace(
+            draft,
             digests=digests,
             rows=rows,
-            revision=own,
             missing=missing,
             supply=offer.supply,
             effective_spec=before.document if before else None,
             unavailable_nodes=self._find_unavailable_nodes(pods),
             draining_nodes=self._draining.intersection(d.node for pod in pods for d in pod.devices),
-            rollback=rollback,
         )
         if own is not None and not spec.devices.simulated:
             draft = replace(
                 draft, background=self._find_background_profiles(key[0], spec, digests, offer, without_folds)
             )
+        if draft.candidate is not None or table is not measured:
+            held = (device for pod in pods if pod.serving for device in pod.devices)
+            draft = self._add_new_models(key[0], draft, spec, (*held, *offer.kinds), measured)
         if own is None:
             return replace(draft, frozen=True, waiting=f"the digest of {', '.join(unknown)} is not known yet"), None
         measuring = any(m.last_error is None for m in needed)
@@ -233,8 +226,9 @@ class _SchedulingCycle:
             digests,
             constraints,
             revision=own,
-            spec_revision=spec_revision,
-            rolling_back=rollback is not None,
+            spec_revision=self._cache.get_hashes(record, spec, digests)[1],
+            rolling_back=draft.rollback is not None,
+            keeps_plans=draft.state.is_promoted_in_place,
             measuring=measuring,
         )
         devices = (*(d for replica in demand.held.values() for d in replica.devices), *offer.kinds, *offer.ahead)
@@ -251,6 +245,60 @@ class _SchedulingCycle:
         if spec.devices.simulated:
             return self._plan_simulated(draft, demand, problem), None
         return draft, (demand, self._build_request(demand, problem))
+
+    def _choose_version(
+        self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]
+    ) -> tuple[Decision, ServedSpec | None]:
+        """Return a decision with the version to serve, and the earlier spec if that is not the desired one."""
+        plan_only, pods = spec.mode is Mode.PLAN_ONLY, self._pods_by_owner[record.uid]
+        rollback, before = self._find_rollback_target(record, spec, digests) if not plan_only else (None, None)
+        draft = Decision(plan_only=plan_only, rollback=rollback)
+        if before is None:
+            if len(digests) < len(spec.members):
+                return draft, None
+            version, desired = self._cache.get_hashes(record, spec, digests)
+            history = self._cluster.spec_revisions.get(record.uid, ())
+            stored, good = find_valid_record(history, desired, spec), None
+            if stored is None or stored.state.phase in UNDECIDED_PHASES:
+                good = None if plan_only else self._restore(record, spec, find_last_good(history, desired))
+                state, stored = begin_rollout(record, spec, digests, stored, good, pods), None
+            else:
+                state = stored.state
+            if not isinstance(state, Candidate):
+                revision = choose_revision(version, stored, good, pods)
+                return replace(draft, revision=revision, version=state.version or version, state=state), None
+            assert good is not None
+            draft, before = replace(draft, candidate=state), good
+        state, version = before.record.state, before.version
+        revision = choose_revision(version, before.record, None, pods)
+        return replace(draft, revision=revision, version=state.version or version, state=state), before
+
+    def _add_new_models(
+        self, namespace: str, draft: Decision, spec: EnsembleSpec, devices: tuple[Device, ...], measured: ProfileTable
+    ) -> Decision:
+        """Profile the models of an in-place update in the background, and note which have only an estimate."""
+        candidate = draft.candidate
+        if candidate is not None and candidate.obstacle is not None:
+            return replace(draft, background=())
+        spec, digests = (spec, draft.digests) if candidate is None else (candidate.spec, candidate.digests)
+        failures = self._cluster.profiling_failures.get(namespace, {})
+        pods = self._cluster.managed_pods.get(namespace, {})
+        missing = find_missing_profiles(spec, digests, devices, measured, failures, pods, ())
+        missing = tuple(one for one in missing if all(one.key != other.key for other in draft.missing))
+        draft = replace(draft, background=missing, estimated=tuple(dict.fromkeys(one.member for one in missing)))
+        if candidate is None:
+            return draft
+        known = {key[0] for key in measured.profiles}
+        old = {name: draft.digests[name] for name in draft.estimated if draft.digests[name] != digests[name]}
+        estimates = {digests[n]: one if one in known else draft.state.estimates.get(one, one) for n, one in old.items()}
+        profiles = {
+            (member.name, key[1]): profile
+            for member in spec.members
+            if digests[member.name] != draft.digests[member.name]
+            for key, profile in measured.profiles.items()
+            if (key[0], key[2]) == (digests[member.name], member.precision.value)
+        }
+        return replace(draft, candidate=replace(candidate, profiles=profiles, estimates=estimates))
 
     def _prepare_autoscaled(
         self, draft: Decision, demand: Demand, problem: Problem, offer: AvailableDevices
@@ -356,6 +404,7 @@ class _SchedulingCycle:
         revision: str,
         spec_revision: str,
         rolling_back: bool,
+        keeps_plans: bool,
         measuring: bool,
     ) -> Demand:
         """Build an ensemble's demand from its spec and the devices that it holds.
@@ -369,9 +418,12 @@ class _SchedulingCycle:
             revision: Hash of the pod template's inputs.
             spec_revision: Hash of the planning inputs.
             rolling_back: Whether a rollback is in effect.
+            keeps_plans: Whether the pods were updated in place, so that their plans count as up to date.
             measuring: Whether a profile that a replacement plan may need is still being measured.
         """
         pods, rejected = self._pods_by_owner[record.uid], self._cluster.rejections.get(record.uid, {})
+        if keeps_plans:
+            pods = [replace(pod, spec_revision=spec_revision) if pod.revision == revision else pod for pod in pods]
         # A pod for which kube-scheduler preempts others is Unschedulable until they have terminated.
         uses = (self._cluster.state.pods[self._pod_keys[pod.uid]].use for pod in pods) if rejected else ()
         nominated = {node for use in uses if use is not None and use.nominated for node, _ in use.holds or ()}
@@ -434,7 +486,7 @@ class _SchedulingCycle:
 
     def _find_rollback_target(
         self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]
-    ) -> tuple[Rollback | None, _RollbackTarget | None]:
+    ) -> tuple[Rollback | None, ServedSpec | None]:
         """Return the earlier spec to keep serving, if the new one failed or waits for OnDelete.
 
         OnDelete waits until a user deletes pods. A replica that was lost with its node is therefore restored with its
@@ -446,26 +498,31 @@ class _SchedulingCycle:
         replaced = {pod.replica for pod in pods if pod.serving and not self._find_unavailable_nodes([pod])}
         # A pod that Kubernetes evicted from its node stays Terminating, and counts until it has a successor.
         away = (pod for pod in pods if pod.revision and (pod.serving or pod.replica not in replaced))
-        lost = {pod.revision for pod in away if self._find_unavailable_nodes([pod])}
+        lost = {pod.version for pod in away if self._find_unavailable_nodes([pod])}
         if not lost and not any(e.failure for e in spec_revisions):
             return None, None
         desired = hash_spec_revision(spec, digests)
-        failure, good = find_failure(spec_revisions, desired, spec), find_last_good(spec_revisions, desired)
+        good = self._restore(record, spec, find_last_good(spec_revisions, desired))
         if good is None:
             return None, None
+        undecided = (e for e in spec_revisions if e.state.phase in UNDECIDED_PHASES)
+        is_promoted = any(record.command == f"{PROMOTE}:{e.state.id}" for e in undecided)
+        if not is_promoted and (failure := find_failure(spec_revisions, desired, spec)) is not None:
+            return Rollback(desired, failure.message), good
+        # If pods of the new revision exist, a user has already started the rollout.
+        return None, good if lost and lost == {good.version} != {hash_pod_revision(spec, digests)} else None
+
+    def _restore(
+        self, record: EnsembleRecord, spec: EnsembleSpec, good: SpecRevisionRecord | None
+    ) -> ServedSpec | None:
+        """Return the spec of a stored revision, or None if it is incompatible with this operator or not allowed."""
+        if good is None:
+            return None
         document = restore_spec(json.loads(good.content), spec)
         before = self._cache.parse_restored(record, document)
-        if isinstance(before, str):  # written by an incompatible operator version
-            return None, None
-        if not self._allow_custom_code and before.custom_code_fields:
-            return None, None
-        spec_revision = _RollbackTarget(document, before, good.digests)
-        if failure is not None:
-            return Rollback(desired, failure.message), spec_revision
-        # If pods of the new revision exist, a user has already started the rollout.
-        return None, spec_revision if lost == {hash_pod_revision(before, good.digests)} != {
-            hash_pod_revision(spec, digests)
-        } else None
+        if isinstance(before, str) or (not self._allow_custom_code and before.custom_code_fields):
+            return None
+        return ServedSpec(document, before, good)
 
     def _find_unavailable_nodes(self, pods: Iterable[AdoptedPod]) -> frozenset[str]:
         """Return the nodes of these pods that are deleted or NotReady."""

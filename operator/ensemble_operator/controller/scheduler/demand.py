@@ -62,6 +62,9 @@ class AdoptedPod:
     gated: bool = False
     movable: bool = False
     """Whether it has the annotation that allows consolidation."""
+    version: str = ""
+    """The hash of the spec that it is to serve. It differs from `revision` after an in-place update."""
+    is_updatable: bool = False
 
 
 def find_scheduled_replicas(pods: Iterable[AdoptedPod], revision: str) -> frozenset[int]:
@@ -93,6 +96,8 @@ def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
             uid=pod.uid,
             gated=is_gated(pod),
             movable=labels.MOVABLE in pod.annotations,
+            version=pod.annotations.get(labels.VERSION, pod.labels.get(labels.REVISION, "")).partition(".")[0],
+            is_updatable=labels.UPDATE in pod.annotations,
         )
     except ValueError:
         return None

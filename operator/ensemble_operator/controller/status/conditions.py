@@ -8,7 +8,7 @@ from typing import Any, Literal, TypeVar
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.remedies import unadvised
-from ensemble_operator.api.status import MAX_SCALING_DECISIONS, ConditionType
+from ensemble_operator.api.status import MAX_SCALING_DECISIONS, UNDECIDED_PHASES, ConditionType, RolloutPhase
 from ensemble_operator.controller.decision import Decision, MissingProfile
 from ensemble_operator.controller.kube.records import (
     GATED,
@@ -212,6 +212,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         "replicas": len({pod.labels.get(labels.COPY) for pod in view.existing.pods.values() if not pod.deleting}),
         "readyReplicas": view.changes.steps.ready_replicas,
         "autoscaling": _scaling_status(view, before.get("autoscaling")),
+        "rollout": _rollout_status(view) if decision.version else before.get("rollout"),
         "selector": labels.format_selector(labels.select_heads(view.record.name)),
         "reason": _summary_reason(conditions),
         "plan": _plan_hash(plans),
@@ -235,6 +236,51 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         kept = ("plan", "rate", "bottleneck", "devices", "nodes", "matrix", "members", "preemptedBy")
         written |= {name: before.get(name) for name in kept}
     return {name: value for name, value in written.items() if value is not None and value != []}
+
+
+def _rollout_status(view: StatusInput) -> dict[str, Any] | None:
+    """Return the version that the pods are to serve, and the state of the desired spec."""
+    decision, state, history = view.decision, view.changes.update.state, view.existing.spec_revisions
+    if decision.plan_only:
+        return None
+    phase = state.phase
+    if decision.rollback is not None:
+        state = next((e.state for e in history if e.spec_revision == decision.rollback.spec_revision), state)
+        phase = RolloutPhase.ROLLED_BACK
+    stored = next((e for e in history if e.state.id == state.id), None)
+    if phase is RolloutPhase.REPLACING and stored is not None and stored.served:
+        phase = RolloutPhase.COMPLETE
+    is_open = stored is not None and (state.phase in UNDECIDED_PHASES or phase is RolloutPhase.REPLACING)
+    found: dict[str, Any] = {
+        "version": decision.version,
+        "candidate": state.version if state.version != decision.version else None,
+        "id": state.id if is_open else None,
+        "method": state.method,
+        "message": state.reason,
+        "phase": phase and phase.value,
+        "estimatedMembers": list(decision.estimated),
+    }
+    if state.verdict is not None:
+        figures = state.verdict.model_dump(mode="json", by_alias=True, exclude_none=True).items()
+        found["analysis"] = {name: _round_significant(x) if isinstance(x, float) else x for name, x in figures}
+    return {name: value for name, value in found.items() if value}
+
+
+def _update_condition(view: StatusInput) -> Condition | None:
+    """Return the Progressing condition while a change is undecided, or is being made in place."""
+    state = view.changes.update.state
+    if view.decision.candidate is None and state.phase is not RolloutPhase.SWITCHING:
+        return None
+    reason, cause = "UpdatingInPlace", state.reason
+    if state.phase is RolloutPhase.HELD:
+        reason, cause = state.phase.value, f"it cannot be analyzed in place because {state.reason}"
+    elif state.phase is RolloutPhase.REPLACING:
+        reason = state.phase.value
+    elif state.phase is RolloutPhase.SWITCHING and state.approved:
+        reason, cause = "Promoted", "promoted by hand"
+    elif state.phase in (RolloutPhase.ANALYZING, RolloutPhase.SWITCHING) and state.verdict is not None:
+        reason, cause = "Analyzing" if state.phase is RolloutPhase.ANALYZING else "Promoted", state.verdict.message
+    return Condition(ConditionType.PROGRESSING, "True", reason, f"version {state.version}: {cause}")
 
 
 def _is_autoscaled(view: StatusInput) -> bool:
@@ -374,6 +420,8 @@ def _pod_conditions(view: StatusInput) -> list[Condition]:
 
 def _progressing_condition(view: StatusInput) -> Condition:
     kind, decision, changes = ConditionType.PROGRESSING, view.decision, view.changes
+    if (updating := _update_condition(view)) is not None:
+        return updating
     if changes.steps.blocked is not None:
         return Condition(kind, "False", "UpgradeBlocked", changes.steps.blocked)
     if decision.spec_error is not None or decision.frozen:
@@ -469,6 +517,8 @@ def _is_current_spec_serving(view: StatusInput) -> bool:
     """Return whether a replica with the current spec is serving."""
     decision, wanted = view.decision, {name for pod_set in _desired_sets(view) for name in pod_set.pods}
     if decision.rollback is not None or decision.effective_spec is not None or decision.revision is None:
+        return False
+    if view.changes.update.state.phase is RolloutPhase.SWITCHING:
         return False
     heads = {
         name

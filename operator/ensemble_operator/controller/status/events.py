@@ -148,7 +148,7 @@ def _is_healthy(condition: _RawCondition) -> bool:
 def _is_warning(condition: _RawCondition, *, fewer: bool) -> bool:
     kind, reason = ConditionType(condition["type"]), condition["reason"]
     if kind is ConditionType.PROGRESSING:
-        return reason in _STALLED_REASONS and condition["status"] == "False"
+        return reason == "AwaitingPromotion" or (reason in _STALLED_REASONS and condition["status"] == "False")
     if kind is ConditionType.SUSPENDED or _is_healthy(condition) or condition["status"] == "Unknown":
         return False
     return reason not in _TRANSIENT_REASONS and (reason not in _STARTUP_REASONS or fewer)

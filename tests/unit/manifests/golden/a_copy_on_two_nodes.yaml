@@ -188,6 +188,10 @@ metadata:
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"gpu0","node":"node-a","kind":"GPU","type":"NVIDIA-A100-SXM4-40GB","memoryBytes":41943040000,"cores":[],"uuid":null,"source":"Labels"},{"name":"gpu1","node":"node-a","kind":"GPU","type":"NVIDIA-A100-SXM4-40GB","memoryBytes":41943040000,"cores":[],"uuid":null,"source":"Labels"}]'
     ensembles.dev/cells: '[{"node":"node-a","device":"gpu0","member":"one","batchSize":8},{"node":"node-a","device":"gpu1","member":"one","batchSize":8},{"node":"node-a","device":"gpu1","member":"two","batchSize":8}]'
+    ensembles.dev/model-bytes: '339738624'
+    ensembles.dev/update: '{"current":{"id":"be9327c763","members":{"one":{"weight":1.0,"shadow":false,"uri":"https://models.example/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"quorum":{"minMembers":3,"deadlineMs":50.0},"timeoutMs":30000.0}}'
+    ensembles.dev/version: be9327c763
+    ensembles.dev/candidate: ''
     ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
@@ -223,6 +227,8 @@ spec:
       value: /tmp
     - name: USER
       value: ensembles
+    - name: ENSEMBLE_UPDATE_FILE
+      value: /etc/ensemble-update/update.json
     resources:
       requests:
         cpu: '1'
@@ -248,6 +254,9 @@ spec:
       mountPath: /dev/shm
     - name: cache
       mountPath: /var/cache/ensembles
+    - name: update
+      mountPath: /etc/ensemble-update
+      readOnly: true
     - name: token
       mountPath: /etc/ensemble-token
       readOnly: true
@@ -298,6 +307,12 @@ spec:
       sizeLimit: 8Mi
   - name: cache
     emptyDir: {}
+  - name: update
+    downwardAPI:
+      items:
+      - path: update.json
+        fieldRef:
+          fieldPath: metadata.annotations['ensembles.dev/update']
   - name: token
     secret:
       secretName: trio-token
@@ -386,6 +401,10 @@ metadata:
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"gpu0","node":"node-b","kind":"GPU","type":"NVIDIA-A100-SXM4-40GB","memoryBytes":41943040000,"cores":[],"uuid":null,"source":"Labels"}]'
     ensembles.dev/cells: '[{"node":"node-b","device":"gpu0","member":"two","batchSize":32},{"node":"node-b","device":"gpu0","member":"three","batchSize":1}]'
+    ensembles.dev/model-bytes: '244318208'
+    ensembles.dev/update: '{"current":{"id":"be9327c763","members":{"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
+    ensembles.dev/version: be9327c763
+    ensembles.dev/candidate: ''
     ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
@@ -421,6 +440,8 @@ spec:
       value: /tmp
     - name: USER
       value: ensembles
+    - name: ENSEMBLE_UPDATE_FILE
+      value: /etc/ensemble-update/update.json
     resources:
       requests:
         cpu: 500m
@@ -446,6 +467,9 @@ spec:
       mountPath: /dev/shm
     - name: cache
       mountPath: /var/cache/ensembles
+    - name: update
+      mountPath: /etc/ensemble-update
+      readOnly: true
     - name: token
       mountPath: /etc/ensemble-token
       readOnly: true
@@ -493,6 +517,12 @@ spec:
       sizeLimit: 5Mi
   - name: cache
     emptyDir: {}
+  - name: update
+    downwardAPI:
+      items:
+      - path: update.json
+        fieldRef:
+          fieldPath: metadata.annotations['ensembles.dev/update']
   - name: token
     secret:
       secretName: trio-token

@@ -139,6 +139,10 @@ metadata:
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"gpu-0","node":"node-a","kind":"GPU","type":"NVIDIA-A100-SXM4-40GB","memoryBytes":41943040000,"cores":[],"uuid":"GPU-11","source":"ResourceSlices","driver":"gpu.nvidia.com"},{"name":"gpu-1","node":"node-a","kind":"GPU","type":"NVIDIA-A100-SXM4-40GB","memoryBytes":41943040000,"cores":[],"uuid":"GPU-22","source":"ResourceSlices","driver":"gpu.nvidia.com"}]'
     ensembles.dev/cells: '[{"node":"node-a","device":"gpu-0","member":"one","batchSize":8},{"node":"node-a","device":"gpu-1","member":"two","batchSize":8},{"node":"node-a","device":"gpu-1","member":"three","batchSize":8}]'
+    ensembles.dev/model-bytes: '339738624'
+    ensembles.dev/update: '{"current":{"id":"589e30c98e","members":{"one":{"weight":1.0,"shadow":false,"uri":"https://models.example/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
+    ensembles.dev/version: 589e30c98e
+    ensembles.dev/candidate: ''
     ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
@@ -174,6 +178,8 @@ spec:
       value: /tmp
     - name: USER
       value: ensembles
+    - name: ENSEMBLE_UPDATE_FILE
+      value: /etc/ensemble-update/update.json
     resources:
       requests:
         cpu: '1'
@@ -199,6 +205,9 @@ spec:
       mountPath: /dev/shm
     - name: cache
       mountPath: /var/cache/ensembles
+    - name: update
+      mountPath: /etc/ensemble-update
+      readOnly: true
     ports:
     - name: http
       containerPort: 8000
@@ -246,6 +255,12 @@ spec:
       sizeLimit: 6Mi
   - name: cache
     emptyDir: {}
+  - name: update
+    downwardAPI:
+      items:
+      - path: update.json
+        fieldRef:
+          fieldPath: metadata.annotations['ensembles.dev/update']
   affinity:
     nodeAffinity:
       requiredDuringSchedulingIgnoredDuringExecution:

@@ -92,6 +92,10 @@ metadata:
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"cpu0","node":"node-a","kind":"CPU","type":"cpu-2","memoryBytes":8589934592,"cores":[],"uuid":null,"source":"Node"}]'
     ensembles.dev/cells: '[{"node":"node-a","device":"cpu0","member":"one","batchSize":8},{"node":"node-a","device":"cpu0","member":"two","batchSize":8},{"node":"node-a","device":"cpu0","member":"three","batchSize":8}]'
+    ensembles.dev/model-bytes: '481296384'
+    ensembles.dev/update: '{"current":{"id":"270181f01f","members":{"one":{"weight":1.0,"shadow":false,"uri":"s3://bucket/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"file:///mnt/claims/shared/models/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
+    ensembles.dev/version: 270181f01f
+    ensembles.dev/candidate: ''
     ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
@@ -129,13 +133,15 @@ spec:
       value: ensembles
     - name: NVIDIA_VISIBLE_DEVICES
       value: void
+    - name: ENSEMBLE_UPDATE_FILE
+      value: /etc/ensemble-update/update.json
     resources:
       requests:
         cpu: '2'
-        memory: 1482Mi
+        memory: 1617Mi
       limits:
         cpu: '2'
-        memory: 1482Mi
+        memory: 1617Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
@@ -155,6 +161,9 @@ spec:
       mountPath: /var/cache/ensembles
     - name: claim-0
       mountPath: /mnt/claims/shared
+      readOnly: true
+    - name: update
+      mountPath: /etc/ensemble-update
       readOnly: true
     ports:
     - name: http
@@ -207,6 +216,12 @@ spec:
     persistentVolumeClaim:
       claimName: shared
       readOnly: true
+  - name: update
+    downwardAPI:
+      items:
+      - path: update.json
+        fieldRef:
+          fieldPath: metadata.annotations['ensembles.dev/update']
   affinity:
     nodeAffinity:
       requiredDuringSchedulingIgnoredDuringExecution:
@@ -236,10 +251,10 @@ spec:
     resources:
       requests:
         cpu: '2'
-        memory: 1482Mi
+        memory: 1617Mi
       limits:
         cpu: '2'
-        memory: 1482Mi
+        memory: 1617Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
@@ -282,10 +297,10 @@ spec:
     resources:
       requests:
         cpu: '2'
-        memory: 1482Mi
+        memory: 1617Mi
       limits:
         cpu: '2'
-        memory: 1482Mi
+        memory: 1617Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:

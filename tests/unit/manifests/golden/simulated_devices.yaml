@@ -89,6 +89,10 @@ metadata:
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"sim0","node":"local","kind":"Simulated","type":"dream","memoryBytes":67108864,"cores":[],"uuid":null,"source":"manifest"}]'
     ensembles.dev/cells: '[{"node":"local","device":"sim0","member":"one","batchSize":8},{"node":"local","device":"sim0","member":"two","batchSize":8},{"node":"local","device":"sim0","member":"three","batchSize":8}]'
+    ensembles.dev/model-bytes: '339738624'
+    ensembles.dev/update: '{"current":{"id":"589e30c98e","members":{"one":{"weight":1.0,"shadow":false,"uri":"https://models.example/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
+    ensembles.dev/version: 589e30c98e
+    ensembles.dev/candidate: ''
     ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
@@ -125,6 +129,8 @@ spec:
       value: ensembles
     - name: NVIDIA_VISIBLE_DEVICES
       value: void
+    - name: ENSEMBLE_UPDATE_FILE
+      value: /etc/ensemble-update/update.json
     resources:
       requests:
         cpu: 500m
@@ -148,6 +154,9 @@ spec:
       mountPath: /dev/shm
     - name: cache
       mountPath: /var/cache/ensembles
+    - name: update
+      mountPath: /etc/ensemble-update
+      readOnly: true
     ports:
     - name: http
       containerPort: 8000
@@ -195,5 +204,11 @@ spec:
       sizeLimit: 6Mi
   - name: cache
     emptyDir: {}
+  - name: update
+    downwardAPI:
+      items:
+      - path: update.json
+        fieldRef:
+          fieldPath: metadata.annotations['ensembles.dev/update']
   restartPolicy: Always
   terminationGracePeriodSeconds: 20

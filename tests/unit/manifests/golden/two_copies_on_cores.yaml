@@ -120,6 +120,10 @@ metadata:
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"cpu0","node":"node-a","kind":"CPU","type":"cpu-2","memoryBytes":8589934592,"cores":[],"uuid":null,"source":"Node"},{"name":"cpu1","node":"node-a","kind":"CPU","type":"cpu-2","memoryBytes":8589934592,"cores":[],"uuid":null,"source":"Node"}]'
     ensembles.dev/cells: '[{"node":"node-a","device":"cpu0","member":"one","batchSize":8},{"node":"node-a","device":"cpu1","member":"two","batchSize":8},{"node":"node-a","device":"cpu1","member":"three","batchSize":1}]'
+    ensembles.dev/model-bytes: '473956352'
+    ensembles.dev/update: '{"current":{"id":"589e30c98e","members":{"one":{"weight":1.0,"shadow":false,"uri":"https://models.example/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
+    ensembles.dev/version: 589e30c98e
+    ensembles.dev/candidate: ''
     ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
@@ -157,13 +161,15 @@ spec:
       value: ensembles
     - name: NVIDIA_VISIBLE_DEVICES
       value: void
+    - name: ENSEMBLE_UPDATE_FILE
+      value: /etc/ensemble-update/update.json
     resources:
       requests:
         cpu: '4'
-        memory: 963Mi
+        memory: 1098Mi
       limits:
         cpu: '4'
-        memory: 963Mi
+        memory: 1098Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
@@ -181,6 +187,9 @@ spec:
       mountPath: /dev/shm
     - name: cache
       mountPath: /var/cache/ensembles
+    - name: update
+      mountPath: /etc/ensemble-update
+      readOnly: true
     ports:
     - name: http
       containerPort: 8000
@@ -228,6 +237,12 @@ spec:
       sizeLimit: 6Mi
   - name: cache
     emptyDir: {}
+  - name: update
+    downwardAPI:
+      items:
+      - path: update.json
+        fieldRef:
+          fieldPath: metadata.annotations['ensembles.dev/update']
   affinity:
     nodeAffinity:
       requiredDuringSchedulingIgnoredDuringExecution:
@@ -257,10 +272,10 @@ spec:
     resources:
       requests:
         cpu: '4'
-        memory: 963Mi
+        memory: 1098Mi
       limits:
         cpu: '4'
-        memory: 963Mi
+        memory: 1098Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
@@ -311,6 +326,10 @@ metadata:
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"cpu0","node":"node-b","kind":"CPU","type":"cpu-2","memoryBytes":8589934592,"cores":[],"uuid":null,"source":"Node"},{"name":"cpu1","node":"node-b","kind":"CPU","type":"cpu-2","memoryBytes":8589934592,"cores":[],"uuid":null,"source":"Node"}]'
     ensembles.dev/cells: '[{"node":"node-b","device":"cpu0","member":"one","batchSize":8},{"node":"node-b","device":"cpu1","member":"two","batchSize":8},{"node":"node-b","device":"cpu1","member":"three","batchSize":1}]'
+    ensembles.dev/model-bytes: '473956352'
+    ensembles.dev/update: '{"current":{"id":"589e30c98e","members":{"one":{"weight":1.0,"shadow":false,"uri":"https://models.example/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
+    ensembles.dev/version: 589e30c98e
+    ensembles.dev/candidate: ''
     ensembles.dev/movable: 'true'
 spec:
   automountServiceAccountToken: false
@@ -348,13 +367,15 @@ spec:
       value: ensembles
     - name: NVIDIA_VISIBLE_DEVICES
       value: void
+    - name: ENSEMBLE_UPDATE_FILE
+      value: /etc/ensemble-update/update.json
     resources:
       requests:
         cpu: '4'
-        memory: 963Mi
+        memory: 1098Mi
       limits:
         cpu: '4'
-        memory: 963Mi
+        memory: 1098Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
@@ -372,6 +393,9 @@ spec:
       mountPath: /dev/shm
     - name: cache
       mountPath: /var/cache/ensembles
+    - name: update
+      mountPath: /etc/ensemble-update
+      readOnly: true
     ports:
     - name: http
       containerPort: 8000
@@ -419,6 +443,12 @@ spec:
       sizeLimit: 6Mi
   - name: cache
     emptyDir: {}
+  - name: update
+    downwardAPI:
+      items:
+      - path: update.json
+        fieldRef:
+          fieldPath: metadata.annotations['ensembles.dev/update']
   affinity:
     nodeAffinity:
       requiredDuringSchedulingIgnoredDuringExecution:
@@ -448,10 +478,10 @@ spec:
     resources:
       requests:
         cpu: '4'
-        memory: 963Mi
+        memory: 1098Mi
       limits:
         cpu: '4'
-        memory: 963Mi
+        memory: 1098Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:

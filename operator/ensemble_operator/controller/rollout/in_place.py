@@ -1,0 +1,390 @@
+"""Updates running pods in place: offers them a candidate, judges their reports, and promotes it. No I/O.
+
+Each decision is first stored in the candidate's ControllerRevision, and the pods' annotations follow from the stored
+state in the next cycle. An operator that is killed at any point therefore continues where it was.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from functools import cached_property
+
+from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_operator.api.status import ABORT, IN_PLACE, PROMOTE, RolloutPhase
+from ensemble_operator.controller.decision import Candidate, Decision
+from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, SpecRevisionRecord
+from ensemble_operator.controller.rollout.history import HistoryUpdate, find_last_good, find_valid_record
+from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.objects import Owner, hash_json
+from ensemble_operator.manifests.replica import build_pod_configs
+from ensemble_operator.manifests.resources import MIB, PodPlan, get_cell_bytes, get_incremental_bytes
+from ensemble_operator.manifests.revision import (
+    RolloutFailure,
+    RolloutState,
+    build_controller_revision,
+    hash_desired_spec,
+    hash_pod_revision,
+    hash_spec_revision,
+)
+from ensemble_operator.planner.plan import Plan
+from ensemble_runtime.config import DeviceKind, RuntimeConfig
+from ensemble_runtime.config.analysis import Analysis, Outcome, judge, pool
+from ensemble_runtime.config.updates import Update, UpdatePhase, UpdateState, Version, check_in_place
+from ensemble_runtime.errors import EnsembleError
+
+_KILLED = 137
+"""The exit code of a container that the kernel killed, usually for lack of memory."""
+_ABORTED = "the rollout was aborted by hand"
+
+_Configs = Mapping[tuple[int, int], tuple[PodPlan, RuntimeConfig]]
+"""The part and the configuration of each pod, by replica and shard."""
+
+
+@dataclass(frozen=True, slots=True)
+class PodReport:
+    """The result of polling a pod during an update."""
+
+    state: UpdateState = field(default_factory=UpdateState)
+    is_silent: bool = False
+    """Whether the pod has not reported a state for so long that it is unreachable, or its runtime is too old."""
+    late_for: tuple[str, str] | None = None
+    """The versions that the pod was given, if its state has not changed since for the progress deadline."""
+
+    def is_late(self, pod: ManagedPod) -> bool:
+        """Return whether the pod has had its current update for the progress deadline without making progress."""
+        return not self.is_silent and self.late_for == labels.parse_versions(pod.annotations)
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateStep:
+    """One step of an in-place update. The next cycle observes its result."""
+
+    state: RolloutState = field(default_factory=RolloutState)
+    """The state of the desired spec, with the latest figures."""
+    history: HistoryUpdate | None = None
+    """The writes that replace those of `update_history`."""
+    annotations: Mapping[str, labels.Labels] = field(default_factory=dict)
+    """The annotations to set, by pod name."""
+    polled: tuple[str, ...] = ()
+    """The names of the pods whose reports the update waits for."""
+    due: float | None = None
+    """Seconds until the analysis times out."""
+
+
+def next_update_step(
+    record: EnsembleRecord,
+    ensemble: InferenceEnsemble | None,
+    decision: Decision,
+    pods: Mapping[str, ManagedPod],
+    reports: Mapping[str, PodReport],
+    history: Sequence[SpecRevisionRecord],
+    now: datetime,
+) -> UpdateStep:
+    """Return the next step of an ensemble's in-place update.
+
+    Args:
+        record: The ensemble's record.
+        ensemble: The ensemble with its effective spec, or None if the spec is invalid.
+        decision: The scheduler's result.
+        pods: Its pods by name.
+        reports: The pods' reports by name.
+        history: Its stored spec revisions.
+        now: The current time.
+    """
+    if ensemble is None or not decision.version or decision.plan_only:
+        return UpdateStep(annotations=_withdraw_candidates(pods))
+    return _UpdateBuilder(record, ensemble, decision, pods, reports, history, now.timestamp()).build()
+
+
+def _withdraw_candidates(pods: Mapping[str, ManagedPod]) -> dict[str, labels.Labels]:
+    found = {}
+    for name, pod in pods.items():
+        if pod.annotations.get(labels.CANDIDATE) and not pod.deleting:
+            try:
+                current = Update.parse(pod.annotations.get(labels.UPDATE, "").encode()).current
+            except EnsembleError:  # the runtime has rejected it too
+                continue
+            found[name] = labels.annotate_update(Update(current=current))
+    return found
+
+
+def _render(ensemble: InferenceEnsemble, digests: Mapping[str, str], plans: Mapping[int, Plan]) -> _Configs:
+    return {
+        (replica, part.index): (part, config)
+        for replica, plan in plans.items()
+        for part, config in build_pod_configs(ensemble, plan, digests)
+    }
+
+
+def _locate(pod: ManagedPod) -> tuple[int, int]:
+    return int(pod.labels.get(labels.COPY, 0)), int(pod.labels.get(labels.SHARD, 0))
+
+
+@dataclass
+class _UpdateBuilder:
+    """The working state of one step. See `next_update_step` for the fields."""
+
+    record: EnsembleRecord
+    ensemble: InferenceEnsemble
+    decision: Decision
+    all_pods: Mapping[str, ManagedPod]
+    reports: Mapping[str, PodReport]
+    history: Sequence[SpecRevisionRecord]
+    now: float
+
+    @cached_property
+    def pods(self) -> dict[str, ManagedPod]:
+        """The pods that follow the effective spec."""
+        return {
+            name: pod
+            for name, pod in sorted(self.all_pods.items())
+            if pod.labels.get(labels.REVISION) == self.decision.revision
+            if labels.UPDATE in pod.annotations and not pod.deleting
+        }
+
+    @cached_property
+    def ready(self) -> dict[str, PodReport]:
+        """The report of each ready head among them. Shards combine nothing, and only their head can reach them."""
+        heads = (name for name, pod in self.pods.items() if pod.ready and pod.labels.get(labels.ROLE) == labels.HEAD)
+        return {name: self.reports.get(name, PodReport()) for name in heads}
+
+    @cached_property
+    def configs(self) -> _Configs:
+        return _render(self.ensemble, self.decision.digests, self.decision.plans)
+
+    @cached_property
+    def desired(self) -> tuple[InferenceEnsemble, Mapping[str, str]]:
+        """The ensemble and the digests that are being rolled out."""
+        if (candidate := self.decision.candidate) is None:
+            return self.ensemble, self.decision.digests
+        return self.ensemble.model_copy(update={"spec": candidate.spec}), candidate.digests
+
+    @cached_property
+    def candidate_configs(self) -> _Configs:
+        return _render(*self.desired, self.decision.plans)
+
+    def build(self) -> UpdateStep:
+        state = self.decision.state
+        if self.decision.candidate is not None:
+            return self._advance_candidate(self.decision.candidate)
+        step = UpdateStep(state, annotations=self._annotate())
+        if self.decision.effective_spec is not None:
+            return step
+        if state.phase is RolloutPhase.SWITCHING:
+            return self._confirm(replace(step, polled=tuple(self.ready)))
+        if state.phase is RolloutPhase.REPLACING and self.record.command == f"{ABORT}:{state.id}":
+            latest = find_last_good(self.history, "")
+            if latest is not None and latest.revision != self.decision.revision:
+                return self._store(step, state, failure=_ABORTED)
+        return step
+
+    def _annotate(self, candidate: str = "", analysis: Analysis | None = None) -> dict[str, labels.Labels]:
+        """Return the annotations that give the pods the effective version, and offer the ready ones a candidate."""
+        version = self.decision.version
+        found = _withdraw_candidates(
+            {n: pod for n, pod in self.all_pods.items() if not candidate or n not in self.pods}
+        )
+        for name, pod in self.pods.items():
+            has = labels.parse_versions(pod.annotations)
+            offered = candidate if name in self.ready or has[1] == candidate else ""
+            if (place := _locate(pod)) not in self.configs and not place[1]:  # all heads have the same settings
+                place = min(self.configs, default=place)
+            if has == (version, offered) or place not in self.configs:
+                continue
+            update = Update(
+                current=Version.of(self.configs[place][1], version),
+                candidate=Version.of(self.candidate_configs[place][1], offered) if offered else None,
+                analysis=analysis if offered else None,
+            )
+            found[name] = labels.annotate_update(update)
+        return found
+
+    def _advance_candidate(self, candidate: Candidate) -> UpdateStep:
+        state, command, analysis = candidate.state, self.record.command, candidate.analysis
+        version = hash_pod_revision(candidate.spec, candidate.digests)
+        if analysis is not None:  # the pods' sums depend on these two settings
+            version += "." + hash_json([analysis.tolerance, analysis.max_slowdown], 4)
+        if state.version != version:
+            state = state.update(version=version, phase=RolloutPhase.LOADING, method=IN_PLACE, verdict=None)
+        if command == f"{PROMOTE}:{state.id}":  # a new ID marks the command as done
+            state = state.update(approved=True, id=hash_json(command, 10))
+        idle = UpdateStep(annotations=self._annotate())
+        failure = _ABORTED if command == f"{ABORT}:{state.id}" else next(self._list_failures(version), None)
+        if failure is not None:
+            return self._store(idle, state, failure=failure)
+        try:
+            obstacle, loads = (candidate.obstacle, ()) if candidate.obstacle else self._check_plans(candidate)
+        except EnsembleError as error:
+            obstacle, loads = str(error), ()
+        if obstacle is not None:
+            return self._fall_back(idle, state, obstacle)
+        state = state.update(method=IN_PLACE, reason=self._explain_in_place(candidate, loads))
+        if not loads and analysis is None:
+            return self._promote(idle, state)
+        is_profiling = any(
+            m.last_error is None and m.problem is None and (m.device or m.measuring) for m in self.decision.background
+        )
+        if is_profiling and not state.approved and not any(map(self._has_candidate, self.pods)):
+            return self._store(idle, state.update(phase=RolloutPhase.PROFILING))
+        step = UpdateStep(annotations=self._annotate(version, analysis), polled=tuple(self.ready))
+        if (obstacle := next(self._list_obstacles(version), None)) is not None:
+            return self._fall_back(step, state, obstacle)
+        return self._judge(step, state, None if state.approved else analysis)
+
+    def _has_candidate(self, name: str) -> bool:
+        return bool(self.pods[name].annotations.get(labels.CANDIDATE))
+
+    def _judge(self, step: UpdateStep, state: RolloutState, analysis: Analysis | None) -> UpdateStep:
+        """Promote the candidate once every ready pod has loaded it and the analysis has passed."""
+        states = (report.state for report in self.ready.values())
+        loaded = [one for one in states if (one.candidate, one.phase) == (state.version, UpdatePhase.READY)]
+        is_loaded = len(loaded) == len(self.ready)
+        if analysis is None and is_loaded:
+            return self._promote(step, state)
+        if analysis is None or not (is_loaded or state.phase is RolloutPhase.ANALYZING):
+            return self._store(step, state.update(phase=RolloutPhase.LOADING))
+        if state.phase is not RolloutPhase.ANALYZING:
+            state = state.update(phase=RolloutPhase.ANALYZING, since=self.now)
+        # After a restart of the operator, the deadline must not pass before the sums have been read.
+        elapsed = self.now - state.since if self.ready.keys() <= self.reports.keys() else 0.0
+        verdict = judge(analysis, pool(one.analysis for one in loaded if one.analysis is not None), elapsed)
+        judged = state.update(verdict=verdict)
+        if verdict.outcome is Outcome.FAILED:
+            advice = f"to serve it nevertheless, run `ensemblectl promote {self.record.name}`"
+            return self._store(step, judged, failure=f"the analysis failed: {verdict.message}; {advice}")
+        if verdict.outcome is Outcome.PASSED and is_loaded:
+            return self._promote(step, judged)
+        return replace(self._store(step, state), state=judged, due=analysis.timeout_seconds - elapsed)
+
+    def _list_failures(self, version: str) -> Iterator[str]:
+        for name, pod in self.pods.items():
+            if pod.annotations.get(labels.CANDIDATE) != version:
+                continue
+            report = self.ready.get(name, PodReport())
+            phase = report.state.phase if report.state.candidate == version else None
+            if not pod.ready and pod.ended is not None and pod.ended.exit_code == _KILLED:
+                yield f"pod {name} was killed with both versions loaded; if it lacks memory, set rollout.inPlace: false"
+            elif phase is UpdatePhase.FAILED and not report.state.needs_restart:
+                yield f"pod {name} cannot load the new version: {report.state.reason[:1024]}"
+            elif phase in (None, UpdatePhase.LOADING) and report.is_late(pod):
+                yield f"pod {name} did not load the new version within the progress deadline"
+
+    def _list_obstacles(self, version: str) -> Iterator[str]:
+        """Yield the reasons why a version that a pod was given needs a new pod."""
+        for name, report in self.ready.items():
+            if report.is_silent:
+                yield f"pod {name} does not report its version: it is unreachable, or has an earlier runtime"
+            elif (report.state.candidate, report.state.phase) == (version, UpdatePhase.FAILED):
+                yield f"pod {name} cannot switch in place: {report.state.reason}"
+
+    def _check_plans(self, candidate: Candidate) -> tuple[str | None, tuple[str, ...]]:
+        """Return why a pod cannot switch to the candidate, or else None and the members that the pods must load."""
+        if not (self.configs and self.ready):
+            return "no replica is serving as planned", ()
+        loads: dict[str, None] = {}
+        budgets = {_locate(pod): labels.parse_model_bytes(pod.annotations) for pod in self.pods.values()}
+        for place, (part, config) in self.configs.items():
+            change = check_in_place(config, desired := self.candidate_configs[place][1])
+            if change.reason:
+                return change.reason, ()
+            if not labels.annotate_update(Update(current=Version.of(config, "a"), candidate=Version.of(desired, "b"))):
+                return "the two versions are too large for a pod's annotations", ()
+            plan = self.decision.plans[place[0]]
+            if change.loads and (shortfall := _check_memory(part, plan, change.loads, candidate, budgets.get(place))):
+                return shortfall, ()
+            loads |= dict.fromkeys(change.loads)
+        return None, tuple(loads)
+
+    def _explain_in_place(self, candidate: Candidate, loads: Sequence[str]) -> str:
+        if not loads:
+            return "only settings changed"
+        guess = "; this is a guess from the previous model's profile" if candidate.estimates else ""
+        return f"the pods' devices have memory for a second copy of {', '.join(loads)}{guess}"[:1024]
+
+    def _promote(self, step: UpdateStep, state: RolloutState) -> UpdateStep:
+        assert self.decision.candidate is not None
+        estimates = {**state.estimates, **self.decision.candidate.estimates}
+        return self._store(step, state.update(phase=RolloutPhase.SWITCHING, estimates=estimates))
+
+    def _fall_back(self, step: UpdateStep, state: RolloutState, reason: str) -> UpdateStep:
+        """Replace the pods instead. A candidate that needs an analysis is held until it is promoted by hand."""
+        candidate, strategy = self.decision.candidate, self.ensemble.spec.rollout.strategy
+        is_held = candidate is not None and candidate.analysis is not None and not state.approved
+        phase = RolloutPhase.HELD if is_held else RolloutPhase.REPLACING
+        return self._store(step, state.update(method=strategy.value, phase=phase, reason=reason[:1024]))
+
+    def _confirm(self, step: UpdateStep) -> UpdateStep:
+        """Complete the update once every ready pod serves the promoted version."""
+        version = self.decision.version
+        waiting = [name for name, report in self.ready.items() if report.state.current != version]
+        late = (f"pod {name} did not switch in time" for name in waiting if self.ready[name].is_late(self.pods[name]))
+        if problems := [*self._list_obstacles(version), *late]:
+            return self._fall_back(step, step.state, problems[0])
+        if waiting or step.annotations:
+            return step
+        return self._store(step, step.state.update(phase=RolloutPhase.COMPLETE))
+
+    def _store(self, step: UpdateStep, state: RolloutState, *, failure: str | None = None) -> UpdateStep:
+        """Return the step with the writes that store the desired spec's state, and delete superseded attempts."""
+        spec, digests = self.desired[0].spec, self.desired[1]
+        present, revision = hash_spec_revision(spec, digests), self.decision.revision
+        stored = find_valid_record(self.history, present, spec)
+        obsolete = tuple(e for e in self.history if e is not stored and (e.spec_revision == present or not e.served))
+        is_stored = stored is not None and (stored.state, stored.failure, failure) == (state, None, None)
+        if is_stored or any(e.spec_revision == present for e in obsolete):  # an old record must be deleted first
+            shown = state if is_stored else state.update(id="", phase=RolloutPhase.LOADING)
+            return replace(step, state=shown, history=HistoryUpdate(delete=obsolete))
+        if state.phase is RolloutPhase.REPLACING and failure is None:
+            revision = hash_json([state.version, revision], 10)
+        body = build_controller_revision(
+            Owner.of(self.ensemble, self.record.uid),
+            spec,
+            digests,
+            stored.ordinal if stored is not None else 1 + max((e.ordinal for e in self.history), default=0),
+            served=state.is_promoted_in_place,
+            failure=None if failure is None else RolloutFailure(hash_desired_spec(spec), failure),
+            accelerated=self.decision.accelerated,
+            revision=revision,
+            state=state,
+        )
+        return replace(step, state=state, history=HistoryUpdate((body,), obsolete))
+
+
+def _check_memory(
+    part: PodPlan, plan: Plan, loads: Sequence[str], candidate: Candidate, model_bytes: int | None
+) -> str | None:
+    """Return why a pod cannot hold the models of `loads` beside those that serve, or None if it can.
+
+    Args:
+        part: The pod's devices and cells.
+        plan: The plan of its replica.
+        loads: The members to load. One without a new profile is assumed to be as large as before.
+        candidate: The version that they belong to.
+        model_bytes: The host memory for models within the pod's limit, or None if the pod does not exist yet.
+    """
+    needed, free = Counter[str](), dict[str, int]()
+    for cell in part.cells:
+        device, member, size = cell
+        on_cpu = device.kind is DeviceKind.CPU
+        if on_cpu and model_bytes is None:
+            continue
+        where = f"the memory limit of the pod on {device.node}" if on_cpu else f"{device.name} of {device.node}"
+        free.setdefault(where, model_bytes or 0 if on_cpu else device.memory_bytes)
+        free[where] -= get_cell_bytes(cell, plan) if on_cpu else get_incremental_bytes(cell, plan)
+        if member not in loads:
+            continue
+        profile = candidate.profiles.get((member, device.type))
+        if profile is None:
+            needed[where] += get_cell_bytes(cell, plan)
+        elif (point := profile.at(size)) is not None:
+            needed[where] += point.memory_bytes
+        else:
+            return f"the new profile of member '{member}' lacks the batch size {size}, at which it runs"
+    for where, size in needed.items():
+        if size > free[where]:
+            amounts = f"{size // MIB} MiB, and {where} has {max(0, free[where]) // MIB} MiB free"
+            return f"a second copy of {', '.join(loads)} needs {'an estimated ' * bool(candidate.estimates)}{amounts}"
+    return None
