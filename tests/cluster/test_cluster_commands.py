@@ -75,6 +75,23 @@ def test_restart_surges_new_pods(space: Space, look: Run) -> None:
     assert look("restart", "nobody").returncode == 76
 
 
+def test_abort_and_promote_decide_a_change_that_cannot_be_analyzed(space: Space, look: Run) -> None:
+    def reach(phase: str) -> None:
+        wait_for(lambda: space.status("digits").get("rollout", {}).get("phase") == phase, phase)
+
+    space.apply("digits", {"a": 1.0})
+    space.wait("digits", "UpToDate")
+    early = look("promote", "digits")
+    assert early.returncode == 76 and "no rollout" in early.stderr
+    space.apply("digits", {"b": 1.0}, rollout={"analysis": {}})
+    reach("AwaitingPromotion")
+    assert look("abort", "digits").returncode == 0
+    reach("RolledBack")
+    assert look("promote", "digits").returncode == 0
+    reach("Complete")
+    assert [cell["member"] for row in space.status("digits")["matrix"] for cell in row["cells"]] == ["b"]
+
+
 def test_inventory_names_devices_holders_and_what_is_not_offered(space: Space, kwok: Kwok, look: Run) -> None:
     space.apply("digits")
     space.wait("digits")

@@ -55,8 +55,8 @@ app = typer.Typer(
         "`ensemblectl init FILES...` generates the manifest, `ensemblectl plan FILE` shows the placement of members, "
         "and `ensemblectl up FILE` serves it. `predict` and `bench` send requests, and `evaluate` scores the members. "
         "`score` runs a whole dataset through the ensemble. `doctor` checks this machine. "
-        "`status`, `inventory`, `explain` and `restart` work on a Kubernetes cluster. Results go to stdout, and "
-        "messages to stderr.\n\n"
+        "`status`, `inventory`, `explain`, `restart`, `promote` and `abort` work on a Kubernetes cluster. Results go "
+        "to stdout, and messages to stderr.\n\n"
         "Exit codes: 0 success, 2 usage error, 3 scored except for bad rows, "
         "65 invalid manifest or data, 66 model unavailable, 67 digest mismatch, "
         "68 invalid model, 69 device unavailable, 70 out of memory, 71 shared memory error, 72 port in use, 73 startup "
@@ -890,9 +890,41 @@ def restart(
     typer.echo(f"restarting {name}", err=True)
 
 
+def promote(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The ensemble's name.")],
+    namespace: NamespaceOption = None,
+    context: ContextOption = None,
+) -> None:
+    """Serve a changed member whatever its analysis says, also after the analysis has rolled it back.
+
+    [bold]Example[/]
+
+        ensemblectl status digits && ensemblectl promote digits
+    """
+    from ensemble_operator.cli.cluster.client import connect
+
+    typer.echo(f"promoting version {connect(context, namespace).decide_rollout(name, 'promote')} of {name}", err=True)
+
+
+def abort(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The ensemble's name.")],
+    namespace: NamespaceOption = None,
+    context: ContextOption = None,
+) -> None:
+    """Roll back an unfinished rollout; the previous version serves until the spec changes.
+
+    [bold]Example[/]
+
+        ensemblectl abort digits
+    """
+    from ensemble_operator.cli.cluster.client import connect
+
+    typer.echo(f"aborting version {connect(context, namespace).decide_rollout(name, 'abort')} of {name}", err=True)
+
+
 def add_cluster_commands(app: typer.Typer) -> None:
     """Register the cluster commands, which `ensemblectl` and `kubectl ensemble` share."""
-    for command in (status, inventory, explain, restart):
+    for command in (status, inventory, explain, restart, promote, abort):
         app.command()(command)
 
 

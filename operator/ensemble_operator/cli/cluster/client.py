@@ -12,6 +12,7 @@ from kubernetes.client import ApiClient, Configuration
 from kubernetes.client.exceptions import ApiException
 from urllib3.exceptions import HTTPError
 
+from ensemble_operator.api.status import COMMAND_ANNOTATION, PROMOTE, UNDECIDED_PHASES, RolloutPhase
 from ensemble_operator.cli.command_errors import ClusterConfigError, ServerRefusedError, ServerUnreachableError
 
 KubeObject = Mapping[str, Any]
@@ -49,6 +50,26 @@ class Cluster:
         """
         path = f"{_API_PREFIX}/namespaces/{self.namespace}/inferenceensembles/{name}"
         self._request("PATCH", path, {"fieldManager": "ensemblectl-restart"}, {"spec": {"restartedAt": timestamp}})
+
+    def decide_rollout(self, name: str, command: str) -> str:
+        """Promote or abort the rollout that an ensemble's status shows, and return the version concerned.
+
+        Raises:
+            EnsembleError: No rollout can be decided this way, or the API request failed.
+        """
+        (body,) = self.ensembles(name)
+        status = body.get("status") or {}
+        rollout = status.get("rollout") or {}
+        if status.get("observedGeneration") != body["metadata"]["generation"]:
+            raise ServerRefusedError(f"the operator has not observed the current spec of '{name}' yet; try again")
+        phase, extra = rollout.get("phase"), RolloutPhase.ROLLED_BACK if command == PROMOTE else RolloutPhase.REPLACING
+        if "id" not in rollout or phase not in (*UNDECIDED_PHASES, extra):
+            found = f"its last rollout is in phase {phase}" if phase else "it has no rollout"
+            raise ServerRefusedError(f"cannot {command} '{name}': {found}; change the spec to serve another version")
+        path = f"{_API_PREFIX}/namespaces/{self.namespace}/inferenceensembles/{name}"
+        metadata = {"annotations": {COMMAND_ANNOTATION: f"{command}:{rollout['id']}"}}
+        self._request("PATCH", path, {"fieldManager": "ensemblectl-rollout"}, {"metadata": metadata})
+        return str(rollout.get("candidate") or rollout["version"])
 
     def profiles(self) -> list[KubeObject]:
         """List the ModelProfiles of the namespace."""
