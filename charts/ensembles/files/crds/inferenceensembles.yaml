@@ -1608,6 +1608,71 @@ spec:
                     - Never
                     - WhenFree
                     type: string
+                  inPlace:
+                    description: 'Whether the strategy RollingUpdate changes settings and replaces members inside running
+                      pods where it can. Pods on CPUs then request memory for a second copy of their largest member. Default:
+                      true.'
+                    type: boolean
+                  analysis:
+                    description: Compare a changed member with the serving one on live traffic, and promote it only if it
+                      passes. A changed member that cannot be loaded in place waits for `ensemblectl promote`.
+                    type: object
+                    properties:
+                      minRows:
+                        default: 1000
+                        description: Rows to compare before a change can pass. It can fail on fewer.
+                        maximum: 1000000000
+                        minimum: 1
+                        type: integer
+                      minAgreement:
+                        default: 0.95
+                        description: Minimum share of rows on which the ensemble's outputs with and without the change agree.
+                        exclusiveMaximum: true
+                        exclusiveMinimum: true
+                        maximum: 1
+                        minimum: 0
+                        type: number
+                      minMemberAgreement:
+                        default: 0.5
+                        description: Minimum share of rows on which a changed member roughly agrees with its previous model.
+                          It detects a broken member whose weight is too small to change the ensemble's output. 0 disables
+                          the check.
+                        exclusiveMaximum: true
+                        maximum: 1
+                        minimum: 0
+                        type: number
+                      maxSlowdown:
+                        description: 'Maximum compute time of all members with the change, relative to the time without. Default:
+                          any.'
+                        exclusiveMinimum: true
+                        maximum: 1000
+                        minimum: 0
+                        type: number
+                      tolerance:
+                        default: 0.1
+                        description: 'The difference up to which a row agrees: in standard deviations for values, in cosine
+                          distance for embeddings, and as a share of the labels, foreground or boxes of a row. A single class
+                          must be equal.'
+                        exclusiveMaximum: true
+                        maximum: 1
+                        minimum: 0
+                        type: number
+                      confidence:
+                        default: 0.95
+                        description: Confidence level of each check.
+                        exclusiveMaximum: true
+                        maximum: 1
+                        type: number
+                        x-kubernetes-validations:
+                        - rule: self >= 0.5
+                          message: expected at least 0.5
+                          reason: FieldValueInvalid
+                      timeoutSeconds:
+                        default: 3600
+                        description: A change that is undecided after this long, e.g. for lack of traffic, is rolled back.
+                        maximum: 2592000
+                        minimum: 1
+                        type: integer
               service:
                 description: Type and annotations of the Service in a cluster. Changing them restarts no pod.
                 type: object
@@ -1896,6 +1961,83 @@ spec:
                 - devicesPerReplica
                 - idle
                 - capacity
+              rollout:
+                description: The version that serves, and the latest change to it.
+                type: object
+                properties:
+                  version:
+                    description: The version that the pods are to serve. Responses name it as `revision`.
+                    maxLength: 1024
+                    type: string
+                  candidate:
+                    description: The version that is undecided, or was rolled back.
+                    maxLength: 1024
+                    type: string
+                  id:
+                    description: Present while `ensemblectl promote` or `abort` can decide the change.
+                    maxLength: 1024
+                    type: string
+                  method:
+                    description: InPlace, or the strategy with which the pods are replaced.
+                    maxLength: 1024
+                    type: string
+                  message:
+                    description: Why this method is used.
+                    maxLength: 1024
+                    type: string
+                  phase:
+                    description: Profiling, Loading, Analyzing, AwaitingPromotion, Switching, Replacing, Complete, RolledBack.
+                    maxLength: 1024
+                    type: string
+                  analysis:
+                    description: The figures of the analysis.
+                    type: object
+                    properties:
+                      outcome:
+                        description: The result of an analysis so far.
+                        enum:
+                        - Passed
+                        - Failed
+                        - Undecided
+                        type: string
+                      reason:
+                        description: One word in CamelCase, e.g. LowAgreement.
+                        type: string
+                      message:
+                        description: The cause and the figures.
+                        type: string
+                      rows:
+                        description: Rows that were compared.
+                        type: integer
+                      agreement:
+                        description: Share of the rows on which the combined outputs agree.
+                        type: number
+                      agreementLowerBound:
+                        description: Lower confidence bound of the agreement.
+                        type: number
+                      agreementUpperBound:
+                        description: Upper confidence bound of the agreement.
+                        type: number
+                      slowdown:
+                        description: Compute time with the change, relative to the time without.
+                        type: number
+                    required:
+                    - outcome
+                    - reason
+                    - message
+                    - rows
+                    - agreementLowerBound
+                    - agreementUpperBound
+                  estimatedMembers:
+                    description: Members whose memory and speed are a guess, for lack of a profile.
+                    maxItems: 256
+                    type: array
+                    items:
+                      maxLength: 63
+                      pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                      type: string
+                required:
+                - version
               selector:
                 description: Label selector of the pods, for autoscalers.
                 maxLength: 2048
