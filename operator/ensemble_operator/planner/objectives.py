@@ -70,10 +70,9 @@ def solve_for_latency(search: Search) -> Answer:
     Raises:
         EnsembleError: No matrix sustains the rate, or meets the p99 at any rate.
     """
+    # Caps with the same effect are not merged: with tight memory, the second search often finds a better plan.
+    results = [result for cap in _latency_caps(search) if (result := _solve_with_cap(search, cap)) is not None]
     objective = search.whole.problem.objective
-    seconds = _single_request_seconds(search.fine, objective.request_rows)
-    caps = {(seconds > cap).tobytes(): cap for cap in _latency_caps(search)}.values()  # distinct in their effect
-    results = [result for cap in caps if (result := _solve_with_cap(search, cap)) is not None]
     if objective.goal is Goal.LATENCY:
         feasible = [a for a in results if a.end.steady.rate > (objective.rate or 0.0)]
         if not feasible:
@@ -84,7 +83,7 @@ def solve_for_latency(search: Search) -> Answer:
         return min(feasible, key=lambda a: a.p99_seconds or 0.0)
     best = max(results, key=lambda a: a.goodput or 0.0, default=None)
     if best is None or not best.goodput:
-        fastest = seconds.min(axis=0).max()
+        fastest = _single_request_seconds(search.fine, objective.request_rows).min(axis=0).max()
         raise EnsembleError(
             f"objective.p99Ms: found no plan that meets {objective.p99_ms:g} ms at any rate; a single request takes "
             f"{fastest * 1000:.1f} ms on the fastest devices. Raise p99Ms, or add faster devices"

@@ -113,9 +113,8 @@ class _Simulation:
                     if len(arrived) < clients:
                         arrived.append(now)
                         completed.append(0.0)
-            if (
-                next_arrival == len(arrived) or arrived[next_arrival] > now
-            ):  # requests that arrive at the same moment are queued first
+            # Requests that arrive at the same moment are queued first.
+            if self.idle and (next_arrival == len(arrived) or arrived[next_arrival] > now):
                 for device in list(self.idle):
                     self._start_batch(now, device)
         first = len(arrived) // 10
@@ -136,9 +135,10 @@ class _Simulation:
             return False
         self.at[request] = stage + 1, left
         for queue in self.of_stage[stage]:
-            for start in range(0, left, queue.segment):
+            end = queue.rows[-1] + left
+            while (start := queue.rows[-1]) < end:
                 queue.requests.append(request)
-                queue.rows.append(queue.rows[-1] + min(queue.segment, left - start))
+                queue.rows.append(end if end - start <= queue.segment else start + queue.segment)
                 self.left[request] += queue.members
         return True
 
