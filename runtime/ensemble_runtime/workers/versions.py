@@ -80,11 +80,13 @@ class VersionLoader:
         versions = self._arena.versions.read()
         for worker in self._workers:
             worker.sequence = versions.sequence  # first, because the thread resets it when it finishes
-        if self._running is not None and self._running[1].done():
+        if has_finished := self._running is not None and self._running[1].done():
             self._finish()
         for worker in self._workers:
             worker.set_models(self._bind(worker.cell, versions), versions)
-        self._unload(versions)
+        if self._unload(versions) or (has_finished and self._failed):  # a failed load leaves garbage too
+            release_device_memory()
+            trim_heap()
         for cell in self._cells:
             _, source = self._loaded[cell, find_origin(self._arena, versions.current, cell)]
             claim_tuning_caches(self._arena, versions.current, cell, source)
@@ -133,14 +135,14 @@ class VersionLoader:
         self._store.merge(future.result(), offset)
         self._loaded |= {(cell, find_origin(view, version, cell)): (cell + offset, view) for cell in cells}
 
-    def _unload(self, versions: Versions) -> None:
+    def _unload(self, versions: Versions) -> bool:
+        """Drop the models that no version uses, and return whether there were any."""
         used = {(cell, find_origin(self._arena, each, cell)) for each in versions.live.values() for cell in self._cells}
         if unused := self._loaded.keys() - used:
             for model in unused:
                 self._store.remove(self._loaded.pop(model)[0])
-            release_device_memory()
-            trim_heap()
             logger.info("unloaded unused models", extra={"count": len(unused)})
+        return bool(unused)
 
     def _bind(self, cell: int, versions: Versions) -> dict[int, CellModel]:
         """Return a cell's model for each version that it has loaded. Versions that compute alike share one object."""

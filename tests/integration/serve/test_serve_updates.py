@@ -133,7 +133,7 @@ class Ensemble:
             return json.load(response)["model_stats"][0]["update"]
 
     def wait_for(self, **fields: Any) -> Document:
-        self.server.until(lambda: fields.items() <= self.state().items(), 30)
+        self.server.until(lambda: fields.items() <= self.state().items())
         return self.state()
 
     def wait_for_responses(self, version: str) -> None:
@@ -234,6 +234,7 @@ def test_settings_and_models_change_under_load(
     ensemble.assert_no_restart()
 
 
+@pytest.mark.slow
 def test_fused_group_of_all_members_changes_weights(ensemble: Ensemble) -> None:
     ensemble.configure(folds=[["m0", "m1", "m2"]])
     ensemble.define("b", m0={"weight": 7})
@@ -297,6 +298,28 @@ def test_quorum_and_timeout_change(ensemble: Ensemble) -> None:
     ensemble.write("quorum")
     ensemble.wait_for(current="quorum")
     assert infer()[1]["parameters"].items() >= {"revision": "quorum", "members_used": "m0,m1"}.items()
+
+
+def test_request_gets_the_version_that_is_current_when_its_upload_ends(ensemble: Ensemble) -> None:
+    ensemble.configure()
+    ensemble.define("b", m2={"shadow": True})
+    ensemble.start()
+    x = np.ones((1, 4), np.float32)
+    tensor = {"name": "x", "datatype": "FP32", "shape": [1, 4], "parameters": {"binary_data_size": x.nbytes}}
+    header = json.dumps({"inputs": [tensor], "parameters": {"return_members": True}}).encode()
+
+    def body() -> Iterator[bytes]:
+        yield header
+        ensemble.write("b")
+        ensemble.wait_for(current="b")
+        yield x.tobytes()
+
+    sizes = {"Inference-Header-Content-Length": len(header), "Content-Length": len(header) + x.nbytes}
+    (connection := ensemble.connect()).request("POST", "/v2/models/ensemble/infer", body(), sizes)
+    response = json.load(connection.getresponse())
+    assert response["parameters"]["revision"] == "b"
+    assert [output["name"] for output in response["outputs"]] == ["y", "y@m0", "y@m1"]
+    np.testing.assert_allclose(response["outputs"][0]["data"], ensemble.expected("b", x)[0], atol=1e-5)
 
 
 def test_restart_returns_with_the_current_version_on_grpc_too(ensemble: Ensemble) -> None:
@@ -376,7 +399,7 @@ def test_killing_processes_in_each_phase_ends_consistent(ensemble: Ensemble) -> 
 @pytest.mark.parametrize(
     ("on_load", "serving", "reason"),
     [
-        ("os.kill(os.getpid(), 9)", {}, "again"),
+        pytest.param("os.kill(os.getpid(), 9)", {}, "again", marks=pytest.mark.slow),
         pytest.param("time.sleep(600)", {"startupTimeoutMs": 6000}, "startupTimeoutMs", marks=pytest.mark.slow),
     ],
 )
@@ -390,3 +413,32 @@ def test_model_that_crashes_or_hangs_in_loading_fails_its_version(
         ensemble.write("b")
         assert reason in ensemble.wait_for(current="a", candidate="b", phase="Failed")["reason"]
         ensemble.wait_for_responses("a")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["TorchScript", "TorchExport"])
+def test_torch_member_serves_while_another_is_exported_in_its_process(ensemble: Ensemble, kind: str) -> None:
+    import torch
+
+    def save(index: int) -> Document:
+        net, path = torch.nn.Sequential(torch.nn.Linear(4, 3, bias=False)).eval(), ensemble.folder / f"{index}.pt2"
+        net[0].weight.data = torch.from_numpy(MATRICES[index].T.copy())
+        if kind == "TorchScript":
+            torch.jit.trace(net, torch.zeros(2, 4)).save(str(path))
+        else:
+            shapes = ({0: torch.export.Dim.AUTO},)
+            torch.export.save(torch.export.export(net, (torch.zeros(2, 4),), dynamic_shapes=shapes), path)
+        return ensemble.register(index, pin(path, format=kind))
+
+    members = ensemble.configure(save, serving={"hosting": "PerDevice"})["members"]
+    for member, engines in zip(members, ({"pin": ["torch.cpu.onnxruntime"]}, {"disable": ["*"]}), strict=False):
+        member["engines"] = engines
+    ensemble.define("b", m0={"model": save(3)})
+    ensemble.start()
+    with ensemble.load():
+        ensemble.switch("b")
+    ensemble.assert_no_restart()
+    assert "failed" not in ensemble.server.log.read_text()
+    assert any(
+        '"m0"' in labels and "onnxruntime" in labels for labels in ensemble.server.metric("ensemble_cell_engine")
+    )

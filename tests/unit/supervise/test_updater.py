@@ -1,0 +1,69 @@
+"""The supervisor's side of in-place updates, with the other processes' acknowledgements written by hand."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from ensemble_runtime.config.updates import Update, UpdateState, Version
+from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.storage.cache import fetch_member
+from ensemble_runtime.supervise import updates
+from support.stepped_pipeline import arena_of, make_config
+
+Scene = tuple[Arena, Callable[..., UpdateState]]
+
+
+@pytest.fixture
+def scene(tmp_path: Path) -> Iterator[Scene]:
+    """Return the arena, and a function that requests a version with a file and weight, and returns the state."""
+
+    def configure(content: bytes, weight: float = 1):
+        (path := tmp_path / content.decode()).write_bytes(content)
+        model = {"uri": path.as_uri(), "format": "TorchScript", "sha256": hashlib.sha256(content).hexdigest()}
+        device = {"name": "d", "kind": "CPU", "type": "cpu-1", "memoryBytes": 1}
+        members = [{"name": "a", "model": model, "weight": weight}]
+        return make_config(members=members, devices=[device], cells=[("d", "a", 1)])
+
+    def apply(name: str, content: bytes = b"old", weight: float = 1) -> UpdateState:
+        file.write_text(Update(current=Version.of(configure(content, weight), name)).model_dump_json())
+        updater.step()
+        while updater._attempt and updater._attempt.download and not updater._attempt.error:
+            time.sleep(0.005)
+            updater.step()
+        return arena.versions.read().state
+
+    base, file = configure(b"old"), tmp_path / "update"
+    updater = updates.Updater(updates.UpdateFile(file, base), tmp_path)
+    with arena_of(base) as (arena, doorbells):
+        updater.attach(arena, doorbells, {"a": fetch_member(base.members[0], tmp_path)}, lambda: None)
+        yield arena, apply
+
+
+def test_model_that_does_not_fit_into_memory_needs_a_restart(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    arena, apply = scene
+    monkeypatch.setattr(updates, "available_memory", lambda: 5)
+    state = apply("1", b"new")
+    assert (state.phase, state.needs_restart, arena.versions.read().pending) == ("Failed", True, None)
+
+
+def test_model_is_loaded_only_after_retired_versions_have_drained(scene: Scene) -> None:
+    arena, apply = scene
+    table = arena.versions
+    assert apply("1", weight=2).current == "1"
+    assert apply("2", b"new").phase == "Loading" and table.read().pending is None
+    table.drained[0] = table.sequence[0]
+    assert apply("2", b"new").current == "1"
+    table.loaded[0] = table.read().pending.number
+    assert apply("2", b"new").current == "2"
+
+
+def test_number_of_retired_versions_is_bounded(scene: Scene) -> None:
+    arena, apply = scene
+    assert [apply(str(weight), weight=weight).current for weight in range(1, 7)] == list("123444")
+    arena.versions.drained[0] = arena.versions.sequence[0]
+    assert apply("6", weight=6).current == "6"
