@@ -286,6 +286,9 @@ def up(
     wait_for_profiles: Annotated[
         bool, typer.Option("--wait-for-profiles", help="Measure full profiles first, instead of a provisional plan.")
     ] = False,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Apply changes of settings and models while serving, without a restart.")
+    ] = False,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Show the runtime's log on stderr.")] = False,
     data: SampleOption = None,
     columns: ColumnsOption = "",
@@ -308,6 +311,8 @@ def up(
         ensemblectl up ensemble.yaml
 
         ensemblectl up ensemble.yaml --port 9000 -v
+
+        ensemblectl up ensemble.yaml --watch
     """
     from ensemble_operator.cli.commands.up import serve
 
@@ -320,6 +325,7 @@ def up(
             profiles or [],
             verbose=verbose,
             wait_for_profiles=wait_for_profiles,
+            watch=watch,
             data=sample,
             output=output,
         )

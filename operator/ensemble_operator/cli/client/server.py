@@ -129,14 +129,14 @@ def _parse_tensor(document: Mapping[str, Any], parameters: Mapping[str, str | No
     return TensorMetadata(name, Datatype(document["datatype"]), shape, max_length, max_bytes, examples, columns)
 
 
-def get_json(base: str, path: str) -> Any:
-    """GET a JSON document.
+def get_json(base: str, path: str, *, own: bool = False) -> Any:
+    """GET a JSON document. For `own`, see `is_ready`.
 
     Raises:
         ServerUnreachableError: The connection failed.
         ServerRefusedError: The status is not 200, or the body is not JSON.
     """
-    status, body = _get(base, path)
+    status, body = _get(base, path, own=own)
     if status != 200:
         raise ServerRefusedError(f"GET {base}{path}: {format_http_error(status, body)}")
     try:
@@ -159,9 +159,8 @@ def auth_headers() -> dict[str, str]:
 
 def is_ready(base: str, *, own: bool = False) -> bool:
     """Return whether the server is ready; `own` skips TLS verification, for a server that this process started."""
-    context = ssl._create_unverified_context() if own else None  # noqa: S323  # the server is our own child process
     try:
-        return _get(base, "/v2/health/ready", context)[0] == 200
+        return _get(base, "/v2/health/ready", own=own)[0] == 200
     except ServerUnreachableError:
         return False
 
@@ -200,7 +199,8 @@ def _only_model(base: str) -> str:
     return str(models[0])
 
 
-def _get(base: str, path: str, context: ssl.SSLContext | None = None) -> tuple[int, bytes]:
+def _get(base: str, path: str, *, own: bool = False) -> tuple[int, bytes]:
+    context = ssl._create_unverified_context() if own else None  # noqa: S323  # the server is our own child process
     parts, headers = urlsplit(base), auth_headers()
     connection = (
         HTTPSConnection(parts.netloc, timeout=_TIMEOUT_SECONDS, context=context)

@@ -21,6 +21,7 @@ from ensemble_operator.cli.local.serving import (
     raise_on_sigterm,
     require_free_port,
 )
+from ensemble_operator.cli.local.watching import watch_manifest
 from ensemble_operator.cli.output import OutputFormat, emit, note
 from ensemble_operator.cli.reports.optimization import suggest_optimization
 from ensemble_operator.cli.reports.plan import render_plan
@@ -41,8 +42,11 @@ def serve(
     wait_for_profiles: bool,
     output: OutputFormat,
     data: SampleFile | None = None,
+    watch: bool = False,
 ) -> int:
     """Serve a manifest until Ctrl-C, SIGTERM or the runtime's exit, and return the exit code.
+
+    With `watch`, changes of the manifest are applied while it serves.
 
     Raises:
         EnsembleError: The manifest, a model or a device is invalid or missing, or the runtime failed to start.
@@ -58,7 +62,15 @@ def serve(
                 emit(output, None, lambda: render_plan(plan, rate))
             fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
             log_level = "INFO" if verbose else "WARNING"
-            with RuntimeProcess(config, log_level=log_level, is_provisional=bool(prepared.provisional)) as runtime:
+            with (
+                watch_manifest(file, prepared, plan, config) if watch else nullcontext() as watcher,
+                RuntimeProcess(
+                    config,
+                    log_level=log_level,
+                    is_provisional=bool(prepared.provisional),
+                    updates=watcher.updates if watcher else None,
+                ) as runtime,
+            ):
                 runtime.wait_until_ready()
                 if output is not OutputFormat.TABLE:
                     document = {"url": runtime.url, "plan": plan.document(), "provisional": bool(prepared.provisional)}
@@ -69,6 +81,8 @@ def serve(
                     note(f"the plan is provisional; to refine it for the next start, run `ensemblectl profile`{later}")
                 note(ready_message(config, runtime.url))
                 with refine_when_idle(prepared, runtime.group) if refines else nullcontext():
+                    if watcher is not None:
+                        watcher.run(runtime)
                     runtime.wait()
                 return 0
         except Terminated:

@@ -64,7 +64,7 @@ def fetch_missing(members: Iterable[Member]) -> None:
 def warn_about_spec(spec: EnsembleSpec) -> None:
     """Print a warning for each valid setting that probably does not do what its author intends."""
     for path, message in find_warnings(spec.outputs, spec.combination):
-        _warn_once(f"{format_path(path)}: {message}")
+        warn_once(f"{format_path(path)}: {message}")
     weights = {member.name: member.weight for member in spec.members if not member.shadow}
     rules = {x.name: spec.combination.of(x, spec.outputs).rule for x in spec.outputs if not x.is_derived}
     for name, rule in rules.items():
@@ -72,11 +72,12 @@ def warn_about_spec(spec: EnsembleSpec) -> None:
         if len(set(weights.values())) > 1 and not traits.weighted:
             listed = format_names(f"{member} {weight:g}" for member, weight in weights.items())
             remedy = f"set `combination.rule: {traits.weighted_variant or Rule.WEIGHTED_MEAN}`, or remove the weights"
-            _warn_once(f"members[].weight: rule {rule} ignores the weights ({listed}) for output '{name}'; {remedy}")
+            warn_once(f"members[].weight: rule {rule} ignores the weights ({listed}) for output '{name}'; {remedy}")
 
 
 @cache
-def _warn_once(message: str) -> None:
+def warn_once(message: str) -> None:
+    """Print a warning, unless it has been printed before."""
     note(f"warning: {message}")
 
 
@@ -99,7 +100,7 @@ def restrict_to_working_gpus(spec: EnsembleSpec, devices: Sequence[Device]) -> t
         if len(causes) < len(gpus):
             skipped |= causes.keys()
             for kind, cause in causes.items():
-                _warn_once(f"skipping the {kind} GPUs: {cause}")
+                warn_once(f"skipping the {kind} GPUs: {cause}")
         elif causes:
             cause = next(iter(causes.values()))
             if DeviceKind.CPU not in kinds or DeviceKind.CPU not in member.device_kinds:
@@ -107,7 +108,7 @@ def restrict_to_working_gpus(spec: EnsembleSpec, devices: Sequence[Device]) -> t
             members[i] = member.model_copy(update={"device_kinds": (DeviceKind.CPU,)})
             moved.setdefault(cause, []).append(member.name)
     for cause, names in moved.items():
-        _warn_once(f"running {format_names(names)} on the CPU (set `devices.kinds: [CPU]` to keep it so): {cause}")
+        warn_once(f"running {format_names(names)} on the CPU (set `devices.kinds: [CPU]` to keep it so): {cause}")
     if not any(DeviceKind.GPU in member.device_kinds for member in members):
         skipped |= gpus.keys()
     usable = tuple(device for device in devices if device.type not in skipped)

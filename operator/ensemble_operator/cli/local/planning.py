@@ -282,12 +282,13 @@ def resolve_digests(spec: EnsembleSpec) -> tuple[EnsembleSpec, dict[str, str]]:
     """
     unpinned = [member for member in spec.members if member.digest is None]
     fetched = fetch_digests(unpinned) if unpinned else {}
-    pinned = {m.name: _pin_digest(m, fetched[m.name]) for m in unpinned}
+    pinned = {m.name: pin_digest(m, fetched[m.name]) for m in unpinned}
     members = tuple(x if (x := pinned.get(m.name)) and x.digest != x.model.sha256 else m for m in spec.members)
     return spec.model_copy(update={"members": members}), {m.name: m.digest or fetched[m.name] for m in members}
 
 
-def _pin_digest(member: MemberSpec, sha256: str) -> MemberSpec:
+def pin_digest(member: MemberSpec, sha256: str) -> MemberSpec:
+    """Return a member with the digest of its model file."""
     return member.model_copy(update={"model": member.model.model_copy(update={"sha256": sha256})})
 
 

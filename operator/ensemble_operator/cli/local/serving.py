@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any, Self
 
 from ensemble_operator.cli.client.load_generator import Load, generate_load
@@ -50,15 +51,22 @@ class RuntimeProcess:
     reaches only the CLI, which then shuts it down gracefully.
     """
 
-    def __init__(self, config: RuntimeConfig, *, log_level: str = "WARNING", is_provisional: bool = False) -> None:
-        """Start the runtime without waiting for readiness; the configured port must not be 0."""
+    def __init__(
+        self,
+        config: RuntimeConfig,
+        *,
+        log_level: str = "WARNING",
+        is_provisional: bool = False,
+        updates: Path | None = None,
+    ) -> None:
+        """Start the runtime without waiting for readiness. The port must not be 0. `updates` holds an `Update`."""
         self._config = config
         host = config.listen.host
         scheme = "http" if config.serving.tls is None else "https"
         self.url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{config.listen.port}"
         command = [sys.executable, "-P", "-m", "ensemble_runtime", "--log-level", log_level, "serve", "/dev/stdin"]
         self._process = subprocess.Popen(
-            command,
+            command if updates is None else [*command, "--updates", str(updates)],
             stdin=subprocess.PIPE,
             stdout=2,  # in a notebook, `sys.stderr` may have no descriptor
             env=os.environ | ({PROVISIONAL_VARIABLE: "1"} if is_provisional else {}),
@@ -97,14 +105,26 @@ class RuntimeProcess:
                 bar.update(task, completed=ready, detail=f"{ready} of {total} cells")
                 time.sleep(_POLL_SECONDS)
 
-    def wait(self) -> None:
-        """Wait for the runtime to exit.
+    def wait(self, seconds: float | None = None) -> bool:
+        """Wait for the runtime to exit, and return whether it has.
 
         Raises:
             RuntimeEndedError: The exit code is not 0.
         """
-        if code := self._process.wait():
-            raise RuntimeEndedError(code)
+        with suppress(subprocess.TimeoutExpired):
+            if code := self._process.wait(seconds):
+                raise RuntimeEndedError(code)
+        return self._process.returncode is not None
+
+    def read_statistics(self) -> Any:
+        """Return the model's statistics. The metrics port, if there is one, needs no API key.
+
+        Raises:
+            ServerUnreachableError: The connection failed.
+            ServerRefusedError: The API key is missing or wrong.
+        """
+        port, host = self._config.serving.metrics_port, self.url.partition("://")[2].rpartition(":")[0]
+        return get_json(f"http://{host}:{port}" if port else self.url, "/v2/models/stats", own=True)["model_stats"][0]
 
     def stop(self) -> None:
         """Send SIGTERM and wait; kill the runtime after the drain time plus a grace period, or on Ctrl-C."""
