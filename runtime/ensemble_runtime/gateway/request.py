@@ -14,6 +14,7 @@ from time import monotonic_ns, perf_counter_ns
 from typing import TYPE_CHECKING, Any
 
 from ensemble_runtime.config import Datatype
+from ensemble_runtime.config.analysis import AnalysisSums
 from ensemble_runtime.config.updates import UpdateState
 from ensemble_runtime.dispatch.port import (
     COMPLETE,
@@ -95,6 +96,9 @@ class InferenceService:
         self.refresh_version: Callable[[], None] | None = None
         """Switches to the current version; set, like `versions`, if the runtime watches an update file."""
         self.versions: Versions | None = None
+        self.sample_inputs: Callable[[Any], None] | None = None
+        """Receives the lease of each request before it is submitted, while an analysis needs rows."""
+        self.read_analysis: Callable[[str], AnalysisSums] | None = None
         self.max_body = config.serving.max_body_mib << 20
         self.body_budget = BodyMemoryBudget(self.max_body * BUDGET_BODIES)
         self.bool_inputs = tuple(i for i, spec in enumerate(config.inputs) if spec.datatype is Datatype.BOOL)
@@ -127,7 +131,10 @@ class InferenceService:
         """Return the state of in-place updates; None if the runtime watches no update file."""
         if self.refresh_version is not None:
             self.refresh_version()
-        return self.versions.state if self.versions else None
+        state, key = (self.versions.state, self.versions.analysis_key) if self.versions else (None, "")
+        if state is None or not key or self.read_analysis is None:
+            return state
+        return state.model_copy(update={"analysis": self.read_analysis(key)})
 
     def record_heartbeat(self) -> None:
         """Record for the supervisor that the event loop is running, and sample the counters. Call once a second."""
@@ -609,6 +616,8 @@ class InferenceCall:
                     refresh_version()
                     if self._pipeline is not self._service.pipeline:
                         self._request = self._change_version(self._request)
+                    if self._service.sample_inputs is not None:
+                        self._service.sample_inputs(self._lease)
                 self._submitted = perf_counter_ns()
                 options, age = self._request.options, self._submitted - self._started
                 if age > _MIN_AGE_NS:

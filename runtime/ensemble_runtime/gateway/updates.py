@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import Pipeline
@@ -11,6 +11,9 @@ from ensemble_runtime.gateway.request import InferenceService
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.gateway_tables import SharedCounters
 from ensemble_runtime.shm.versions import Versions
+
+if TYPE_CHECKING:
+    from ensemble_runtime.gateway.analysis import TrafficMirror
 
 _POLL_SECONDS = 0.1
 
@@ -24,6 +27,8 @@ class VersionWatcher:
         self._gateway = gateway
         self._sequence = arena.versions.sequence
         self._versions = arena.versions.read()
+        self._mirror: TrafficMirror | None = None
+        arena.analysis.slots[gateway] = 0  # a gateway that died may have left its mirrored request
         self.pipeline = self._create_pipeline(self._versions, is_first=True)
         """The pipeline of the current version."""
 
@@ -32,7 +37,7 @@ class VersionWatcher:
         self._service = service
         if self._versions.state is not None:
             service.use_pipeline(self.pipeline, self._versions.current.id)
-            service.refresh_version = self.refresh
+            service.refresh_version, service.read_analysis = self.refresh, self._arena.analysis.read
             self._switch(self._versions)
             self._poll()
 
@@ -46,6 +51,14 @@ class VersionWatcher:
             self.pipeline = self._create_pipeline(versions, is_first=False)
             self._service.use_pipeline(self.pipeline, versions.current.id)
         self._versions, self._service.versions = versions, versions
+        key = versions.analysis_key if versions.candidate else ""
+        if self._mirror is not None and self._mirror.key != key:
+            self._mirror.stop()
+            self._mirror = None
+        if self._mirror is None and key:
+            from ensemble_runtime.gateway.analysis import TrafficMirror  # imported on demand
+
+            self._mirror = TrafficMirror(self._service, self._arena, self._batcher, versions, self._gateway)
 
     def _create_pipeline(self, versions: Versions, *, is_first: bool) -> Pipeline[Any]:
         self._batcher.current = pipeline = self._batcher.at(versions.current)

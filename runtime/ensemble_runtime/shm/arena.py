@@ -37,6 +37,7 @@ from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TuningCache
 from ensemble_runtime.errors import SharedMemoryError
 from ensemble_runtime.members.preprocess_cache import CACHE_LOCKS, CacheRegion, PreprocessCache
+from ensemble_runtime.shm.analysis_table import AnalysisTable
 from ensemble_runtime.shm.codes import ACTIVE, HIGH, NORMAL, RETRY, SLOT, TAILS
 from ensemble_runtime.shm.gateway_tables import GatewayTables, RecordLock
 from ensemble_runtime.shm.request_table import RequestTable, TraceTable
@@ -279,6 +280,7 @@ class Arena:
         self.traces = TraceTable(self._allocator, config, slots, rows)
         self.size = self._allocator.offset
         self.versions = VersionTable(config, len(geo.processes), geo.gateways)
+        self.analysis = AnalysisTable(len(config.members), geo.gateways)
         self.version_number = 0
         """The version that `config` belongs to; see `at`."""
 

@@ -16,7 +16,19 @@ import numpy as np
 
 from ensemble_runtime.shm import rings
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.codes import ARRIVED, CODE, COUNT, FIRST_SENT, HIGH, QUEUE, REPORTED, RETRY, ROW_COUNT, START
+from ensemble_runtime.shm.codes import (
+    ARRIVED,
+    CODE,
+    COUNT,
+    FIRST_SENT,
+    HIGH,
+    QUEUE,
+    REPORTED,
+    RETRY,
+    ROW_COUNT,
+    SLOT,
+    START,
+)
 from ensemble_runtime.shm.doorbells import Doorbell, wait_for_ring_timeout
 from ensemble_runtime.shm.request_table import GENERATION_HALF_RANGE, generation_delta
 from ensemble_runtime.shm.rings import ENTRY_BYTES, WORDS, Entries, Journal, Ring
@@ -117,7 +129,8 @@ class QueueConsumer:
         # An entry that was in flight during a crash runs alone, so that it cannot crash other requests.
         if index == RETRY or waiting == 1:
             return 1
-        return _count_fitting(ring.rows(self._fair_share(waiting)), self._limit)
+        count, analysis = _count_fitting(ring.rows(self._fair_share(waiting)), self._limit), self._arena.analysis
+        return analysis.count_batch(ring.peek(count)[:, SLOT].tolist()) if any(analysis.slots) else count
 
     def _fair_share(self, waiting: int) -> int:
         """Return this cell's fair share of the entries, leaving some for the member's idle cells."""

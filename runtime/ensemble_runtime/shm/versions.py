@@ -61,6 +61,13 @@ class Versions:
         return self.pending if self.is_ready else None
 
     @property
+    def analysis_key(self) -> str:
+        """Identifies the sums of the analysis, which begin anew when it changes. Empty if there is no analysis."""
+        if self.pending is None or self.analysis is None:
+            return ""
+        return f"{self.pending.number}/{self.analysis.tolerance}/{self.analysis.max_slowdown}"
+
+    @property
     def live(self) -> dict[int, LiveVersion]:
         """All versions, by number."""
         return {each.number: each for each in (self.current, self.pending, *self.retired) if each is not None}

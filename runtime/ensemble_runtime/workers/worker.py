@@ -261,6 +261,8 @@ class Worker:
         for times in self._times:
             times.done(words, spent)
         rows, own = sum(words[ROW_COUNT::WORDS]), spent // len(self._cells)
+        if count == 1 and any(self._arena.analysis.slots):
+            self._arena.analysis.record_time(words[SLOT], self._members, own)
         for counters in self._counters:
             counters[BATCHES] += 1
             counters[ROWS] += rows

@@ -1,0 +1,160 @@
+"""Mirrors rows of live requests under the current and the candidate version, and records how the results compare.
+
+Mirrored requests go straight to the batcher, so no response, request metric or prediction log includes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from ensemble_runtime.config.analysis import AnalysisSums
+from ensemble_runtime.config.sizes import tensor_bytes
+from ensemble_runtime.config.updates import model_identity
+from ensemble_runtime.dispatch.batching import Batcher, VersionedPipeline
+from ensemble_runtime.dispatch.leases import RowLease
+from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions, Verdict
+from ensemble_runtime.evaluation.live_agreement import MirrorResult, VersionComparator
+from ensemble_runtime.gateway.request import InferenceService
+from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.codes import BAD_SHAPE, NOT_FINITE, RAISED, REASONS
+from ensemble_runtime.shm.versions import Versions
+
+logger = logging.getLogger(__name__)
+
+_MAX_ROWS, _MAX_BYTES = 32, 1 << 22
+"""Limits of one mirrored request. The bytes include all members' outputs, which the event loop copies."""
+_PAUSE_FACTOR, _MIN_PAUSE_SECONDS = 4, 0.005
+"""The pause after a comparison, as a multiple of its time on each device and in the gateway."""
+_SHORT_SECONDS = 0.01
+"""Shorter runs are repeated for their timing, because only the current models are in the CPU's caches."""
+_TIMEOUT_FACTOR = 10
+"""A mirrored request outlasts `timeoutMs`, so that the time of a very slow candidate is measured."""
+_MODEL_ERRORS = tuple(REASONS[code] for code in (RAISED, BAD_SHAPE, NOT_FINITE))
+"""The supervisor judges crashes, because another process or the operator may have caused them."""
+
+
+class TrafficMirror:
+    """Analyzes one candidate in one gateway, from its construction until `stop`."""
+
+    def __init__(
+        self, service: InferenceService, arena: Arena, batcher: Batcher, versions: Versions, gateway: int
+    ) -> None:
+        assert versions.candidate is not None and versions.analysis is not None
+        self._service, self._table, self._gateway = service, arena.analysis, gateway
+        self.key = versions.analysis_key
+        self._pipelines = batcher.at(versions.current), batcher.at(versions.candidate)
+        current, candidate = (pipeline.config for pipeline in self._pipelines)
+        pairs = zip(current.members, candidate.members, strict=True)
+        self._changed = [new.name for old, new in pairs if model_identity(old) != model_identity(new)]
+        self._comparator = VersionComparator(current, candidate, versions.analysis, self._changed)
+        # Every member gets the rows as one batch.
+        self._max_rows = max(1, min(_MAX_ROWS, _MAX_BYTES // tensor_bytes(current), *arena.geometry.segments))
+        self._rows: list[list[bytes]] = []
+        """The sampled rows, each with the bytes of every input."""
+        self._shapes: Sequence[tuple[int, ...]] = ()
+        self._has_rows = asyncio.Event()
+        self._seconds = 0.0
+        """The compute time since the last pause: per device, and in the gateway."""
+        self._task = asyncio.create_task(self._run())
+
+    def stop(self) -> None:
+        """Submit nothing more, and cancel the open request."""
+        self._service.sample_inputs, self._table.slots[self._gateway] = None, 0
+        self._task.cancel()
+
+    def _sample(self, lease: RowLease) -> None:
+        """Copy random rows of a client's request. This precedes its submission, because a cascade moves its inputs."""
+        if self._rows and tuple(lease.shapes) != self._shapes:
+            return
+        inputs = [lease.input(i) for i in range(len(self._service.config.inputs))]
+        for row in random.sample(range(lease.rows), min(lease.rows, self._max_rows - len(self._rows))):
+            self._rows.append([bytes(x[row * len(x) // lease.rows : (row + 1) * len(x) // lease.rows]) for x in inputs])
+        self._shapes = tuple(lease.shapes)
+        if self._rows:
+            self._has_rows.set()
+        if len(self._rows) == self._max_rows:
+            self._service.sample_inputs = None
+
+    async def _run(self) -> None:
+        self._service.sample_inputs = self._sample
+        try:
+            while not self._table.read(self.key).failed_rows:  # one failure decides the analysis
+                await self._has_rows.wait()
+                self._has_rows.clear()
+                rows, self._rows, self._service.sample_inputs = self._rows, [], self._sample
+                self._seconds = 0.0
+                await self._analyze(rows, self._shapes)
+                await asyncio.sleep(max(_MIN_PAUSE_SECONDS, _PAUSE_FACTOR * self._seconds))
+        except Exception:
+            logger.exception("the analysis has stopped")
+        self._service.sample_inputs = None
+
+    async def _analyze(self, rows: list[list[bytes]], shapes: Sequence[tuple[int, ...]]) -> None:
+        results: list[MirrorResult] = []
+        for pipeline in self._pipelines:
+            if isinstance(result := await self._predict(pipeline, rows, shapes), MirrorResult):
+                if sum(result.seconds.values()) < _SHORT_SECONDS:
+                    again = await self._predict(pipeline, rows, shapes)
+                    result = replace(result, seconds=again.seconds) if isinstance(again, MirrorResult) else result
+                results.append(result)
+            else:
+                if results and (errors := self._find_candidate_errors(result)):
+                    self._fail(len(rows), errors)
+                return
+        longest = [max(result.seconds.values()) for result in results]
+        if longest[1] > self._pipelines[1].timeout > longest[0]:
+            self._fail(len(rows), f"a batch took {longest[1]:.1f} s, which is longer than timeoutMs")
+        started = time.perf_counter()
+        self._table.add(self._gateway, self.key, await asyncio.to_thread(self._comparator.compare, *results))
+        self._seconds += time.perf_counter() - started
+
+    def _find_candidate_errors(self, missing: dict[str, str]) -> str:
+        suspects = {name: missing.get(name, "") for name in (*self._changed, "combination")}
+        return "; ".join(f"{name} {reason}" for name, reason in suspects.items() if reason.startswith(_MODEL_ERRORS))
+
+    def _fail(self, rows: int, error: str) -> None:
+        logger.warning("the candidate failed on mirrored rows", extra={"error": error})
+        self._table.add(self._gateway, self.key, AnalysisSums(failed_rows=rows))
+
+    async def _predict(
+        self, pipeline: VersionedPipeline, rows: list[list[bytes]], shapes: Sequence[tuple[int, ...]]
+    ) -> MirrorResult | dict[str, str]:
+        """Run rows through all members. Return the result, or else the missing members; none without capacity."""
+        if self._service.queue.entries:
+            return {}
+        try:
+            lease = pipeline.lease(len(rows), shapes)
+        except OverloadedError:
+            return {}
+        config, nanoseconds = pipeline.config, self._table.nanoseconds[self._gateway]
+        done: asyncio.Queue[Outcome] = asyncio.Queue()
+        try:
+            for i, parts in enumerate(zip(*rows, strict=True)):
+                lease.input(i)[:] = b"".join(parts)
+            np.asarray(nanoseconds)[:], self._table.slots[self._gateway] = 0, lease.slot + 1
+            seconds = _TIMEOUT_FACTOR * pipeline.timeout
+            options = RequestOptions(0, seconds, len(config.members), seconds, individually=True)
+            pipeline.submit(lease, options, done.put_nowait)
+            outcome = await done.get()
+            self._seconds += sum(nanoseconds) / 1e9 / len(config.devices)
+            if outcome.verdict is not Verdict.COMPLETE:
+                return outcome.missing
+            members = {member.name: i for i, member in enumerate(config.members) if not member.shadow}
+            outputs = range(len(config.outputs))
+            return MirrorResult(
+                [lease.output(i).copy() for i in outputs],
+                {name: [lease.member_output(name, i).copy() for i in outputs] for name in members},
+                {name: nanoseconds[i] / 1e9 for name, i in members.items()},
+            )
+        finally:
+            self._table.slots[self._gateway] = 0
+            lease.answered = False  # leaves it out of the members' agreement metrics
+            pipeline.cancel(lease)
+            self._service.queue.admit()

@@ -1,0 +1,115 @@
+"""The analysis of candidates on live traffic, in a real runtime."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import urllib.request
+from collections.abc import Callable
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, Verdict, judge
+from ensemble_runtime.config.updates import Update, UpdateState, Version
+from support.classifiers import MATRIX, classify, send_traffic, write_classifier
+
+ANALYSIS = Analysis(min_rows=400, min_agreement=0.9, max_slowdown=3)
+PERMUTED = np.roll(MATRIX, 1, axis=1)
+
+
+class Runtime:
+    """Serves the members `heavy` and `light`, which both compute `classify`."""
+
+    def __init__(self, serve: Callable[..., Any], config: dict[str, Any], folder: Path) -> None:
+        self._folder, self._file = folder, folder / "update.json"
+        path = write_classifier(folder / "first.onnx")
+        model = {"uri": path.as_uri(), "format": "ONNX", "sha256": sha256(path.read_bytes()).hexdigest()}
+        weights = {"heavy": 0.99, "light": 0.01}
+        config |= {
+            "members": [{"name": name, "model": model, "weight": weight} for name, weight in weights.items()],
+            "cells": [{"device": "cpu", "member": name, "batchSize": 64} for name in weights],
+        }
+        self._current = Version.of(RuntimeConfig.model_validate(config), "first")
+        self._write(Update(current=self._current))
+        self.server = serve(config, "--updates", str(self._file))
+        self.url = f"http://{self.server.address()}"
+
+    def propose(self, name: str, member: str, matrix: np.ndarray, defect: str = "") -> None:
+        path = write_classifier(self._folder / f"{name}.onnx", matrix, defect)
+        source = {"uri": path.as_uri(), "sha256": sha256(path.read_bytes()).hexdigest()}
+        members = self._current.members | {member: self._current.members[member].model_copy(update=source)}
+        candidate = self._current.model_copy(update={"id": name, "members": members})
+        self._write(Update(current=self._current, candidate=candidate, analysis=ANALYSIS))
+
+    def read_statistics(self) -> dict[str, Any]:
+        with urllib.request.urlopen(f"{self.url}/v2/models/stats", timeout=60) as response:
+            return json.load(response)["model_stats"][0]
+
+    def read_sums(self, name: str) -> AnalysisSums:
+        state = UpdateState.model_validate(self.read_statistics()["update"])
+        assert not (state.candidate == name and state.reason)
+        return (state.candidate == name and state.analysis) or AnalysisSums()
+
+    def decide(self, name: str) -> Verdict:
+        self.server.until(lambda: judge(ANALYSIS, self.read_sums(name)).outcome is not Outcome.UNDECIDED, 30)
+        return judge(ANALYSIS, self.read_sums(name))
+
+    def _write(self, update: Update) -> None:
+        self._file.with_suffix(".new").write_text(update.model_dump_json(by_alias=True))
+        self._file.with_suffix(".new").replace(self._file)
+
+
+def assert_only_first_version_served(responses: list[tuple[np.ndarray, str, np.ndarray]]) -> None:
+    rows, revisions, outputs = zip(*responses, strict=True)
+    assert set(revisions) == {"first"}
+    np.testing.assert_allclose(np.concatenate(outputs), classify(np.concatenate(rows)), atol=1e-5)
+
+
+def test_only_a_good_candidate_passes_and_clients_see_none(serve: Any, config: dict[str, Any], tmp_path: Path) -> None:
+    config |= {"combination": {"rule": "WeightedMean"}, "serving": {"gateways": 2}}
+    runtime = Runtime(serve, config, tmp_path)
+    candidates = {
+        "permuted": ("heavy", PERMUTED, "", "LowAgreement"),
+        "permuted-light": ("light", PERMUTED, "", "LowMemberAgreement"),
+        "nan": ("light", MATRIX, "nan", "CandidateError"),
+        "error": ("light", MATRIX, "error", "CandidateError"),
+        "slow": ("light", MATRIX, "slow", "TooSlow"),
+        "retrained": ("heavy", MATRIX + 0.05 * np.eye(4, 3), "", "ChecksPassed"),
+    }
+    with send_traffic(runtime.url) as responses:
+        for name, (member, matrix, defect, reason) in candidates.items():
+            runtime.propose(name, member, matrix, defect)
+            verdict = runtime.decide(name)
+            assert verdict.reason == reason, (name, verdict)
+    assert_only_first_version_served(responses)
+    assert runtime.read_statistics()["inference_count"] == 32 * len(responses)
+
+
+def test_cascade_is_analyzed_without_counting_mirrored_rows(serve: Any, config: dict[str, Any], tmp_path: Path) -> None:
+    cascade = {"agreement": 0.9, "stages": [["light"]], "thresholds": [0.3], "audit": 0}
+    runtime = Runtime(serve, config | {"combination": {"rule": "WeightedMean", "cascade": cascade}}, tmp_path)
+    with send_traffic(runtime.url) as responses:
+        runtime.propose("permuted", "light", PERMUTED)
+        # The member's weight is small, but most rows exit after it.
+        assert runtime.decide("permuted").reason == "LowAgreement"
+    assert_only_first_version_served(responses)
+    assert runtime.read_statistics()["stages"][0]["inference_count"] == 32 * len(responses)
+
+
+@pytest.mark.parametrize("role", ["heavy@cpu", pytest.param("combiner", marks=pytest.mark.slow)])
+def test_analysis_continues_after_a_process_dies(serve: Any, config: dict[str, Any], tmp_path: Path, role: str) -> None:
+    runtime = Runtime(serve, config | {"combination": {"rule": "WeightedMean"}}, tmp_path)
+    with send_traffic(runtime.url) as responses:
+        runtime.propose("retrained", "heavy", 1.1 * MATRIX)
+        runtime.server.until(lambda: runtime.read_sums("retrained").rows.total)
+        os.kill(runtime.server.pid(role), signal.SIGKILL)
+        rows = runtime.read_sums("retrained").rows.total
+        runtime.server.until(lambda: runtime.read_sums("retrained").rows.total > rows + 100)
+        assert runtime.decide("retrained").outcome is Outcome.PASSED
+    assert_only_first_version_served(responses)
