@@ -23,8 +23,6 @@ from ensemble_runtime.util.tables import DataError
 
 __all__ = ["DataFrame", "Ensemble"]
 
-_ROWS_PER_REQUEST = 2048
-
 
 class DataFrame(Protocol):
     """A table that converts to Arrow, such as those of pandas, Polars and pyarrow."""
@@ -85,7 +83,7 @@ class Ensemble:
                         predict,
                         model,
                         inputs,
-                        rows_per_request=_ROWS_PER_REQUEST,
+                        rows_per_request=self._server.request_rows,
                         parameters={"return_members": members, "disagreement": disagreement},
                         on_progress=check_ended,
                     )

@@ -339,9 +339,12 @@ def test_cascade_applies_and_collected_ensemble_leaves_no_process(manifest: Path
 
 
 @pytest.mark.extended
-def test_closed_ensemble_rejects_calls(manifest: Path) -> None:
-    with Ensemble.load(manifest) as ensemble:
-        ensemble.predict(ROWS[:1])
+def test_cheap_members_get_large_batches_and_closing_rejects_calls(manifest: Path, tmp_path: Path) -> None:
+    file = write_manifest(tmp_path, members=1)
+    file.write_text(file.read_text().replace("batchSizes:\n    - 256\n    ", ""))
+    with Ensemble.load(file) as ensemble:
+        np.testing.assert_allclose(ensemble.predict(ROWS)["y"], expect(ROWS, 1), atol=1e-6)
+        assert min(size for *_, size in ensemble._server.plan.cells) == 1024
     with pytest.raises(EnsembleError, match="closed"):
         ensemble.predict(ROWS[:1])
 

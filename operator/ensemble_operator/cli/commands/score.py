@@ -78,10 +78,13 @@ def score_dataset(
 
 
 def describe_run(spec: EnsembleSpec, options: ScoreOptions) -> dict[str, str]:
-    """Return hashes of everything but the data that determines the results. The models' locations do not."""
+    """Return hashes of everything but the data that determines the results. Locations and batch sizes do not."""
     digests = [source.sha256 for member in spec.members for source in member.sources]
     stacking = spec.combination.model
-    members = [m.model_copy(update={"model": _strip(m.model), "prepare": _strip(m.prepare)}) for m in spec.members]
+    placement = {"batch_sizes": (), "device_kinds": ()}
+    members = [
+        m.model_copy(update={"model": _strip(m.model), "prepare": _strip(m.prepare), **placement}) for m in spec.members
+    ]
     combination = spec.combination.model_copy(update={"model": _strip(stacking)})
     return {
         "manifest": stable_hash([members, spec.inputs, spec.outputs, combination]),

@@ -41,7 +41,7 @@ from ensemble_runtime.util.tables import Cell, parse_column
 
 Arrays = Mapping[str, NDArray[Any]]
 
-_BATCH_SECONDS, _BATCH_BYTES, _BATCH_ROWS = 0.5, 2**24, 2**14
+_BATCH_SECONDS, _BATCH_BYTES, _BATCH_ROWS = 0.5, 2**24, 2**13
 _MIN_THREADS, _MAX_THREADS = 4, 32
 _ROW_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.INTERNAL_SERVER_ERROR)
 """The statuses that one row can cause; a member may fail on a value such as an unknown token."""
@@ -102,7 +102,7 @@ class Pipeline:
     def __init__(self, server: OfflineServer, dataset: Dataset, store: PartStore, options: ScoreOptions) -> None:
         self._model, self._dataset, self._store, self._options = server.model, dataset, store, options
         self._is_text = text_columns_for(server.model.inputs)
-        self._warn = cache(note)
+        self._warn, self._request_rows = cache(note), server.request_rows
         self._errors, self._lock = store.committed.errors, threading.Lock()
         self.rows, self.nan_rows, self.first_error = 0, 0, ""
         spec, plan = server.spec, server.plan
@@ -221,9 +221,8 @@ class Pipeline:
         rows, options = slice(start, stop), self._options
         parameters = {"return_members": options.members, "disagreement": options.disagreement}
         try:
-            # Several requests fit the server's queue at once.
-            size = max(1, self._model.max_rows // 4)
-            outputs = predict(self._model, batch.decode(rows), rows_per_request=size, parameters=parameters).outputs
+            inputs = batch.decode(rows)
+            outputs = predict(self._model, inputs, rows_per_request=self._request_rows, parameters=parameters).outputs
         except (DataError, ServerRefusedError) as error:
             if isinstance(error, ServerRefusedError) and error.status not in _ROW_STATUSES:
                 raise

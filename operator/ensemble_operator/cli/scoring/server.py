@@ -13,15 +13,21 @@ from ensemble_operator.api.objective import Objective
 from ensemble_operator.cli.client.server import discover_model
 from ensemble_operator.cli.local.measured_plans import load_measured_plan
 from ensemble_operator.cli.local.models import fetch_digests, fetch_missing, members_to_load
-from ensemble_operator.cli.local.planning import find_best_plans, prepare_planning, resolve_digests
+from ensemble_operator.cli.local.planning import PlanningInput, find_best_plans, prepare_planning, resolve_digests
 from ensemble_operator.cli.local.serving import RuntimeProcess, find_free_port, local_runtime_config
 from ensemble_operator.cli.manifest_file import read_manifest
 from ensemble_operator.manifests.exposure import configure_shard_serving
-from ensemble_runtime.config import Listen, Member, ModelSource, Serving
+from ensemble_operator.planner.plan import Plan
+from ensemble_runtime.config import Listen, Member, ModelSource, RuntimeConfig, Serving
 from ensemble_runtime.config.serving import MAX_DURATION_MS
+from ensemble_runtime.config.sizes import queue_rows, tensor_bytes
 
 _HOST = "127.0.0.1"
 _MIN_MEMBER_TIMEOUT_SECONDS = 60
+_CHEAP_ROWS_PER_SECOND, _LARGE_BATCH = 10_000, 1024
+"""The rate per device from which the large batch size is used."""
+_QUEUE_ROWS, _QUEUE_BYTES = 2**15, 2**25
+"""A longer queue for small rows allows fewer, larger requests."""
 
 
 def read_offline_manifest(file: Path, *, cascade: bool = True) -> Manifest:
@@ -45,32 +51,58 @@ def read_offline_manifest(file: Path, *, cascade: bool = True) -> Manifest:
         stages = stages.model_copy(update={"under_load": None, "audit": 0.0})
     if stacking is not None and stacking.sha256 is None:
         stacking = _pin(stacking, fetch_digests([Member(name="stacking", model=stacking)])["stacking"])
-    changes = {
-        "members": tuple(m.model_copy(update={"model": _pin(m.model, digests[m.name])}) for m in spec.members),
-        "combination": spec.combination.model_copy(update={"cascade": stages, "model": stacking}),
-        "serving": spec.serving.model_copy(update={"quorum": None}),
-        "objective": Objective(),
-        "autoscaling": None,
-    }
-    return replace(manifest, ensemble=manifest.ensemble.model_copy(update={"spec": spec.model_copy(update=changes)}))
+    return _update_spec(
+        manifest,
+        members=tuple(m.model_copy(update={"model": _pin(m.model, digests[m.name])}) for m in spec.members),
+        combination=spec.combination.model_copy(update={"cascade": stages, "model": stacking}),
+        serving=spec.serving.model_copy(update={"quorum": None}),
+        objective=Objective(),
+        autoscaling=None,
+    )
+
+
+def _update_spec(manifest: Manifest, **changes: object) -> Manifest:
+    spec = manifest.ensemble.spec.model_copy(update=changes)
+    return replace(manifest, ensemble=manifest.ensemble.model_copy(update={"spec": spec}))
 
 
 def _pin(source: ModelSource, digest: str) -> ModelSource:
     return source.model_copy(update={"sha256": source.sha256 or digest})
 
 
-def _configure_offline_serving(serving: Serving) -> Serving:
+def _plan_offline(manifest: Manifest, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
+    """Plan as `up` does, and again with larger batches if the rows are small and cheap.
+
+    Profiles omit the time that the gateway and the combiner spend on each batch, which matters for such rows. The
+    larger size needs to be profiled, so it is not tried if the user has given batch sizes or profiles.
+    """
+    prepared = prepare_planning(manifest, profiles)
+    if measured := load_measured_plan(prepared):
+        return prepared, measured.plan
+    plan, spec = find_best_plans(prepared.problem)[0], manifest.ensemble.spec
+    is_given = profiles or manifest.profiles or any("batch_sizes" in m.model_fields_set for m in spec.members)
+    is_small = queue_rows(local_runtime_config(prepared, plan, Listen())) >= 8 * _LARGE_BATCH
+    if is_given or not is_small or plan.rate < _CHEAP_ROWS_PER_SECOND * len(plan.devices):
+        return prepared, plan
+    members = tuple(member.model_copy(update={"batch_sizes": (_LARGE_BATCH,)}) for member in spec.members)
+    prepared = prepare_planning(_update_spec(manifest, members=members), profiles)
+    return prepared, find_best_plans(prepared.problem)[0]
+
+
+def _configure_offline_serving(config: RuntimeConfig) -> RuntimeConfig:
     """Close all other ports, and lift the limits that protect the latency of online clients."""
+    serving, long_queue = config.serving, min(_QUEUE_ROWS, _QUEUE_BYTES // tensor_bytes(config))
     changes = {
         "timeout_ms": MAX_DURATION_MS,
         "member_timeout_ms": 1000 * max(serving.patience, _MIN_MEMBER_TIMEOUT_SECONDS),
+        "queue_rows": serving.queue_rows or max(queue_rows(config), long_queue),
         "max_body_mib": max(serving.max_body_mib, Serving().max_body_mib),
         "max_connection_age_ms": None,
         "drain_ms": 0,
         "page": False,
         "tracing": None,
     }
-    return configure_shard_serving(serving).model_copy(update=changes)
+    return config.model_copy(update={"serving": configure_shard_serving(serving).model_copy(update=changes)})
 
 
 class OfflineServer:
@@ -80,25 +112,24 @@ class OfflineServer:
         spec: The ensemble.
         plan: The plan that is served.
         model: The address and metadata for the client.
+        request_rows: The size of a request, such that several fit the queue.
     """
 
     def __init__(self, manifest: Manifest, profiles: Sequence[Path]) -> None:
         """Profile, plan and start the result of `read_offline_manifest`, and wait until it is ready."""
-        prepared = prepare_planning(manifest, profiles)
+        prepared, self.plan = _plan_offline(manifest, profiles)
         self.spec = prepared.ensemble.spec
-        measured = load_measured_plan(prepared)
-        self.plan = measured.plan if measured else find_best_plans(prepared.problem)[0]
         fetch_missing(members_to_load(prepared.ensemble, prepared.digests, self.plan))
         config = local_runtime_config(prepared, self.plan, Listen(host=_HOST, port=find_free_port(_HOST)))
-        config = config.model_copy(update={"serving": _configure_offline_serving(config.serving)})
         # The runtime dies with the thread that starts it, and the caller's thread may be short-lived.
         parent = ThreadPoolExecutor(1, "ensemble-runtime")
         # Its warnings about failed batches would repeat the errors that the caller receives.
-        runtime = parent.submit(RuntimeProcess, config, log_level="ERROR").result()
+        runtime = parent.submit(RuntimeProcess, _configure_offline_serving(config), log_level="ERROR").result()
         self._stop = weakref.finalize(self, _stop_runtime, runtime, parent)
         try:
             runtime.wait_until_ready()
             self.model = discover_model(runtime.url, config.name)
+            self.request_rows = max(1, self.model.max_rows // 4)
         except BaseException:
             self.close()
             raise
