@@ -136,4 +136,4 @@ def test_dry_run_without_a_cluster_needs_an_image(
     assert run(image="runtime") == 0
     printed = capsys.readouterr()
     assert yaml.safe_load(printed.out)["metadata"]["namespace"] == "team" and "ModelProfiles" in printed.err
-    assert "&id" not in printed.out
+    assert "&id" not in printed.out and "ensemble.yaml: |" in printed.out

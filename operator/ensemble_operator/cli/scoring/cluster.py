@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -10,6 +11,7 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+import yaml
 from pydantic import ValidationError
 from rich.text import Text
 
@@ -23,7 +25,7 @@ from ensemble_operator.cli.command_errors import (
     ServerUnreachableError,
 )
 from ensemble_operator.cli.manifest_file import read_manifest, read_profiles
-from ensemble_operator.cli.output import OutputFormat, emit, note, note_if_no_tty, progress
+from ensemble_operator.cli.output import OutputFormat, emit, note, note_if_no_tty, progress, to_json
 from ensemble_operator.cli.scoring.parts import PROGRESS_PREFIX
 from ensemble_operator.inventory.usage import CONTAINER
 from ensemble_operator.manifests.labels import CONFIG
@@ -35,6 +37,13 @@ from ensemble_runtime.errors import EnsembleError
 _INDEX = "batch.kubernetes.io/job-completion-index"
 _MAX_FAILED_POLLS = 60
 _BAD_ROWS_EXIT_CODE = 3
+
+
+class _Dumper(yaml.SafeDumper):
+    """Writes the embedded manifest as a literal block, so that it can be reviewed."""
+
+
+_Dumper.add_representer(str, lambda to, x: to.represent_scalar("tag:yaml.org,2002:str", x, "|" if "\n" in x else None))
 
 
 @dataclass(frozen=True)
@@ -77,7 +86,8 @@ def run_on_cluster(
     job = build_scoring_job(ensemble, documents, data, out, arguments, options.job, settings)
     job["metadata"] |= {"namespace": namespace} if namespace else {}
     if options.dry_run:
-        emit(OutputFormat.JSON if options.output is OutputFormat.JSON else OutputFormat.YAML, job, str)
+        is_json = options.output is OutputFormat.JSON
+        sys.stdout.write(to_json(job, 2) + "\n" if is_json else yaml.dump(job, Dumper=_Dumper, sort_keys=False))
         return 0
     name, error_file = job["metadata"]["name"], f"{out.rstrip('/')}/_errors.jsonl"
     try:
@@ -169,10 +179,10 @@ def _follow(cluster: Cluster, job: KubeObject) -> tuple[int, int]:
                     metadata, phase = pod["metadata"], pod["status"].get("phase")
                     if problem := _describe_problem(pod):
                         note_once(f"pod {metadata['name']}: {problem}")
-                    if phase != "Pending" and metadata["name"] not in ended:
-                        index = metadata["annotations"][_INDEX]
-                        reports.update((index, report) for report in _read_reports(cluster, metadata["name"]))
-                        ended |= {metadata["name"]} if phase in ("Succeeded", "Failed") else set()
+                    if phase != "Pending" and metadata["name"] not in ended and "deletionTimestamp" not in metadata:
+                        found = _read_reports(cluster, metadata["name"])
+                        reports.update((metadata["annotations"][_INDEX], report) for report in found)
+                        ended |= {metadata["name"]} if phase == "Failed" or (phase == "Succeeded" and found) else set()
                 if not pods and _get_outcome(job) is None:
                     waiting = "it is waiting in its queue" if job["spec"].get("suspend") else ""
                     for message in filter(None, (waiting, *cluster.warnings(uid))):
@@ -209,7 +219,9 @@ def _follow(cluster: Cluster, job: KubeObject) -> tuple[int, int]:
 
 
 def _read_reports(cluster: Cluster, pod: str) -> list[dict[str, int]]:
-    with suppress(ServerRefusedError, ValueError):  # the node is gone, or the last line is incomplete
+    with suppress(
+        ServerRefusedError, ServerUnreachableError, ValueError
+    ):  # the node is gone, or the last line is incomplete
         lines = cluster.log(pod, CONTAINER, 50).splitlines()
         return [json.loads(x.removeprefix(PROGRESS_PREFIX)) for x in lines if x.startswith(PROGRESS_PREFIX)]
     return []
