@@ -51,6 +51,7 @@ nav:
       - how-to/tree-models.md
       - how-to/send-requests.md
       - how-to/score-a-dataset.md
+      - how-to/score-on-a-cluster.md
       - how-to/evaluate.md
       - how-to/optimize.md
       - how-to/cascades.md

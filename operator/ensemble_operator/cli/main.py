@@ -9,7 +9,7 @@ import math
 import sys
 from importlib.metadata import version
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -563,6 +563,10 @@ def predict(
     )
 
 
+def _job_option(text: str, *names: str, **limits: Any) -> Any:
+    return typer.Option(*names, help=text, rich_help_panel="Kubernetes Job", **limits)
+
+
 @app.command()
 def score(
     file: ManifestArgument,
@@ -596,6 +600,20 @@ def score(
     resize: ResizeOption = False,
     shard: Annotated[str | None, typer.Option(metavar="I/N", hidden=True)] = None,
     output: OutputOption = OutputFormat.TABLE,
+    cluster: Annotated[bool, _job_option("Run as a Kubernetes Indexed Job, and follow it.", "--cluster")] = False,
+    parallelism: Annotated[int | None, _job_option("Number of pods. Default: 1.", min=1, max=1000)] = None,
+    cores: Annotated[int | None, _job_option("Cores per pod. Default: 2, or 4 per GPU.", min=1, max=1024)] = None,
+    gpus: Annotated[int | None, _job_option("GPUs per pod. Default: 0, or 1 if required.", min=0, max=64)] = None,
+    memory_mib: Annotated[
+        int | None, _job_option("Memory per pod. Default: 2048, plus 2048 per core.", min=256, max=2**24)
+    ] = None,
+    queue: Annotated[str | None, _job_option("Kueue LocalQueue of the Job.")] = None,
+    priority_class: Annotated[str | None, _job_option("PriorityClass of the pods.")] = None,
+    secret: Annotated[str | None, _job_option("Secret with the credentials for --data and --out.")] = None,
+    image: Annotated[str | None, _job_option("Runtime image. Default: the one that the operator uses.")] = None,
+    dry_run: Annotated[bool, _job_option("Print the Job instead of creating it.", "--dry-run")] = False,
+    namespace: NamespaceOption = None,
+    context: ContextOption = None,
 ) -> None:
     """Run a whole dataset through an ensemble, and write the outputs to a folder.
 
@@ -613,6 +631,15 @@ def score(
 
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
     options = ScoreOptions(reading, tuple(ids or ()), members, disagreement, file_format, max_errors)
+    job = parallelism, cores, gpus, memory_mib, queue, priority_class, secret, image
+    if cluster:
+        from ensemble_operator.cli.scoring.cluster import ClusterOptions, run_on_cluster
+        from ensemble_operator.manifests.scoring_job import JobOptions
+
+        where = ClusterOptions(JobOptions(parallelism or 1, *job[1:]), context, namespace, dry_run, output)
+        sys.exit(run_on_cluster(file, options.to_args(), data, out, profiles or [], where))
+    if dry_run or any(value is not None for value in (*job, namespace, context)):
+        raise typer.BadParameter("the options of a Kubernetes Job require --cluster")
     sys.exit(score_dataset(file, data, out, options=options, profiles=profiles or [], shard=shard, output=output))
 
 
