@@ -177,7 +177,9 @@ class EnsembleStatus(Schema):
     devices: int | None = Field(None, ge=0, description="Devices that the plan uses.")
     nodes: int | None = Field(None, ge=0, description="Nodes that the plan uses.")
     rate: float | None = Field(None, ge=0, description="Predicted throughput in rows per second.")
-    observed_rate: float | None = Field(None, ge=0, description="Most recently observed throughput in rows per second.")
+    observed_rate: float | None = Field(
+        None, ge=0, description="Observed throughput in rows per second, updated when it changes by more than 10%."
+    )
     plan: str | None = Field(None, max_length=64, description="Hash of the plan that is being served.")
     bottleneck: Text | None = Field(None, description="The component that limits throughput.")
     reason: Text | None = Field(None, description="Reason of the first unhealthy condition. Absent if all are healthy.")

@@ -34,7 +34,7 @@ _PERIOD_SECONDS = 60.0
 _TIMEOUT_SECONDS = 2.0
 _MAX_CONCURRENT = 8
 _INITIAL_BACKOFF, _MAX_BACKOFF = 60.0, 3600.0
-_RATE_DIGITS = 2
+_RATE_DIGITS, _RATE_TOLERANCE = 2, 0.1
 _MAX_NAME_LENGTH = 128
 logger = logging.getLogger(__name__)
 
@@ -119,8 +119,8 @@ class PodObserver:
         self._backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
         self._samples: dict[str, PodSample] = {}
         self._ratios = StageRatioTracker()
-        self._published: set[str] = set()
-        """The ensembles whose statistics the last poll published."""
+        self._published: dict[str, float | None] = {}
+        """The rate that the last poll published for each ensemble."""
 
     async def run(self) -> None:
         """Poll until cancelled."""
@@ -154,11 +154,13 @@ class PodObserver:
             if pod.owner is not None and pod.uid in self._samples:
                 by_owner[pod.owner].append((pod, self._samples[pod.uid]))
         self._ratios.retain({pod.owner for pod in pods.values() if pod.owner is not None}, alive)
-        for owner in self._published - by_owner.keys():
+        for owner in self._published.keys() - by_owner.keys():
+            del self._published[owner]
             self._publish(owner, RuntimeStats())
         for owner, samples in by_owner.items():
-            self._publish(owner, replace(aggregate_samples(samples), reached=self._ratios.get(owner)))
-        self._published = set(by_owner)
+            stats = aggregate_samples(samples)
+            rate = self._published[owner] = damp_rate(self._published.get(owner), stats.rate)
+            self._publish(owner, replace(stats, rate=rate, reached=self._ratios.get(owner)))
 
     async def _poll(self, session: aiohttp.ClientSession, name: str, pod: ManagedPod) -> None:
         root = make_pod_url(pod, self._port)
@@ -202,6 +204,12 @@ def aggregate_samples(samples: Iterable[tuple[ManagedPod, PodSample]]) -> Runtim
     rate = float(f"{sum(rates):.{_RATE_DIGITS}g}") if rates else None
     engines = {(sample.pod, cell): names for _, sample in found for cell, names in sample.engines.items() if names}
     return RuntimeStats(uuids, rate, drifted=any(sample.drifted for _, sample in found), engines=engines)
+
+
+def damp_rate(published: float | None, rate: float | None) -> float | None:
+    """Keep the published rate while the new one is close, so that the noise of steady traffic writes no status."""
+    is_close = published is not None and rate is not None and abs(rate - published) <= _RATE_TOLERANCE * published
+    return published if is_close else rate
 
 
 def _read_engines(cell: dict[str, Any]) -> dict[str, list[str]]:

@@ -1,5 +1,6 @@
 import asyncio
 import socket
+from itertools import accumulate
 
 import aiohttp
 import pytest
@@ -8,7 +9,7 @@ from aiohttp import web
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.resources import PODS
 from ensemble_operator.controller.status.conditions import RuntimeStats
-from ensemble_operator.controller.status.observer import PodObserver
+from ensemble_operator.controller.status.observer import PodObserver, damp_rate
 
 
 def pod(name, ready="True"):
@@ -61,6 +62,11 @@ async def poll(observer, times, between):
         for _ in range(times):
             await observer.poll_all(session)
             await between()
+
+
+def test_published_rate_ignores_noise_but_follows_drift():
+    rates = [None, 100, 108, 92, 110, 120, 0, 1, None, 1]
+    assert list(accumulate(rates, damp_rate)) == [None, 100, 100, 100, 100, 120, 0, 1, None, 1]
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
