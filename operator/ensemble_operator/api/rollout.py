@@ -117,7 +117,8 @@ class Rollout(Schema):
     )
     in_place: bool | None = optional(
         "Whether the strategy RollingUpdate changes settings and replaces members inside running pods where it can. "
-        "Pods on CPUs then request memory for a second copy of their largest member. Default: true."
+        "With true, or with `analysis`, new pods on CPUs also request memory for a second copy of their largest "
+        "member. Default: in place, within the memory that the pods have anyway."
     )
     analysis: Analysis | None = optional(
         "Compare a changed member with the serving one on live traffic, and promote it only if it passes. A changed "

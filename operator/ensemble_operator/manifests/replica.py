@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.api.rollout import Strategy
 from ensemble_operator.inventory.node import parse_quantity
 from ensemble_operator.manifests import labels, model_volumes
 from ensemble_operator.manifests.exposure import mount_serving_secrets
@@ -36,6 +35,7 @@ from ensemble_operator.manifests.pod import (
 from ensemble_operator.manifests.prediction_log import add_log_destination
 from ensemble_operator.manifests.resource_limits import MEMORY
 from ensemble_operator.manifests.resources import (
+    SLACK_BYTES,
     PodPlan,
     compute_resources,
     compute_spare_bytes,
@@ -174,7 +174,7 @@ class _ReplicaBuilder:
         )
         limit = parse_quantity(spec["containers"][0]["resources"]["limits"][MEMORY])
         models = sum(get_cell_bytes(cell, self.plan) for cell in part.cells)
-        notes[labels.MODEL_BYTES] = str(max(0, limit - resources.memory_bytes + models))
+        notes[labels.MODEL_BYTES] = str(max(0, limit - resources.memory_bytes + models + SLACK_BYTES))
         notes |= labels.annotate_update(Update(current=Version.of(config, self.version)))
         plain = labels.build_common_labels(self.owner.name)
         given = self.ensemble.spec.placement
@@ -195,9 +195,9 @@ class _ReplicaBuilder:
         ]
 
     def _compute_spare_bytes(self, part: PodPlan, needed: int) -> int:
-        """Return the memory to request for in-place updates. It is 0 if the namespace's limits would be exceeded."""
+        """Return the memory to request for in-place updates, if the spec opts in and the namespace allows it."""
         spec = self.ensemble.spec
-        if spec.rollout.in_place is False or spec.rollout.strategy is not Strategy.ROLLING_UPDATE:
+        if not (spec.rollout.in_place or (spec.rollout.in_place is None and spec.rollout.analysis)):
             return 0
         spare, rules = compute_spare_bytes(part, self.plan), self.settings.rules
         allowed = min(rules.most.get(MEMORY, math.inf), rules.hard.get(MEMORY, math.inf) / max(1, spec.replicas))

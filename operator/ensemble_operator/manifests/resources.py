@@ -64,6 +64,8 @@ def _make_natural_sort_key(name: str) -> tuple[tuple[str, int], ...]:
 MIB = 2**20
 PROCESSES_BYTES = 512 * MIB
 """The memory of the supervisor, the gateway, the combiner and the libraries that CPU cells share with them."""
+SLACK_BYTES = 256 * MIB
+"""The part of that which a second model may borrow. The runtime checks the free memory before it loads one."""
 TORCH_BYTES = 512 * MIB
 """The additional memory of torch."""
 SIMULATED_CELL_BYTES = 64 * MIB

@@ -386,5 +386,6 @@ def _check_memory(
     for where, size in needed.items():
         if size > free[where]:
             amounts = f"{size // MIB} MiB, and {where} has {max(0, free[where]) // MIB} MiB free"
+            amounts += "; pods that start with rollout.inPlace: true reserve more" * where.startswith("the memory")
             return f"a second copy of {', '.join(loads)} needs {'an estimated ' * bool(candidate.estimates)}{amounts}"
     return None

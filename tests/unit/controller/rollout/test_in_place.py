@@ -268,12 +268,24 @@ def test_other_changes_replace_the_pods_and_say_why(change, words):
     bed.assert_replaced(words)
 
 
-def test_larger_model_than_the_spare_memory_of_a_cpu_pod_replaces_it():
-    bed = Bed(cpu=True, memory_mib=256)
-    bed.store(make_profile(NEW, 321, "cpu-1"))
+@pytest.mark.parametrize("rollout", [{}, {"inPlace": True}])
+def test_large_member_on_cpu_needs_reserved_memory(rollout):
+    bed = Bed(cpu=True, memory_mib=1024, rollout=rollout)
+    bed.store(make_profile(NEW, 1100, "cpu-1"))
     bed.edit(NEW)
     bed.settle()
-    bed.assert_replaced("has 320 MiB free")
+    if rollout:
+        bed.assert_in_place(NEW)
+    else:
+        bed.assert_replaced("has 256 MiB free; pods that start with rollout.inPlace: true")
+
+
+def test_custom_code_is_not_offered_as_a_candidate():
+    bed = Bed(rollout=ANALYSIS)
+    bed.edit(NEW, model={"format": "Python", "className": "Model", "allowCode": True})
+    bed.settle()
+    bed.assert_in_place(OLD)
+    assert bed.condition("Accepted") == ("False", "CustomCodeNotAllowed")
 
 
 def test_pods_of_an_earlier_release_are_kept_until_a_change_replaces_them():

@@ -93,7 +93,7 @@ metadata:
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"gpu0","node":"node-a","kind":"GPU","type":"NVIDIA-A100-SXM4-40GB","memoryBytes":41943040000,"cores":[],"uuid":null,"source":"Labels"},{"name":"gpu1","node":"node-a","kind":"GPU","type":"NVIDIA-A100-SXM4-40GB","memoryBytes":41943040000,"cores":[],"uuid":null,"source":"Labels"}]'
     ensembles.dev/cells: '[{"node":"node-a","device":"gpu0","member":"one","batchSize":8},{"node":"node-a","device":"gpu0","member":"two","batchSize":32},{"node":"node-a","device":"gpu1","member":"three","batchSize":1}]'
-    ensembles.dev/model-bytes: '357564416'
+    ensembles.dev/model-bytes: '625999872'
     ensembles.dev/update: '{"current":{"id":"46eabdf51b","members":{"one":{"weight":1.0,"shadow":false,"uri":"https://models.example/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
     ensembles.dev/version: 46eabdf51b
     ensembles.dev/candidate: ''

@@ -139,7 +139,7 @@ metadata:
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"gpu-0","node":"node-a","kind":"GPU","type":"NVIDIA-A100-SXM4-40GB","memoryBytes":41943040000,"cores":[],"uuid":"GPU-11","source":"ResourceSlices","driver":"gpu.nvidia.com"},{"name":"gpu-1","node":"node-a","kind":"GPU","type":"NVIDIA-A100-SXM4-40GB","memoryBytes":41943040000,"cores":[],"uuid":"GPU-22","source":"ResourceSlices","driver":"gpu.nvidia.com"}]'
     ensembles.dev/cells: '[{"node":"node-a","device":"gpu-0","member":"one","batchSize":8},{"node":"node-a","device":"gpu-1","member":"two","batchSize":8},{"node":"node-a","device":"gpu-1","member":"three","batchSize":8}]'
-    ensembles.dev/model-bytes: '339738624'
+    ensembles.dev/model-bytes: '608174080'
     ensembles.dev/update: '{"current":{"id":"589e30c98e","members":{"one":{"weight":1.0,"shadow":false,"uri":"https://models.example/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
     ensembles.dev/version: 589e30c98e
     ensembles.dev/candidate: ''

@@ -92,7 +92,7 @@ metadata:
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"cpu0","node":"node-a","kind":"CPU","type":"cpu-2","memoryBytes":8589934592,"cores":[],"uuid":null,"source":"Node"}]'
     ensembles.dev/cells: '[{"node":"node-a","device":"cpu0","member":"one","batchSize":8},{"node":"node-a","device":"cpu0","member":"two","batchSize":8},{"node":"node-a","device":"cpu0","member":"three","batchSize":8}]'
-    ensembles.dev/model-bytes: '481296384'
+    ensembles.dev/model-bytes: '608174080'
     ensembles.dev/update: '{"current":{"id":"270181f01f","members":{"one":{"weight":1.0,"shadow":false,"uri":"s3://bucket/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"file:///mnt/claims/shared/models/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
     ensembles.dev/version: 270181f01f
     ensembles.dev/candidate: ''
@@ -138,10 +138,10 @@ spec:
     resources:
       requests:
         cpu: '2'
-        memory: 1617Mi
+        memory: 1482Mi
       limits:
         cpu: '2'
-        memory: 1617Mi
+        memory: 1482Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
@@ -251,10 +251,10 @@ spec:
     resources:
       requests:
         cpu: '2'
-        memory: 1617Mi
+        memory: 1482Mi
       limits:
         cpu: '2'
-        memory: 1617Mi
+        memory: 1482Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
@@ -297,10 +297,10 @@ spec:
     resources:
       requests:
         cpu: '2'
-        memory: 1617Mi
+        memory: 1482Mi
       limits:
         cpu: '2'
-        memory: 1617Mi
+        memory: 1482Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:

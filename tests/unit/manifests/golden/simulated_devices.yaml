@@ -89,7 +89,7 @@ metadata:
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"sim0","node":"local","kind":"Simulated","type":"dream","memoryBytes":67108864,"cores":[],"uuid":null,"source":"manifest"}]'
     ensembles.dev/cells: '[{"node":"local","device":"sim0","member":"one","batchSize":8},{"node":"local","device":"sim0","member":"two","batchSize":8},{"node":"local","device":"sim0","member":"three","batchSize":8}]'
-    ensembles.dev/model-bytes: '339738624'
+    ensembles.dev/model-bytes: '608174080'
     ensembles.dev/update: '{"current":{"id":"589e30c98e","members":{"one":{"weight":1.0,"shadow":false,"uri":"https://models.example/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
     ensembles.dev/version: 589e30c98e
     ensembles.dev/candidate: ''

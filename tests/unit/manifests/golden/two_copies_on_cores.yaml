@@ -120,7 +120,7 @@ metadata:
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"cpu0","node":"node-a","kind":"CPU","type":"cpu-2","memoryBytes":8589934592,"cores":[],"uuid":null,"source":"Node"},{"name":"cpu1","node":"node-a","kind":"CPU","type":"cpu-2","memoryBytes":8589934592,"cores":[],"uuid":null,"source":"Node"}]'
     ensembles.dev/cells: '[{"node":"node-a","device":"cpu0","member":"one","batchSize":8},{"node":"node-a","device":"cpu1","member":"two","batchSize":8},{"node":"node-a","device":"cpu1","member":"three","batchSize":1}]'
-    ensembles.dev/model-bytes: '473956352'
+    ensembles.dev/model-bytes: '600834048'
     ensembles.dev/update: '{"current":{"id":"589e30c98e","members":{"one":{"weight":1.0,"shadow":false,"uri":"https://models.example/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
     ensembles.dev/version: 589e30c98e
     ensembles.dev/candidate: ''
@@ -166,10 +166,10 @@ spec:
     resources:
       requests:
         cpu: '4'
-        memory: 1098Mi
+        memory: 963Mi
       limits:
         cpu: '4'
-        memory: 1098Mi
+        memory: 963Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
@@ -272,10 +272,10 @@ spec:
     resources:
       requests:
         cpu: '4'
-        memory: 1098Mi
+        memory: 963Mi
       limits:
         cpu: '4'
-        memory: 1098Mi
+        memory: 963Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
@@ -326,7 +326,7 @@ metadata:
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm,cache
     ensembles.dev/devices: '[{"name":"cpu0","node":"node-b","kind":"CPU","type":"cpu-2","memoryBytes":8589934592,"cores":[],"uuid":null,"source":"Node"},{"name":"cpu1","node":"node-b","kind":"CPU","type":"cpu-2","memoryBytes":8589934592,"cores":[],"uuid":null,"source":"Node"}]'
     ensembles.dev/cells: '[{"node":"node-b","device":"cpu0","member":"one","batchSize":8},{"node":"node-b","device":"cpu1","member":"two","batchSize":8},{"node":"node-b","device":"cpu1","member":"three","batchSize":1}]'
-    ensembles.dev/model-bytes: '473956352'
+    ensembles.dev/model-bytes: '600834048'
     ensembles.dev/update: '{"current":{"id":"589e30c98e","members":{"one":{"weight":1.0,"shadow":false,"uri":"https://models.example/one.onnx","sha256":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"},"two":{"weight":1.0,"shadow":false,"uri":"https://models.example/two.onnx","sha256":"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"},"three":{"weight":1.0,"shadow":false,"uri":"https://models.example/three.onnx","sha256":"cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc"}},"timeoutMs":30000.0}}'
     ensembles.dev/version: 589e30c98e
     ensembles.dev/candidate: ''
@@ -372,10 +372,10 @@ spec:
     resources:
       requests:
         cpu: '4'
-        memory: 1098Mi
+        memory: 963Mi
       limits:
         cpu: '4'
-        memory: 1098Mi
+        memory: 963Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
@@ -478,10 +478,10 @@ spec:
     resources:
       requests:
         cpu: '4'
-        memory: 1098Mi
+        memory: 963Mi
       limits:
         cpu: '4'
-        memory: 1098Mi
+        memory: 963Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
