@@ -201,7 +201,8 @@ def prepare_mlps(folder: Path, hidden: Sequence[int]) -> list[Path]:
     for seed, path in enumerate(paths):
         write_mlp(path, hidden, seed)
     (folder / "ensemble.yaml").write_text(run_cli("init", *(path.name for path in paths), folder=folder))
-    run_cli("profile", "ensemble.yaml", folder=folder)
+    np.save(folder / "few.npy", make_rows(8))
+    Scorer(folder, "--data", "few.npy")()
     return paths
 
 
@@ -295,4 +296,4 @@ def benchmark(effort: Effort) -> Report:
 
 
 if __name__ == "__main__":
-    main(benchmark, seconds=10, rounds=3)
+    main(benchmark, seconds=8, rounds=3)

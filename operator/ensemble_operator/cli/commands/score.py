@@ -10,6 +10,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import pyarrow
+
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.local.measured_plans import stable_hash
@@ -55,7 +57,7 @@ def score_dataset(
         note(f"resuming: {resumed.units} of {len(dataset.units)} parts are complete")
     try:
         if store.pending:
-            with raise_on_sigterm(), closing(OfflineServer(manifest, profiles)) as server:
+            with raise_on_sigterm(), closing(OfflineServer(manifest, profiles, _warm_up_arrow)) as server:
                 pipeline = Pipeline(server, dataset, store, options)
                 summary |= _run(pipeline, sum(unit.weight for unit in store.pending))
                 summary["plannedRowsPerSecond"], first_error = server.plan.rate, pipeline.first_error
@@ -95,6 +97,11 @@ def describe_run(spec: EnsembleSpec, options: ScoreOptions) -> dict[str, str]:
 
 def _strip(source: ModelSource | None) -> ModelSource | None:
     return source and source.model_copy(update={"uri": "", "sha256": None, "secret_name": None})
+
+
+def _warm_up_arrow() -> None:
+    """Convert an array while the members load, because pyarrow imports pandas on its first conversion."""
+    pyarrow.array([0]).to_numpy()
 
 
 def _run(pipeline: Pipeline, total: int) -> dict[str, float]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -115,8 +115,10 @@ class OfflineServer:
         request_rows: The size of a request, such that several fit the queue.
     """
 
-    def __init__(self, manifest: Manifest, profiles: Sequence[Path]) -> None:
-        """Profile, plan and start the result of `read_offline_manifest`, and wait until it is ready."""
+    def __init__(
+        self, manifest: Manifest, profiles: Sequence[Path], meanwhile: Callable[[], object] = lambda: None
+    ) -> None:
+        """Profile, plan and start the result of `read_offline_manifest`, call `meanwhile`, and wait for readiness."""
         prepared, self.plan = _plan_offline(manifest, profiles)
         self.spec = prepared.ensemble.spec
         fetch_missing(members_to_load(prepared.ensemble, prepared.digests, self.plan))
@@ -127,6 +129,7 @@ class OfflineServer:
         runtime = parent.submit(RuntimeProcess, _configure_offline_serving(config), log_level="ERROR").result()
         self._stop = weakref.finalize(self, _stop_runtime, runtime, parent)
         try:
+            meanwhile()
             runtime.wait_until_ready()
             self.model = discover_model(runtime.url, config.name)
             self.request_rows = max(1, self.model.max_rows // 4)
