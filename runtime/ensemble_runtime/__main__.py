@@ -245,7 +245,7 @@ def _describe(options: argparse.Namespace) -> int:
 
 
 def _resolve(options: argparse.Namespace) -> int:
-    from ensemble_runtime.tools.sources.resolve import resolve_source
+    from ensemble_runtime.tools.sources import resolve_source
 
     for source in options.sources:
         _emit([model.model_dump(mode="json", by_alias=True) for model in resolve_source(source)])

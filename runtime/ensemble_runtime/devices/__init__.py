@@ -1,1 +1,1 @@
-"""Device discovery and binding: NVIDIA GPUs (NVML and the CUDA driver), CPU sets, and simulated devices."""
+"""Device discovery and binding: NVIDIA GPUs (NVML and the CUDA driver) and CPU sets."""

@@ -11,7 +11,7 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.backends.base import Array, Model, Rows
+from ensemble_runtime.backends.base import Array, Model, Rows, SumTerms
 from ensemble_runtime.backends.checks import (
     check_outputs,
     exclude_nan_inputs,
@@ -20,9 +20,39 @@ from ensemble_runtime.backends.checks import (
     warm_up,
 )
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.engines.fusion.sums import FusedSums
 
-__all__ = ["BatchAdapter", "Rows", "SyntheticBatches", "allocate_shared_table"]
+__all__ = ["BatchAdapter", "FusedSums", "Rows", "SyntheticBatches", "allocate_shared_table"]
+
+
+@dataclass(frozen=True, slots=True)
+class FusedSums:
+    """The weighted sums of a fused group and their destination tables, one for each output of the ensemble.
+
+    They are computed in the group's worker, so that only the sum leaves the cell when the rule is a sum.
+    """
+
+    terms: Sequence[SumTerms]
+    tables: Sequence[Array]
+    """The table of each output, of shape (rows, *shape)."""
+
+    def add_up(self, rows: Rows, outputs: Sequence[Array]) -> bool:
+        """Compute and write the sums of all members' outputs; see `put`."""
+        return self.put(rows, [weighted_sum(outputs, terms) for terms in self.terms])
+
+    def put(self, rows: Rows, sums: Sequence[Array]) -> bool:
+        """Write the sums, and return whether they are finite, which implies that all their terms are."""
+        for table, values in zip(self.tables, sums, strict=True):
+            table[rows] = values
+        return find_non_finite_rows(sums) is None
+
+
+def weighted_sum(outputs: Sequence[Array], terms: SumTerms) -> Array:
+    """Return the weighted sum of tensors, with the same rounding as the combiner."""
+    (first, weight), *others = terms
+    total: Array = outputs[first] * weight
+    for index, weight in others:
+        total += outputs[index] * weight
+    return total
 
 
 class RowCache(Protocol):

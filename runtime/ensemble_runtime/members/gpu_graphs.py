@@ -1,4 +1,4 @@
-"""Gives CUDA graphs to the GPU members that cannot have several batches in flight; see `engines.cuda.blocking`."""
+"""Gives CUDA graphs to the GPU members that cannot have several batches in flight; see `BlockingStreamModel`."""
 
 from __future__ import annotations
 
@@ -14,10 +14,14 @@ from ensemble_runtime.backends.wrappers import PostprocessedModel
 from ensemble_runtime.config import Member, TensorSpec
 from ensemble_runtime.engines.autotune import ModelBenchmark, Policy, autotune, sole_result
 from ensemble_runtime.engines.base import Candidate
-from ensemble_runtime.engines.cuda.blocking import BlockingStreamModel, DevicePreprocessedModel
 from ensemble_runtime.engines.cuda.executor import ThreadBoundModel, create_compute_thread, release_device_memory
 from ensemble_runtime.engines.cuda.selection import TOLERANCE, reopen_model, stream_candidates
-from ensemble_runtime.engines.cuda.streams import CompilerFactory, padded_sizes
+from ensemble_runtime.engines.cuda.streams import (
+    BlockingStreamModel,
+    CompilerFactory,
+    DevicePreprocessedModel,
+    padded_sizes,
+)
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.members.preprocess import PreprocessedModel, TextModel
 from ensemble_runtime.members.validation import LengthLimitedModel

@@ -14,9 +14,8 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import check_outputs, exclude_nan_inputs, find_non_finite_rows
-from ensemble_runtime.backends.simulated import SimulatedModel
+from ensemble_runtime.backends.simulated import STAGES, SimulatedModel
 from ensemble_runtime.config import IN_FLIGHT
-from ensemble_runtime.devices.simulated import STAGES
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 from ensemble_runtime.engines.cuda.executor import (
     BatchExecutor,

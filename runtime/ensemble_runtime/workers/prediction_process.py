@@ -17,12 +17,10 @@ from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.sizes import input_mirror_bytes
 from ensemble_runtime.devices.binding import SchedBatchPolicy, bind, reclaim_cores, release_cores
-from ensemble_runtime.devices.memory_limit import limit_device, limit_torch
-from ensemble_runtime.devices.resources import trim_heap
-from ensemble_runtime.engines.batch_adapter import BatchAdapter
+from ensemble_runtime.devices.resources import limit_device, limit_torch, trim_heap
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, FusedSums
 from ensemble_runtime.engines.cuda.executor import BatchExecutor, SyncExecutor
 from ensemble_runtime.engines.cuda.memory import DeviceInputs
-from ensemble_runtime.engines.fusion.sums import FusedSums
 from ensemble_runtime.engines.guard import EngineGuard
 from ensemble_runtime.engines.tuning_cache import REFERENCE
 from ensemble_runtime.errors import EnsembleError

@@ -13,7 +13,7 @@ from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import ModelSource
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.storage.cache import fetch
-from ensemble_runtime.tools.sources.resolve import resolve_source
+from ensemble_runtime.tools.sources import resolve_source
 from support.sources import basic, run_init, scripted_server, sha256, write_classifier
 
 CONFIG = """

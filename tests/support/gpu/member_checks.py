@@ -17,13 +17,12 @@ from onnx import TensorProto, helper, numpy_helper
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.config import IN_FLIGHT, Device, RuntimeConfig
 from ensemble_runtime.devices.cuda import CudaContext
-from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, FusedSums, Rows
 from ensemble_runtime.engines.cuda.executor import BatchExecutor
 from ensemble_runtime.engines.cuda.fused import GpuFusedModel
 from ensemble_runtime.engines.cuda.memory import DeviceInputs
 from ensemble_runtime.engines.cuda.streams import StreamExecutor, create_stream_executor, padded_sizes
 from ensemble_runtime.engines.fusion import group
-from ensemble_runtime.engines.fusion.sums import FusedSums
 from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.members.fusion import fusion_candidates
 from ensemble_runtime.members.loader import load_member

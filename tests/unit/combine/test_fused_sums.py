@@ -14,8 +14,7 @@ from ensemble_runtime.combine.completions import OutputAccumulators
 from ensemble_runtime.combine.partial_sums import fused_sum_terms
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.fusion import partial_sum_leaders, summed_groups
-from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
-from ensemble_runtime.engines.fusion.sums import FusedSums
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, FusedSums, Rows
 from support.stepped_pipeline import arena_of, make_config
 
 NAMES = "abcd"

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ensemble_runtime.backends.simulated import SimulatedClock
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.devices.simulated import SimulatedClock
 from ensemble_runtime.errors import ManifestError
 
 seconds = st.floats(0, 100, allow_nan=False)

@@ -1,0 +1,302 @@
+"""Finds the model files in OCI artifacts, MLflow models and Triton repositories, for `ensemblectl init`.
+
+Registered models are resolved through MLflow's REST API, so MLflow itself is not needed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path, PurePosixPath
+from typing import Any
+from urllib.parse import quote, unquote, urlencode, urlsplit
+
+from ensemble_runtime.config import Datatype
+from ensemble_runtime.config.formats import model_suffixes
+from ensemble_runtime.config.model_description import ResolvedModel, TensorSignature
+from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
+from ensemble_runtime.storage.download import (
+    HttpStatusError,
+    describe_io_error,
+    open_http,
+    open_remote,
+    read_document,
+    redact_uri,
+)
+from ensemble_runtime.storage.oci import Artifact
+
+
+def resolve_source(source: str) -> list[ResolvedModel]:
+    """Return the models of an ``oci://`` or ``models:/`` URI, or of the folder of an MLflow or Triton model.
+
+    Raises:
+        EnsembleError: The source is unreadable or invalid.
+    """
+    try:
+        if source.startswith("oci://"):
+            return list(_resolve_artifact(source))
+        if source.startswith("models:/"):
+            return [resolve_registered_model(source)]
+        if Path(source, MODEL_FILE).is_file():
+            return [resolve_mlflow_folder(source, Path(source).resolve().name)]
+        return [resolve_triton_model(Path(source))]
+    except OSError as error:
+        where = error.filename or redact_uri(source)
+        raise ModelUnavailableError(f"{where}: {describe_io_error(error)}; check the path or the server") from error
+
+
+def _resolve_artifact(uri: str) -> Iterator[ResolvedModel]:
+    """Yield the file that the URI names, or else all model files, pinned by the manifest's digest."""
+    artifact = Artifact(uri)
+    repository = artifact.pinned_uri.partition("@")[0].rpartition("/")[2]
+    is_single = artifact.file is not None or len(artifact.layers) == 1
+    for layer in [artifact.select_layer()] if is_single else artifact.layers:
+        name = PurePosixPath(repository, layer.name.lstrip("/"))
+        if is_single or name.suffix.lower() in model_suffixes():
+            file = f"{artifact.pinned_uri}/{layer.name}".removesuffix("/")
+            yield ResolvedModel(file=file, name=str(name), is_optional=not is_single, notes=(f"{uri}: using {file}",))
+        elif not any(layer.name.startswith(other.name) for other in artifact.layers if other is not layer):
+            yield ResolvedModel(notes=(f"skipped {layer.name!r} of {uri} (not a supported model file)",))
+
+
+MODEL_FILE = "MLmodel"
+_FILE_KEYS = {
+    "onnx": "data",
+    "xgboost": "data",
+    "lightgbm": "data",
+    "catboost": "data",
+    "sklearn": "pickled_model",
+    "pytorch": "model_data",
+}
+"""The entry that names the model's file, by flavor."""
+_REGISTERED = re.compile(r"models:/(?P<name>[^/@]+)(@(?P<alias>[\w-]+)|/(?P<version>[0-9]+))")
+
+
+def resolve_registered_model(uri: str) -> ResolvedModel:
+    """Resolve ``models:/NAME@ALIAS`` or ``models:/NAME/VERSION`` to the file of that version.
+
+    Raises:
+        EnsembleError: The server does not know the model, or its flavor or artifact store is unsupported.
+        OSError: A network error.
+    """
+    if (parts := _REGISTERED.fullmatch(uri)) is None:
+        raise ModelUnavailableError(f"{uri}: expected models:/NAME@ALIAS or models:/NAME/VERSION")
+    server = redact_uri(os.environ.get("MLFLOW_TRACKING_URI", "")).rstrip("/")
+    if not server.startswith(("http://", "https://")):
+        raise ModelUnavailableError(f"{uri}: set MLFLOW_TRACKING_URI to the http(s) URL of the tracking server")
+    name, version = parts["name"], parts["version"]
+
+    def get(endpoint: str, *keys: str, **query: str) -> str:
+        try:
+            with open_http(f"{server}/api/2.0/mlflow/{endpoint}?{urlencode(query)}", where=uri) as file:
+                value = json.loads(read_document(file, uri).decode(errors="replace"))
+            for key in keys:
+                value = value[key]
+        except HttpStatusError as error:
+            login = "set MLFLOW_TRACKING_TOKEN, or MLFLOW_TRACKING_USERNAME and MLFLOW_TRACKING_PASSWORD"
+            remedy = login if error.status in (401, 403) else f"check that {server} has this name and alias or version"
+            raise ModelUnavailableError(f"{error}; {remedy}") from None
+        except (LookupError, TypeError, RecursionError):
+            raise ModelUnavailableError(f"{uri}: unexpected response; check that {server} is MLflow") from None
+        return str(value)
+
+    version = version or get("registered-models/alias", "model_version", "version", name=name, alias=parts["alias"])
+    location = get("model-versions/get-download-uri", "artifact_uri", name=name, version=version)
+    model = resolve_mlflow_folder(_to_model_uri(location, server), name)
+    note = f"{uri} is version {version}, in {redact_uri(location)}"
+    return model.model_copy(update={"name": f"{name}-v{version}", "notes": (note,)})
+
+
+def _to_model_uri(location: str, server: str) -> str:
+    """Convert an MLflow artifact location to a local path, or to a URI that the runtime can fetch."""
+    parts = urlsplit(location)
+    if parts.scheme == "mlflow-artifacts":
+        root = urlsplit(server)._replace(netloc=parts.netloc or urlsplit(server).netloc).geturl()
+        return f"{root}/api/2.0/mlflow-artifacts/artifacts{quote(unquote(parts.path))}"
+    if parts.scheme in ("", "file"):
+        return unquote(parts.path)
+    if parts.scheme not in ("http", "https", "s3", "gs", "abfss", "wasbs"):
+        raise ModelUnavailableError(
+            f"{redact_uri(location)}: unsupported artifact store; run `mlflow artifacts download`, and pass the folder"
+        )
+    return re.sub(r"^wasbs:", "abfs:", location)
+
+
+def resolve_mlflow_folder(folder: str, name: str) -> ResolvedModel:
+    """Return the model file that the MLmodel file in a local or remote folder names.
+
+    Raises:
+        ModelInvalidError: The MLmodel file is invalid.
+        OSError: It is unreadable.
+    """
+    import yaml
+
+    folder = folder.rstrip("/")
+    path, is_remote = f"{folder}/{MODEL_FILE}", "://" in folder
+    where = redact_uri(path) if is_remote else path
+    with contextlib.ExitStack() as stack:
+        opened = stack.enter_context(open_remote(path))[0] if is_remote else stack.enter_context(Path(path).open("rb"))
+        text = read_document(opened, where)
+    try:
+        document = yaml.safe_load(text)
+        flavors = document["flavors"]
+        flavor = next((flavor for flavor in _FILE_KEYS if flavor in flavors), None)
+        if flavor is None:
+            reason = f"its flavors are {', '.join(flavors)}; expected one of {', '.join(_FILE_KEYS)}"
+            return ResolvedModel(guesses=(f"cannot use the MLflow model {where}: {reason}",))
+        file = PurePosixPath(flavors[flavor][_FILE_KEYS[flavor]])
+        columns = json.loads((document.get("signature") or {}).get("inputs") or "[]")
+        inputs = tuple(_parse_mlflow_tensor(x) for x in columns if x["type"] == "tensor")
+        names = [x["name"] for x in columns if x["type"] != "tensor" and "name" in x]
+    except (yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+        raise ModelInvalidError(f"{where}: not a valid MLmodel file; save or download the model again") from error
+    if file.is_absolute() or ".." in file.parts:
+        raise ModelInvalidError(f"{where}: the model's file is outside its folder; save the model again")
+    if flavor == "pytorch":
+        file /= "model.pt2" if _exists(f"{folder}/{file}/model.pt2") else "model.pth"
+    return ResolvedModel(
+        file=f"{folder}/{quote(str(file)) if folder.startswith(('http://', 'https://')) else file}",
+        name=name,
+        inputs=inputs,
+        metadata={"feature_names": json.dumps(list(map(str, names)))} if names else {},
+    )
+
+
+def _parse_mlflow_tensor(tensor: Any) -> TensorSignature:
+    spec = tensor["tensor-spec"]
+    name = spec["dtype"].upper().replace("FLOAT", "FP")
+    datatype = Datatype(name) if name in Datatype.__members__ else None
+    return TensorSignature(name=tensor.get("name"), datatype=datatype, shape=spec["shape"])
+
+
+def _exists(location: str) -> bool:
+    if "://" not in location:
+        return Path(location).exists()
+    with contextlib.suppress(FileNotFoundError, HttpStatusError), open_remote(location):
+        return True
+    return False
+
+
+_DEFAULT_FILES = ("model.onnx", "model.pt", "model.pt2", "xgboost.json", "xgboost.ubj", "model.txt")
+_DATATYPES = ("INVALID", "STRING", *(datatype.value for datatype in Datatype if datatype is not Datatype.BYTES))
+_MESSAGES = {
+    "Config": (
+        "string platform; string backend; int32 max_batch_size; string default_model_filename; Tensor[] input; "
+        "Tensor[] output; VersionPolicy version_policy; Pipeline ensemble_scheduling; Parameter[] parameters"
+    ),
+    "Tensor": "string name; DataType data_type; int64[] dims; Reshape reshape; string label_filename",
+    "Reshape": "int64[] shape",
+    "VersionPolicy": "Versions specific",
+    "Versions": "int64[] versions",
+    "Pipeline": "Step[] step",
+    "Step": "string model_name",
+    "Parameter": "string key",
+}
+"""The fields of Triton's ModelConfig that matter here. The text format needs their names, but not their numbers."""
+_LIST_WITHOUT_COLON = re.compile(r"""("(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*'|#.*)|(?<=\w)(?=\s*\[)""")
+"""Matches a string, a comment, or the place of the optional colon in ``instance_group [``. Without that colon, protobuf
+cannot skip an unknown field."""
+
+
+def resolve_triton_model(folder: Path) -> ResolvedModel:
+    """Return the file that Triton would serve from a model's folder, or the reason why there is none.
+
+    Raises:
+        ModelInvalidError: `config.pbtxt` is invalid.
+        OSError: A file is unreadable.
+    """
+    config = _read_config(folder / "config.pbtxt")
+    if config.platform == "ensemble":
+        steps = ", ".join(step.model_name for step in config.ensemble_scheduling.step)
+        guess = (
+            f"{folder} is a Triton pipeline ({steps}), which is not carried over: every member receives the request's "
+            "inputs; add preprocessing as `prepare`, and pass the members' folders to confirm"
+        )
+        return ResolvedModel(guesses=(guess,))
+    versions = {int(x.name): x for x in folder.iterdir() if x.is_dir() and re.fullmatch(r"0|[1-9][0-9]*", x.name)}
+    chosen = max(config.version_policy.specific.versions or versions, default=None)
+    if chosen not in versions:
+        return _skip(folder, f"it has no folder for version {chosen or 1}")
+    entries = [entry for entry in versions[chosen].iterdir() if not entry.name.startswith(".")]
+    if config.backend == "python" or [entry.name for entry in entries] == ["model.py"]:
+        return _skip(folder, "it uses Triton's Python backend; port it to `format: Python`")
+    names = [config.default_model_filename] if config.default_model_filename else _DEFAULT_FILES
+    found = [entry for name in names for entry in entries if entry.name == name]
+    if not found:
+        listed = ", ".join(sorted(entry.name for entry in entries)[:5]) or "no files"
+        return _skip(folder, f"version {chosen} has {listed}; expected one of {', '.join(names)}")
+    file = found[0] / "model.onnx" if found[0].is_dir() else found[0]
+    others = ", ".join(str(versions[version]) for version in sorted(versions) if version != chosen)
+    kind = "older" if chosen == max(versions) else "other"
+    notes = [f"skipped {others} ({kind} version in a Triton model repository)"] if others else []
+    if config.parameters:
+        notes.append(f"{folder}: the Triton parameters {', '.join(x.key for x in config.parameters)} are ignored")
+    # The PyTorch backend orders inputs by the index in names such as INPUT__0.
+    inputs = sorted(config.input, key=lambda x: int(index[1]) if (index := re.search(r"__(\d+)$", x.name)) else 0)
+    return ResolvedModel(
+        file=str(file),
+        name=folder.resolve().name,
+        inputs=tuple(_parse_triton_tensor(tensor, config.max_batch_size) for tensor in inputs),
+        metadata=_read_labels(folder, config),
+        notes=tuple(notes),
+    )
+
+
+def _skip(folder: Path, reason: str) -> ResolvedModel:
+    return ResolvedModel(guesses=(f"cannot use the Triton model {folder}: {reason}",))
+
+
+def _parse_triton_tensor(tensor: Any, max_batch_size: int) -> TensorSignature:
+    """Convert an input. Its `dims` include the batch axis only if Triton does not batch the model."""
+    dims = tuple(tensor.reshape.shape if tensor.HasField("reshape") else tensor.dims)
+    name = _DATATYPES[tensor.data_type]
+    datatype = None if name == "INVALID" else Datatype("BYTES" if name == "STRING" else name)
+    return TensorSignature(name=tensor.name, datatype=datatype, shape=(-1, *dims) if max_batch_size else dims or None)
+
+
+def _read_labels(folder: Path, config: Any) -> dict[str, str]:
+    """Return the class names of the only label file, in the form of `ModelEvidence.metadata`."""
+    files = {folder / tensor.label_filename for tensor in config.output if tensor.label_filename}
+    if len(files) != 1:
+        return {}
+    return {"names": json.dumps(dict(enumerate(_read_text(files.pop()).rstrip().splitlines())))}
+
+
+def _read_text(path: Path) -> str:
+    with path.open("rb") as file:
+        return "\n".join(read_document(file, str(path)).decode("utf-8-sig", errors="replace").splitlines())
+
+
+def _read_config(path: Path) -> Any:
+    """Parse a `config.pbtxt`. Triton does not require the file, so a missing one is empty."""
+    from google.protobuf import text_format
+
+    text = _LIST_WITHOUT_COLON.sub(lambda found: found[1] or ":", _read_text(path)) if path.exists() else ""
+    try:
+        return text_format.Parse(text, _build_config_class()(), allow_unknown_field=True)
+    except (text_format.ParseError, RecursionError) as error:
+        detail = " ".join(str(error).split())[:300]
+        raise ModelInvalidError(f"{path}: invalid Triton model configuration: {detail}") from error
+
+
+@cache
+def _build_config_class() -> Any:
+    from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+
+    file = descriptor_pb2.FileDescriptorProto(name="triton.proto")
+    datatypes = [{"name": f"TYPE_{name}", "number": i} for i, name in enumerate(_DATATYPES)]
+    file.enum_type.add(name="DataType", value=datatypes)
+    for name, fields in _MESSAGES.items():
+        message = file.message_type.add(name=name)
+        for number, (kind, field) in enumerate(map(str.split, fields.split(";")), 1):
+            base = kind.removesuffix("[]")
+            typed = {"type": f"TYPE_{base.upper()}"} if base.islower() else {"type_name": base}
+            label = "LABEL_OPTIONAL" if base == kind else "LABEL_REPEATED"
+            message.field.add(name=field, number=number, label=label, **typed)
+    pool = descriptor_pool.DescriptorPool()
+    pool.Add(file)
+    return message_factory.GetMessageClass(pool.FindMessageTypeByName("Config"))
