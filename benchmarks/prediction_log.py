@@ -34,9 +34,12 @@ def prediction_log(effort: Effort) -> Report:
         with ExitStack() as stack:
             targets = {}
             for side, inputs in SIDES.items():
-                # Frequent files keep the writer's work within the side's own runs.
+                # One file for each run keeps the writer's work within the side's own runs.
                 log = PredictionLog(
-                    uri=folders[side].as_uri(), sample_ratio=SAMPLE_RATIO, include_inputs=bool(inputs), flush_seconds=1
+                    uri=folders[side].as_uri(),
+                    sample_ratio=SAMPLE_RATIO,
+                    include_inputs=bool(inputs),
+                    flush_seconds=effort.seconds,
                 )
                 serving = config.serving.model_copy(update={"prediction_log": None if inputs is None else log})
                 base, _ = stack.enter_context(runtime(config.model_copy(update={"serving": serving})))
@@ -56,7 +59,7 @@ def prediction_log(effort: Effort) -> Report:
         rows.append([side, rate, f"{share:.3f}{judged}", f"{low:.3f} to {high:.3f}", f"{logged[side]:,}"])
     return Report(
         f"{MEMBERS} ONNX MLPs ({PIXELS} -> 256 -> 10) as `ensemblectl up` plans them, one row a request, binary bodies "
-        f"without IDs, {CONNECTIONS} connections of wrk on the same cores, one local Parquet file a second; "
+        f"without IDs, {CONNECTIONS} connections of wrk on the same cores, one local Parquet file a run; "
         f"medians of {effort.rounds} alternating runs of {effort.seconds:g} s.",
         ["server", "requests/s", "to no log", "quartiles", "logged requests"],
         rows,

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import signal
 import socket
 from collections.abc import Callable
+from io import BytesIO
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import onnx
+import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 import requests
 import tritonclient.http
 from numpy.typing import NDArray
 from onnx import TensorProto, helper
+
+from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
+from ensemble_runtime.config.updates import Update, Version
+from ensemble_runtime.gateway.telemetry.prediction_log import _to_nested_lists
 
 ROWS = np.random.default_rng(1).normal(size=(20, 4)).astype(np.float32)
 WRITTEN, DROPPED = "ensemble_inference_logged_requests_total", "ensemble_inference_log_dropped_requests_total"
@@ -78,6 +85,30 @@ def test_log_holds_response_and_every_member_at_shutdown(
             np.testing.assert_allclose(logged[f"output_y@m{m}"], expected[:rows], atol=1e-5)
 
 
+def test_rows_name_their_revision_and_models(serve: Callable[..., Any], config: dict[str, Any], tmp_path: Path) -> None:
+    paths = [Path(member["model"]["uri"].removeprefix("file://")) for member in config["members"]]
+    digests = [hashlib.sha256(path.read_bytes()).hexdigest() for path in paths]
+    config, file = with_log(config, tmp_path / "log"), tmp_path / "update.json"
+
+    def update(name: str, model: int) -> None:
+        config["members"][0]["model"] |= {"uri": paths[model].as_uri(), "sha256": digests[model]}
+        (tmp_path / "new").write_text(Update(current=Version.of(RuntimeConfig(**config), name)).model_dump_json())
+        (tmp_path / "new").replace(file)
+
+    update("old", 0)
+    server = serve(config, "--updates", str(file))
+    infer(server, ROWS[:1], request_id="before")
+    update("new", 1)
+    server.until(lambda: infer(server, ROWS[:1]).get_response()["parameters"]["revision"] == "new")
+    infer(server, ROWS[:1], request_id="after")
+
+    log = stop_and_read(server, tmp_path / "log")
+
+    assert (log["before"]["revision"], log["before"]["sha256@m0"]) == (["old"], digests[:1])
+    assert (log["after"]["revision"], log["after"]["sha256@m0"]) == (["new"], digests[1:])
+    assert log["before"]["output_y@m0"] != log["after"]["output_y@m0"] == log["after"]["output_y@m1"]
+
+
 def test_ragged_outputs_keep_their_lengths(serve: Callable[..., Any], config: dict[str, Any], tmp_path: Path) -> None:
     x, y = (helper.make_tensor_value_info(name, TensorProto.FLOAT, ["rows", "length", 2]) for name in "xy")
     graph = helper.make_graph([helper.make_node("Neg", ["x"], ["y"])], "negate", [x], [y])
@@ -96,6 +127,18 @@ def test_ragged_outputs_keep_their_lengths(serve: Callable[..., Any], config: di
     for name, rows in sent.items():
         assert log[name]["input_x"] == rows.tolist()
         assert log[name]["output_y"] == log[name]["output_y@m1"] == (-rows).tolist()
+
+
+@pytest.mark.parametrize("shape", [(), (2,), (-1,), (2, -1, 3)])
+@pytest.mark.parametrize("datatype", ["BYTES", "FP16", "BOOL", "UINT8", "INT64"])
+def test_tensors_of_any_type_and_shape_survive_parquet(datatype: str, shape: tuple[int, ...]) -> None:
+    spec, random = TensorSpec(name="x", datatype=Datatype(datatype), shape=shape), np.random.default_rng(0)
+    for count in (0, 1, 5):
+        sizes = [[random.integers(1, 4) if size == -1 else size for size in (-1, *shape)] for _ in range(count)]
+        tensors = [random.integers(0, 200, size).astype(spec.numpy) for size in sizes]
+        pq.write_table(pa.table({"x": _to_nested_lists(tensors, spec)}), file := BytesIO())
+        expected = [row for x in tensors for row in (x.astype(str) if spec.text else x).tolist()]
+        assert pq.read_table(file)["x"].to_pylist() == expected
 
 
 def test_partial_response_has_null_for_missing_member(
@@ -179,6 +222,7 @@ def test_buffer_of_killed_gateway_is_counted(
     assert stop_and_read(server, tmp_path / "log").keys() == {"later"}
 
 
+@pytest.mark.slow
 def test_hung_object_store_delays_no_request_and_no_shutdown(
     serve: Callable[..., Any], quick_config: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

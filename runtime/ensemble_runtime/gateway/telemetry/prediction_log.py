@@ -33,6 +33,7 @@ from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Outcome, RequestOptions
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
+from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.storage.upload import to_location
 from ensemble_runtime.util.filesystems import publish, resolve_filesystem, storage_errors
 
@@ -50,7 +51,7 @@ class _Sample:
 
     id: str
     time_us: int
-    config: RuntimeConfig
+    version: LiveVersion
     missing: tuple[str, ...]
     rows: int
     tensors: list[NDArray[Any] | None]
@@ -65,10 +66,11 @@ class PredictionLogger:
         self._config, self._settings, self._count = config, settings, counters.record_logged
         counters.record_lost_samples()
         self._outputs = range(len(config.outputs))
-        self._inputs = config.inputs if settings.include_inputs else ()
+        inputs = config.inputs if settings.include_inputs else ()
+        self._input_types = [np.dtype(spec.numpy) for spec in inputs]
         self._columns = [(format_output_column(spec.name), spec) for spec in config.combined_outputs]
         self._columns += [(format_output_column(x.name, m.name), x) for m in config.members for x in config.outputs]
-        self._columns += [(f"input_{spec.name}", spec) for spec in self._inputs]
+        self._columns += [(f"input_{spec.name}", spec) for spec in inputs]
         self._random = Random()
         self._skip = self._draw_skip()
         self._capacity = settings.buffer_mib << 20
@@ -108,11 +110,12 @@ class PredictionLogger:
         return replace(options, individually=True), on_outcome
 
     def _record(self, request_id: str, time_us: int, missing: tuple[str, ...], lease: RowLease) -> None:
-        config, views = self._config, list[NDArray[Any] | None](map(lease.output, self._outputs))
-        for member, has_result in zip(config.members, lease.find_results(), strict=True):
+        assert lease.version is not None
+        views: list[NDArray[Any] | None] = [lease.output(o) for o in self._outputs]
+        for member, has_result in zip(self._config.members, lease.find_results(), strict=True):
             views += [lease.member_output(member.name, o) if has_result else None for o in self._outputs]
-        for i, spec in enumerate(self._inputs):
-            views.append(np.frombuffer(lease.input(i), spec.numpy).reshape(lease.rows, *lease.shapes[i]))
+        for i, dtype in enumerate(self._input_types):
+            views.append(np.ndarray((lease.rows, *lease.shapes[i]), dtype, lease.input(i)))
         size = sum([view.nbytes for view in views if view is not None]) + _OBJECT_BYTES * (len(views) + 1)
         size += lease.rows * (len(request_id) + _OBJECT_BYTES)  # every row of the file repeats the request's fields
         used = self._added - self._removed + size
@@ -122,7 +125,7 @@ class PredictionLogger:
         tensors = [None if view is None else view.copy() for view in views]
         self._count("buffered", 1)
         self._added += size
-        self._samples.append(_Sample(request_id, time_us, config, missing, lease.rows, tensors, size))
+        self._samples.append(_Sample(request_id, time_us, lease.version, missing, lease.rows, tensors, size))
         if 2 * used > self._capacity:
             self._wake.set()
 
@@ -162,7 +165,9 @@ class PredictionLogger:
     def _encode(self, samples: Sequence[_Sample]) -> BytesIO:
         content, tables = BytesIO(), map(self._build_table, _split_row_groups(samples))
         first = next(tables)
-        with pq.ParquetWriter(content, first.schema) as writer:
+        repetitive = [field.name for field in first.schema if field.type == pa.string()]  # floats rarely repeat
+        repetitive += [name + ".list.element" * len(x.shape) for name, x in self._columns if not x.datatype.fractions]
+        with pq.ParquetWriter(content, first.schema, use_dictionary=repetitive) as writer:
             for table in chain([first], tables):
                 writer.write_table(table)
         return content
@@ -180,7 +185,7 @@ class PredictionLogger:
             "row": pa.array(np.arange(len(owners)) - (rows.cumsum() - rows)[owners], pa.int32()),
             "time": repeat([sample.time_us for sample in samples], pa.timestamp("us", "UTC")),
             "ensemble": pa.repeat(self._config.name, len(owners)),
-            "version": repeat([sample.config.version for sample in samples], pa.string()),
+            "revision": repeat([sample.version.id for sample in samples], pa.string()),
             "members_missing": repeat([sample.missing for sample in samples], pa.list_(pa.string())),
         }
         for c, (name, spec) in enumerate(self._columns):
@@ -189,7 +194,7 @@ class PredictionLogger:
             positions = pa.array(is_present.cumsum() - 1, mask=~is_present)
             columns[name] = _to_nested_lists([x for x in tensors if x is not None], spec).take(positions)
         for m, member in enumerate(self._config.members):
-            digests = [sample.config.members[m].model.sha256 for sample in samples]
+            digests = [sample.version.config.members[m].model.sha256 for sample in samples]
             columns[format_digest_column(member.name)] = repeat(digests, pa.string())
         return pa.table(columns)
 
@@ -213,12 +218,13 @@ def _split_row_groups(samples: Sequence[_Sample]) -> Iterator[Sequence[_Sample]]
 
 def _to_nested_lists(tensors: Sequence[NDArray[Any]], spec: TensorSpec) -> pa.Array:
     """Concatenate tensors (rows, *shape), whose shapes may differ, into one level of lists for each dimension."""
-    flat = np.concatenate([np.empty(0, spec.numpy), *tensors], axis=None)
+    flat = np.concatenate(tensors, axis=0 if spec.fixed else None).ravel() if tensors else np.empty(0, spec.numpy)
     if spec.text:
         values = pa.array([text.decode(errors="replace") for text in flat.tolist()], pa.string())
     else:
         values = pa.array(flat.astype(np.float32) if flat.dtype == np.float16 else flat)  # few readers support FP16
-    shapes = np.array([tensor.shape for tensor in tensors], np.int64).reshape(-1, 1 + len(spec.shape))
+    found = [(sum(map(len, tensors)), *tensors[0].shape[1:])] if spec.fixed and tensors else [x.shape for x in tensors]
+    shapes = np.array(found, np.int64).reshape(-1, 1 + len(spec.shape))
     for axis in range(len(spec.shape), 0, -1):
         lengths = np.repeat(shapes[:, axis], shapes[:, :axis].prod(axis=1))
         values = pa.ListArray.from_arrays(np.append(0, lengths.cumsum()).astype(np.int32), values)
