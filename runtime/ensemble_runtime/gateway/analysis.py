@@ -97,27 +97,32 @@ class TrafficMirror:
         self._service.sample_inputs = None
 
     async def _analyze(self, rows: list[list[bytes]], shapes: Sequence[tuple[int, ...]]) -> None:
-        results: list[MirrorResult] = []
-        for pipeline in self._pipelines:
-            if isinstance(result := await self._predict(pipeline, rows, shapes), MirrorResult):
-                if sum(result.seconds.values()) < _SHORT_SECONDS:
-                    again = await self._predict(pipeline, rows, shapes)
-                    result = replace(result, seconds=again.seconds) if isinstance(again, MirrorResult) else result
-                results.append(result)
-            else:
-                if results and (errors := self._find_candidate_errors(result)):
-                    self._fail(len(rows), errors)
-                return
-        longest = [max(result.seconds.values()) for result in results]
-        if longest[1] > self._pipelines[1].timeout > longest[0]:
-            self._fail(len(rows), f"a batch took {longest[1]:.1f} s, which is longer than timeoutMs")
+        # The order is random, because the first run tends to be slower.
+        results = {i: await self._time(self._pipelines[i], rows, shapes) for i in random.sample(range(2), 2)}
+        current, candidate = results[0], results[1]
+        if not isinstance(current, MirrorResult):
+            return
+        if not isinstance(candidate, MirrorResult):
+            for name in (*self._changed, "combination"):
+                if candidate.get(name, "").startswith(_MODEL_ERRORS):
+                    return self._fail(len(rows), f"{name} {candidate[name]}")
+            return
+        if (longest := max(candidate.seconds.values())) > self._pipelines[1].timeout > max(current.seconds.values()):
+            self._fail(len(rows), f"a batch took {longest:.1f} s, which is longer than timeoutMs")
         started = time.perf_counter()
-        self._table.add(self._gateway, self.key, await asyncio.to_thread(self._comparator.compare, *results))
+        self._table.add(self._gateway, self.key, await asyncio.to_thread(self._comparator.compare, current, candidate))
         self._seconds += time.perf_counter() - started
 
-    def _find_candidate_errors(self, missing: dict[str, str]) -> str:
-        suspects = {name: missing.get(name, "") for name in (*self._changed, "combination")}
-        return "; ".join(f"{name} {reason}" for name, reason in suspects.items() if reason.startswith(_MODEL_ERRORS))
+    async def _time(
+        self, pipeline: VersionedPipeline, rows: list[list[bytes]], shapes: Sequence[tuple[int, ...]]
+    ) -> MirrorResult | dict[str, str]:
+        """Like `_predict`, but repeat a short run and keep each member's shorter time."""
+        result = await self._predict(pipeline, rows, shapes)
+        if not isinstance(result, MirrorResult) or sum(result.seconds.values()) >= _SHORT_SECONDS:
+            return result
+        if not isinstance(again := await self._predict(pipeline, rows, shapes), MirrorResult):
+            return again
+        return replace(result, seconds={name: min(x, again.seconds[name]) for name, x in result.seconds.items()})
 
     def _fail(self, rows: int, error: str) -> None:
         logger.warning("the candidate failed on mirrored rows", extra={"error": error})

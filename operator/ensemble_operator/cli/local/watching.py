@@ -105,7 +105,8 @@ class ManifestWatcher:
             self._abort()
             note(f"{error}\nnot applied: the manifest or a model is invalid; {kept}")
             return
-        analysis = ensemble.spec.rollout.analysis if loads else None
+        is_combined = any(member.name in loads and not member.shadow for member in config.members)
+        analysis = ensemble.spec.rollout.analysis if is_combined else None
         if self._change is not None and (self._change.config, self._change.analysis) == (config, analysis):
             return
         self._abort()
