@@ -171,7 +171,7 @@ def _metrics() -> Iterator[Line]:
     cell = CellStatus("device", "member", 1, "Ready", os.getpid(), 0, 0, 0, 0.0, 0, "")
     remote, shadow = RemoteStatus("remote", "", 0, 0, 0, 0, 0), Agreement("shadow", 0, 0.0, 0.0)
     health = Health(True, "", (cell,), {}, {"member": 0}, (remote,), (shadow,))
-    config = SimpleNamespace(name="", version="")
+    config = SimpleNamespace(name="", version="", serving=SimpleNamespace(prediction_log=True))
     pipeline: Any = SimpleNamespace(config=config, in_flight=0, health=lambda: health)
     counters = RequestCounters(["member"])
     counters.record_missing(["member"])
