@@ -62,13 +62,18 @@ def infer(url: str, rows: np.ndarray) -> tuple[str, np.ndarray]:
 
 
 @contextmanager
-def send_traffic(url: str) -> Iterator[list[tuple[np.ndarray, str, np.ndarray]]]:
-    """Send requests until the context exits, and collect rows, revisions and outputs. A failed request raises."""
+def send_traffic(url: str, lengths: tuple[int, ...] = ()) -> Iterator[list[tuple[np.ndarray, str, np.ndarray]]]:
+    """Send requests until the context exits, and collect rows, revisions and outputs. A failed request raises.
+
+    With `lengths`, the rows are sequences of each of these lengths in turn.
+    """
     responses, stop = [], threading.Event()
 
     def send() -> None:
         while not stop.is_set():
             rows = ROWS.reshape(-1, 32, 4)[len(responses) % 128]
+            if lengths:
+                rows = rows.reshape(-1, lengths[len(responses) % len(lengths)], 4)
             responses.append((rows, *infer(url, rows)))
             time.sleep(0.01)
 

@@ -10,6 +10,7 @@ import logging
 import random
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 import numpy as np
@@ -128,16 +129,19 @@ class TrafficMirror:
         logger.warning("the candidate failed on mirrored rows", extra={"error": error})
         self._table.add(self._gateway, self.key, AnalysisSums(failed_rows=rows))
 
+    async def _lease(self, pipeline: VersionedPipeline, rows: int, shapes: Sequence[tuple[int, ...]]) -> RowLease:
+        """Wait for capacity that no client's request is waiting for."""
+        while True:
+            with suppress(OverloadedError):
+                if not self._service.queue.entries:
+                    return pipeline.lease(rows, shapes)
+            await asyncio.sleep(_MIN_PAUSE_SECONDS)
+
     async def _predict(
         self, pipeline: VersionedPipeline, rows: list[list[bytes]], shapes: Sequence[tuple[int, ...]]
     ) -> MirrorResult | dict[str, str]:
-        """Run rows through all members. Return the result, or else the missing members; none without capacity."""
-        if self._service.queue.entries:
-            return {}
-        try:
-            lease = pipeline.lease(len(rows), shapes)
-        except OverloadedError:
-            return {}
+        """Run rows through all members. Return the result, or else the missing members with their reasons."""
+        lease = await self._lease(pipeline, len(rows), shapes)
         config, nanoseconds = pipeline.config, self._table.nanoseconds[self._gateway]
         done: asyncio.Queue[Outcome] = asyncio.Queue()
         try:

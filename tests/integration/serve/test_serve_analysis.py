@@ -17,19 +17,41 @@ import pytest
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, Verdict, judge
 from ensemble_runtime.config.updates import Update, UpdateState, Version
-from support.classifiers import MATRIX, classify, send_traffic, write_classifier
+from support.classifiers import MATRIX, ROWS, classify, infer, send_traffic, write_classifier
 
 ANALYSIS = Analysis(min_rows=400, min_agreement=0.9, max_slowdown=3)
 PERMUTED = np.roll(MATRIX, 1, axis=1)
 
 
+def write_python_classifier(path: Path, matrix: np.ndarray = MATRIX, defect: str = "") -> Path:
+    """Write a token classifier that runs the statement `defect` on the rows that trigger defects."""
+    path.write_text(f"""
+import os, time, numpy as np
+class Classifier:
+    inputs = {{"x": ("FP32", [-1, 4])}}
+    outputs = {{"y": ("FP32", [-1, 3])}}
+    def load(self, context): pass
+    def predict(self, inputs):
+        if (inputs["x"] == 5000).any(): {defect or "pass"}
+        scores = np.exp(inputs["x"] @ np.float32({matrix.tolist()}))
+        return {{"y": scores / scores.sum(axis=-1, keepdims=True)}}
+""")
+    return path
+
+
 class Runtime:
     """Serves the members `heavy` and `light`, which both compute `classify`."""
 
-    def __init__(self, serve: Callable[..., Any], config: dict[str, Any], folder: Path) -> None:
+    def __init__(
+        self, serve: Callable[..., Any], config: dict[str, Any], folder: Path, *, python: bool = False
+    ) -> None:
         self._folder, self._file = folder, folder / "update.json"
-        path = write_classifier(folder / "first.onnx")
+        self._write_model, self._suffix = (write_python_classifier, "py") if python else (write_classifier, "onnx")
+        path = self._write_model(folder / f"first.{self._suffix}")
         model = {"uri": path.as_uri(), "format": "ONNX", "sha256": sha256(path.read_bytes()).hexdigest()}
+        model |= {"format": "Python", "className": "Classifier", "allowCode": True} if python else {}
+        for tensor in (*config["inputs"], *config["outputs"]) if python else ():
+            tensor |= {"shape": [-1, *tensor["shape"]], "maxLength": 8}
         weights = {"heavy": 0.99, "light": 0.01}
         config |= {
             "members": [{"name": name, "model": model, "weight": weight} for name, weight in weights.items()],
@@ -41,7 +63,7 @@ class Runtime:
         self.url = f"http://{self.server.address()}"
 
     def propose(self, name: str, member: str, matrix: np.ndarray, defect: str = "") -> None:
-        path = write_classifier(self._folder / f"{name}.onnx", matrix, defect)
+        path = self._write_model(self._folder / f"{name}.{self._suffix}", matrix, defect)
         source = {"uri": path.as_uri(), "sha256": sha256(path.read_bytes()).hexdigest()}
         members = self._current.members | {member: self._current.members[member].model_copy(update=source)}
         candidate = self._current.model_copy(update={"id": name, "members": members})
@@ -68,7 +90,8 @@ class Runtime:
 def assert_only_first_version_served(responses: list[tuple[np.ndarray, str, np.ndarray]]) -> None:
     rows, revisions, outputs = zip(*responses, strict=True)
     assert set(revisions) == {"first"}
-    np.testing.assert_allclose(np.concatenate(outputs), classify(np.concatenate(rows)), atol=1e-5)
+    expected = classify(np.concatenate(rows, axis=None).reshape(-1, 4))
+    np.testing.assert_allclose(np.concatenate(outputs, axis=None), expected.ravel(), atol=1e-5)
 
 
 def test_only_a_good_candidate_passes_and_clients_see_none(serve: Any, config: dict[str, Any], tmp_path: Path) -> None:
@@ -91,6 +114,7 @@ def test_only_a_good_candidate_passes_and_clients_see_none(serve: Any, config: d
     assert runtime.read_statistics()["inference_count"] == 32 * len(responses)
 
 
+@pytest.mark.slow
 def test_cascade_is_analyzed_without_counting_mirrored_rows(serve: Any, config: dict[str, Any], tmp_path: Path) -> None:
     cascade = {"agreement": 0.9, "stages": [["light"]], "thresholds": [0.3], "audit": 0}
     runtime = Runtime(serve, config | {"combination": {"rule": "WeightedMean", "cascade": cascade}}, tmp_path)
@@ -102,7 +126,8 @@ def test_cascade_is_analyzed_without_counting_mirrored_rows(serve: Any, config: 
     assert runtime.read_statistics()["stages"][0]["inference_count"] == 32 * len(responses)
 
 
-@pytest.mark.parametrize("role", ["heavy@cpu", pytest.param("combiner", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ["heavy@cpu", "combiner"])
 def test_analysis_continues_after_a_process_dies(serve: Any, config: dict[str, Any], tmp_path: Path, role: str) -> None:
     runtime = Runtime(serve, config | {"combination": {"rule": "WeightedMean"}}, tmp_path)
     with send_traffic(runtime.url) as responses:
@@ -112,4 +137,35 @@ def test_analysis_continues_after_a_process_dies(serve: Any, config: dict[str, A
         rows = runtime.read_sums("retrained").rows.total
         runtime.server.until(lambda: runtime.read_sums("retrained").rows.total > rows + 100)
         assert runtime.decide("retrained").outcome is Outcome.PASSED
+    assert_only_first_version_served(responses)
+
+
+@pytest.mark.slow
+def test_fused_group_with_a_quorum_is_analyzed(serve: Any, config: dict[str, Any], tmp_path: Path) -> None:
+    config |= {"combination": {"rule": "WeightedMean"}, "folds": [["heavy", "light"]]}
+    serving = {"quorum": {"minMembers": 1, "deadlineMs": 5000}, "queueRows": 32}  # one request fills the queue
+    runtime = Runtime(serve, config | {"serving": serving}, tmp_path)
+    with send_traffic(runtime.url) as responses:
+        for name, matrix, reason in (("bad", PERMUTED, "LowMemberAgreement"), ("good", 1.1 * MATRIX, "ChecksPassed")):
+            runtime.propose(name, "light", matrix)
+            assert runtime.decide(name).reason == reason
+    assert_only_first_version_served(responses)
+
+
+@pytest.mark.slow
+def test_token_classifier_that_stalls_is_permuted_or_crashes_is_rejected(
+    serve: Any, config: dict[str, Any], tmp_path: Path
+) -> None:
+    config |= {"combination": {"rule": "WeightedMean"}, "serving": {"timeoutMs": 5000, "memberTimeoutMs": 30_000}}
+    runtime = Runtime(serve, config, tmp_path, python=True)
+    runtime.propose("stalls", "light", MATRIX, "time.sleep(5.5)")
+    runtime.server.until(lambda: runtime.read_statistics()["update"]["phase"] == "Ready")
+    infer(runtime.url, ROWS[None, :3])
+    assert runtime.decide("stalls").reason == "CandidateError"
+    with send_traffic(runtime.url, lengths=(1, 2, 8)) as responses:
+        for name, matrix, reason in (("bad", PERMUTED, "LowAgreement"), ("good", 1.1 * MATRIX, "ChecksPassed")):
+            runtime.propose(name, "heavy", matrix)
+            assert runtime.decide(name).reason == reason
+        runtime.propose("crashes", "light", MATRIX, "os._exit(1)")
+        runtime.server.until(lambda: runtime.read_statistics()["update"]["phase"] == "Failed")
     assert_only_first_version_served(responses)
