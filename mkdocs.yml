@@ -67,6 +67,7 @@ nav:
       - how-to/upgrade.md
       - how-to/expose.md
       - how-to/rollouts.md
+      - how-to/analyze-a-change.md
       - how-to/autoscale.md
       - how-to/gitops.md
       - how-to/node-maintenance.md
