@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.combine.completions import OutputAccumulators
+from ensemble_runtime.combine.combiner import OutputAccumulators
 from ensemble_runtime.combine.partial_sums import fused_sum_terms
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.fusion import partial_sum_leaders, summed_groups

@@ -11,7 +11,7 @@ import onnx
 import pytest
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_runtime.combine.completions import OutputAccumulators
+from ensemble_runtime.combine.combiner import OutputAccumulators
 from ensemble_runtime.combine.rules.base import (
     Array,
     ElementwiseMaximum,

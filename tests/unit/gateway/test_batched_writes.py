@@ -11,8 +11,8 @@ from contextlib import ExitStack
 import pytest
 import uvloop
 
-from ensemble_runtime.gateway.http import batched_writes
-from ensemble_runtime.gateway.http.batched_writes import BatchedWriter
+from ensemble_runtime.gateway.http import fastlane
+from ensemble_runtime.gateway.http.fastlane import BatchedWriter
 
 
 class Server(asyncio.Protocol):
@@ -59,7 +59,7 @@ async def received(client: socket.socket, size: int) -> bytes:
 def able(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
     """Whether AIO is available. An invalid syscall number simulates a kernel that forbids it."""
     if request.param == "forbidden":
-        monkeypatch.setattr(batched_writes, "_SETUP", 9999)
+        monkeypatch.setattr(fastlane, "_SETUP", 9999)
     return bool(request.param == "together")
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from ensemble_runtime.shm.codes import NORMAL
 from ensemble_runtime.shm.member_queue import QueueConsumer
-from ensemble_runtime.workers.consolidation import BatchConsolidator
+from ensemble_runtime.workers.worker import BatchConsolidator
 from support.stepped_pipeline import arena_of, make_config, push
 
 OWN, OTHER = range(2)

@@ -7,7 +7,7 @@ import numpy as np
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, CODE, MEMBER_SHIFT, NOT_FINITE
-from ensemble_runtime.workers.failures import split_reports_by_member
+from ensemble_runtime.workers.worker import split_reports_by_member
 
 MODEL = {"uri": "file:///model.onnx", "format": "ONNX"}
 TEXTS = {
