@@ -71,7 +71,7 @@ def lost(machines: Machines, only: Served) -> tuple[float, float]:
         noticed = time.monotonic() - killed
         load.more()
         gap = load.gap()
-    node.start([])
+    node.start()
     return noticed, gap
 
 

@@ -1,7 +1,7 @@
 """Fixtures that provide a cluster of real nodes with the chart installed. `make test-e2e` runs these tests.
 
 - `machines` (session): three nodes with two simulated GPUs each, Services, DNS and the project's images. `.plane` is
-  the control plane. `.nodes["node-2"]` has `kill()`, `start([])` and `break_gpus(uuid)`, `.add()` adds a node, and
+  the control plane. `.nodes["node-2"]` has `kill()`, `start()` and `break_gpus(uuid)`, `.add()` adds a node, and
   `.enforcing()` enforces NetworkPolicies.
 - `cluster` (session): the chart, installed by Helm. The operator runs on node-1, which no test may kill. Calling
   `.chart.install()` again upgrades it. The session fails if RBAC denied any request of the operator.

@@ -120,7 +120,7 @@ def test_a_killed_node_is_noticed_and_comes_back(machines: Machines) -> None:
     node = machines.add()
     node.kill()
     wait_for(lambda: not node.ready(), f"{node.name} not ready", PATIENCE)
-    node.start([])
+    node.start()
     assert node.ready()
     machines.remove(node.name)
 

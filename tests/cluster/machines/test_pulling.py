@@ -54,8 +54,7 @@ def test_image_pull_failure_is_reported_promptly(
         (pod,) = one.pods()
         assert reason in ("ErrImagePull", "ImagePullBackOff") and message.startswith(f"pod {pod['metadata']['name']}: ")
         load.more()
-        for archive in enclosure.archives():
-            node.load(archive)
+        node.load(next(archive for archive in enclosure.archives() if "runtime" in archive.name))
         one.wait()
     assert not load.failures, load.summary()
 

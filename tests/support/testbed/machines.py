@@ -6,6 +6,7 @@ All addresses are on `lo` of the enclosure's network, in 198.18.0.0/15, which is
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -109,6 +110,7 @@ class Machines:
         for program in self._beside:
             program.kill()
         self.plane.stop()
+        shutil.rmtree(self.folder / "images", ignore_errors=True)
 
     def whole_nodes(self) -> dict[str, Any]:
         """Return the `devices` setting that makes each device a whole node."""
@@ -182,7 +184,8 @@ class Machines:
             self.plane.admin.apply(_GPU_CLASS)
         node = Node(place, self.plane, self._binaries)
         self.nodes[node.name] = node
-        node.start(self._images)
+        node.install_images(self._images, self.folder / "images")
+        node.start()
         return node
 
     def remove(self, name: str) -> None:

@@ -71,20 +71,34 @@ class Node:
         driver, flags = self._gpu_driver()
         self.gpus = self._program(driver, [binaries[driver], *flags])
 
-    def start(self, images: Iterable[Path]) -> None:
-        """Bring the node up with these images; returns when it is ready."""
+    def install_images(self, archives: Iterable[Path], store: Path) -> None:
+        """Give a new node these images. Only the first node imports them; the others link to its files in `store`."""
+        root = self.folder / "containerd" / "root"
+        if store.exists():
+            _link_tree(store, root)
+            return
+        self._start_containerd()
+        for archive in archives:
+            self.load(archive)
+        self.containerd.kill(signal.SIGTERM)
+        self._end()
+        _link_tree(root, store)
+
+    def start(self) -> None:
+        """Start the node, and wait until it is ready."""
         speak_again(self.place.pods)
         for group in self._cgroups():
             _make_cgroup(group)
+        self._start_containerd()
+        self._start_kubelet()
+        if self.place.gpus:
+            self._offer_gpus()
+
+    def _start_containerd(self) -> None:
         self._holder.start()
         wait_for(lambda: (self.folder / "mounted").exists(), f"the mounts of {self.name}")
         self.containerd.start()
         self.containerd.wait_until(self._containerd_ready, "answers")
-        for archive in images:
-            self.load(archive)
-        self._start_kubelet()
-        if self.place.gpus:
-            self._offer_gpus()
 
     def _offer_gpus(self) -> None:
         self.gpus.start()
@@ -126,7 +140,7 @@ class Node:
         try:
             yield
         finally:
-            self.start([])
+            self.start()
 
     def _end(self) -> None:
         self.gpus.kill()
@@ -322,6 +336,15 @@ class Node:
             f"--node-ip={self.place.address}",
             f"--node-labels={','.join(f'{key}={value}' for key, value in self.place.labels.items())}",
         ]
+
+
+def _link_tree(source: Path, target: Path) -> None:
+    """Copy containerd's root. Layers never change and become hard links, but each node writes its own databases."""
+    target.parent.mkdir(exist_ok=True)
+    subprocess.run(["cp", "--archive", "--link", source, target], check=True)
+    for database in source.glob("*/*.db"):
+        (copy := target / database.relative_to(source)).unlink()
+        shutil.copy(database, copy)
 
 
 def _innermost(pid: int) -> int:
