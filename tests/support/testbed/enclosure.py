@@ -2,6 +2,7 @@
 
 `python tests/support/testbed/enclosure.py pytest tests/cluster` first builds everything that needs the network. If the
 machine cannot run real nodes, it prints the reason and runs the command directly, and node tests are skipped.
+With `--provide` instead of a command, it only builds. That needs no virtual environment.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ import platform
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -85,6 +88,16 @@ def announce() -> int:
     return 0
 
 
+def provide() -> list[Path]:
+    """Build the missing programs and the images, and return the images' archives."""
+    say = partial(print, flush=True)
+    with ThreadPoolExecutor(1) as pool:  # an image build uses one core, and often waits for the disk
+        programs = pool.submit(binaries.provide, PROGRAMS, say)
+        built = images.provide(images.PROJECT, say)
+        programs.result()
+    return built
+
+
 def enter(command: list[str], images: list[Path]) -> NoReturn:
     """Replace this process with the enclosure, which exits with the command's code and kills everything inside."""
     marked = os.environ | {MARK: os.pathsep.join(map(str, images))}
@@ -115,13 +128,13 @@ def main(arguments: list[str]) -> int:
         return announce()
     if why := missing():
         print(f"no real nodes here: {why}", file=sys.stderr, flush=True)
-        return 1 if os.environ.get("CI") == "true" else subprocess.run(arguments).returncode
-
-    def say(line: str) -> None:
-        print(line, flush=True)
-
-    binaries.provide(PROGRAMS, say)
-    enter(arguments, images.provide(images.PROJECT, say))
+        return (
+            1 if os.environ.get("CI") == "true" or arguments == ["--provide"] else subprocess.run(arguments).returncode
+        )
+    built = provide()
+    if arguments == ["--provide"]:
+        return 0
+    enter(arguments, built)
 
 
 if __name__ == "__main__":
