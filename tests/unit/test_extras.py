@@ -70,6 +70,7 @@ def test_local_file_does_not_shadow_package(tmp_path: Path, monkeypatch: pytest.
 def test_every_package_of_these_extras_is_known() -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     extras["runtime"] += extras["server"]
+    extras["cli"] += extras["cli-core"]
     for extra, modules in EXTRAS.items():
         packages = {package.partition(">")[0] for package in extras[extra] if not package.startswith("ensemblectl")}
         known = {module for others in EXTRAS.values() for module in others}
