@@ -1610,8 +1610,8 @@ spec:
                     type: string
                   inPlace:
                     description: 'Whether the strategy RollingUpdate changes settings and replaces members inside running
-                      pods where it can. Pods on CPUs then request memory for a second copy of their largest member. Default:
-                      true.'
+                      pods where it can. With true, or with `analysis`, new pods on CPUs also request memory for a second
+                      copy of their largest member. Default: in place, within the memory that the pods have anyway.'
                     type: boolean
                   analysis:
                     description: Compare a changed member with the serving one on live traffic, and promote it only if it
@@ -2059,7 +2059,7 @@ spec:
                 minimum: 0
                 type: number
               observedRate:
-                description: Most recently observed throughput in rows per second.
+                description: Observed throughput in rows per second, updated when it changes by more than 10%.
                 minimum: 0
                 type: number
               plan:
