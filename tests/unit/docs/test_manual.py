@@ -84,7 +84,7 @@ def test_every_helm_value_has_a_description() -> None:
 def test_cli_reference_lists_every_exit_code() -> None:
     defined = {code for file in SOURCES for code in re.findall(r"^    exit_code = (\d+)$", file.read_text(), re.M)}
     listed = set(re.findall(r"^\| (\d+) \|", (DOCS / "reference" / "cli.md").read_text(), re.M))
-    assert listed == defined | {"0", "2", "130"}
+    assert listed == defined | {"0", "2", "3", "130", "143"}
 
 
 def test_quoted_messages_occur_in_the_source() -> None:
