@@ -228,10 +228,11 @@ class Combiner:
             self._arena.status[member, rows] = ARRIVED
         accumulators = self._completions.accumulators
         positions = accumulators.positions
-        if members[0] not in positions:  # a shadow; shadows are never fused
+        if shadows := len(accumulators.shadows.intersection(members)):
             for slot, _, count, _ in entries:
-                self._shadow_remaining[slot] -= count
-            return
+                self._shadow_remaining[slot] -= count * shadows
+            if not (members := [member for member in members if member in positions]):
+                return
         remaining, row_count, started = self._remaining, self._row_count, self._completions.started
         reported, combined = len(members), len(positions)
         seen, complete = bytearray(), []
@@ -430,6 +431,7 @@ class OutputAccumulators:
         self.version_number = arena.version_number
         self.combined = combined
         self.positions = {member: position for position, member in enumerate(combined)}
+        self.shadows = frozenset(range(len(config.members))).difference(combined)
         self._compared = compared_output(config.outputs)
         """The output for which disagreement is computed."""
         weights = [config.members[m].weight for m in combined]
@@ -439,10 +441,11 @@ class OutputAccumulators:
         if row_rule is None and rule_traits(config.combination.rule).per_row:
             model = models.get(COMBINATION_MODEL)
             self._row_rule = make_row_rule(config, None if model is None else verified_path(model))
-        self._accumulators = self._with_partial_sums(arena.partials)
         self._summed_by_shards = shard_summed_members(config)
-        self._groups = summed_groups(config)
-        """The fused groups that compute their own sum. A group of all members writes the outputs directly."""
+        self._groups = [group for group in summed_groups(config) if self.shadows.isdisjoint(group)]
+        """The fused groups whose own sum is used. A group of all members writes the outputs directly."""
+        partials = arena.partials.keys() & {*self._summed_by_shards, *(group[0] for group in self._groups)}
+        self._accumulators = self._with_partial_sums(partials)
         self._presummed = {member for group in self._groups for member in group if member not in arena.partials}
         """The members whose rows are already part of an output, or of their group leader's partial sum."""
         self.fixed = all(spec.fixed for spec in config.outputs)
@@ -452,7 +455,7 @@ class OutputAccumulators:
         if self.fixed:
             outputs, members = range(len(config.outputs)), range(len(config.members))
             self._outputs = [arena.output_rows(o) for o in outputs]
-            tables = [arena.partial_rows if m in arena.partials else arena.member_rows for m in members]
+            tables = [arena.partial_rows if m in partials else arena.member_rows for m in members]
             self._members = [[table(m, o) for o in outputs] for m, table in enumerate(tables)]
 
     def at(self, version: LiveVersion) -> OutputAccumulators:

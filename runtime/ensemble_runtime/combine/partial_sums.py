@@ -34,7 +34,8 @@ class PartialSums:
 def fused_sum_terms(config: RuntimeConfig, group: Sequence[int]) -> list[tuple[tuple[int, float], ...]]:
     """Return, for each output, the tensor indices and shares from which a fused group computes its sum.
 
-    The terms have the combiner's shares and order, so that both give bit-identical results.
+    The terms have the combiner's shares and order, so that both give bit-identical results. The combiner ignores
+    the sum of a group with a shadow.
     """
     combined = [index for index, member in enumerate(config.members) if not member.shadow]
     weights = [config.members[member].weight for member in combined]
@@ -44,5 +45,5 @@ def fused_sum_terms(config: RuntimeConfig, group: Sequence[int]) -> list[tuple[t
         assert isinstance(accumulator, WeightedSum)
         shares = dict(zip(combined, accumulator.shares, strict=True))
         tensors = {member: position * len(config.outputs) + output for position, member in enumerate(group)}
-        terms.append(tuple((tensors[member], shares[member]) for member in sorted(group)))
+        terms.append(tuple((tensors[member], shares.get(member, 0.0)) for member in sorted(group)))
     return terms

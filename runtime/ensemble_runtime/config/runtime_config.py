@@ -244,7 +244,7 @@ def check_fused_groups(config: RuntimeConfig) -> Iterator[str]:
             yield f"folds[{i}]: expected cells on the same devices, at the same batch sizes, each on one device"
         if len({_fusion_key(members[name]) for name in group}) > 1:
             yield f"folds[{i}]: expected members of one format, precision, `engines` and `prepare`"
-        if any(members[name].shadow or not members[name].can_fuse for name in group):
-            yield f"folds[{i}]: shadows, and members with `columns` or `dropout`, cannot be fused"
+        if any(not members[name].can_fuse for name in group):
+            yield f"folds[{i}]: members with `columns` or `dropout` cannot be fused"
         if any(set(stage) & set(group) and not set(group) <= set(stage) for stage in stages):
             yield f"folds[{i}]: its members are in different stages of the cascade"

@@ -148,10 +148,11 @@ class InPlaceChange:
     """The members that are in memory twice during the change: those with a new model, and their fused groups."""
 
 
-def check_in_place(running: RuntimeConfig, desired: RuntimeConfig) -> InPlaceChange:
+def check_in_place(running: RuntimeConfig, desired: RuntimeConfig, *, is_starting: bool = False) -> InPlaceChange:
     """Return whether a runtime can switch to another configuration while it serves.
 
     The caller checks that the devices have memory for `loads`, and that the runtime can read the new files.
+    With `is_starting`, `desired` may be the result of several changes.
     """
     try:
         reachable = Version.of(desired, "desired").apply(running)
@@ -165,6 +166,11 @@ def check_in_place(running: RuntimeConfig, desired: RuntimeConfig) -> InPlaceCha
     reasons = [
         *_check_settings(running, desired, has_new_shadows=any(old.shadow != new.shadow for old, new in pairs)),
         *(f"member '{member.name}' {reason}" for member in replaced for reason in _check_replacement(desired, member)),
+        *(
+            f"member '{member.name}' is a shadow in a fused group, where its new model could fail the other members"
+            for member in replaced
+            if member.shadow and not is_starting and any(member.name in group for group in desired.folds)
+        ),
     ]
     if reasons:
         return InPlaceChange(reasons[0])

@@ -84,6 +84,8 @@ class VersionedPipeline:
         self.submit = partial(batcher.submit_to, self)
         self.shadows = tuple(i for i, member in enumerate(config.members) if member.shadow)
         self.combined = len(config.members) - len(self.shadows)
+        self.flags = INDIVIDUAL if any(set(self.shadows) & set(group) for group in summed_groups(config)) else 0
+        """The flags of every request. A fused group with a shadow must write each member's output."""
         self.needed = required_members(config)
         self.timeout = config.serving.timeout_ms / 1000
         self.quorum_deadline = config.serving.quorum.deadline_ms / 1000 if config.serving.quorum else math.inf
@@ -230,7 +232,8 @@ class Batcher:
         combined = pipeline.combined
         needed = pipeline.needed if options.min_members is None else min(options.min_members, combined)
         requests.flags[slot] = (
-            (DISAGREE if options.disagreement else 0)
+            pipeline.flags
+            | (DISAGREE if options.disagreement else 0)
             | (
                 INDIVIDUAL
                 if options.individually or (self._sums and self._needs_member_outputs(lease, combined - needed))
@@ -344,7 +347,8 @@ class Batcher:
         for first, end in _contiguous_runs(leases):
             arena.status[:, first:end] = 0
         for member in leases[0].shadows:
-            if self._is_overloaded(member) and all(member in lease.shadows for lease in leases):
+            is_alone = arena.geometry.leaders.count(member) == 1  # a leader's queue serves its whole group
+            if is_alone and self._is_overloaded(member) and all(member in lease.shadows for lease in leases):
                 self._skip_shadow(member, leases)
                 blobs[member] = b""
         self._sender.send(queue, leases, blobs)

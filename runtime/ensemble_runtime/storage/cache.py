@@ -397,7 +397,7 @@ def trim_cache(cache: Path, max_bytes: int) -> int:
         for entry in entries:
             if total <= max_bytes:
                 break
-            if _try_evict(entry.path):
+            if try_evict(entry.path):
                 total -= entry.size
                 logger.info("evicted a model", extra={"path": str(entry.path), "bytes": entry.size})
     if total > max_bytes:
@@ -430,7 +430,8 @@ def _external_data_path(path: Path) -> Path:
     return path.with_name(path.name + EXTERNAL_DATA_SUFFIX)
 
 
-def _try_evict(path: Path) -> bool:
+def try_evict(path: Path) -> bool:
+    """Delete a cache entry unless a process has a lease on it; return whether it was deleted."""
     try:
         file = path.open("rb+")  # NFS grants exclusive locks only on files opened for writing
     except OSError:

@@ -6,6 +6,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from multiprocessing import Pipe
 from pathlib import Path
@@ -19,14 +20,13 @@ from ensemble_runtime.config.updates import (
     UpdateState,
     Version,
     check_in_place,
-    model_identity,
 )
 from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError, StartupError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.versions import LiveVersion, Versions
-from ensemble_runtime.storage.cache import FetchedModel, fetch_member, with_lease
+from ensemble_runtime.storage.cache import FetchedModel, fetch_member, is_available_locally, try_evict, with_lease
 from ensemble_runtime.supervise.processes import describe_status, error_from_exit_code, kill, run_child
 
 logger = logging.getLogger(__name__)
@@ -85,14 +85,12 @@ class UpdateFile:
     def read_initial(self) -> tuple[Version | None, RuntimeConfig]:
         """Return the version to start with. If it cannot be applied, `Updater` reports the reason."""
         self.poll()
-        try:
-            return (
-                (self.update.current, self.resolve(self.update.current, self.base)[0])
-                if self.update
-                else (None, self.base)
-            )
-        except ManifestError:
-            return None, self.base
+        if self.update is not None:
+            with suppress(ManifestError):
+                config = self.update.current.apply(self.base)
+                if not check_in_place(self.base, config, is_starting=True).reason:
+                    return self.update.current, config
+        return None, self.base
 
 
 class _Download:
@@ -108,6 +106,7 @@ class _Download:
                 writer.send((error.exit_code, str(error)))
             return 0
 
+        self.uncached = [member.name for member in members if not is_available_locally(member.model, cache)]
         (self._reader, writer), parent = Pipe(duplex=False), os.getpid()
         self._pid = os.fork()
         if self._pid == 0:
@@ -164,8 +163,10 @@ class Updater:
         """The version that serves clients, and its configuration before `expand_config`."""
         self._attempt: _Attempt | None = None
         self._last_number = 0
-        self._leases: dict[int, Mapping[str, FetchedModel]] = {}
-        """Keeps the files that a version introduced in the cache."""
+        self._leases: dict[Path, FetchedModel] = {}
+        """Keeps the files of the live versions in the cache."""
+        self._downloaded: set[Path] = set()
+        """The files that updates added to the cache. They are deleted after use, as nothing trims a pod's cache."""
 
     def attach(
         self, arena: Arena, doorbells: Doorbells, models: Mapping[str, FetchedModel], close_sockets: Callable[[], None]
@@ -183,8 +184,10 @@ class Updater:
         table = self._arena.versions
         if self._versions.retired and all(sequence == table.sequence[0] for sequence in table.drained):
             self._versions = replace(self._versions, retired=())
-            used = {origin for version in self._versions.live.values() for origin in version.origins}
-            self._leases = {number: models for number, models in self._leases.items() if number in used}
+            used = {model.path for version in self._versions.live.values() for model in version.models.values()}
+            self._leases = {path: model for path, model in self._leases.items() if path in used}
+            if self._attempt is None or self._attempt.download is None:  # a finished download has no lease yet
+                self._downloaded = {path for path in self._downloaded if path in used or not try_evict(path)}
         self._file.poll()
         update = self._file.update
         wanted = (update.current, update.candidate) if update else (None, None)
@@ -232,11 +235,12 @@ class Updater:
             attempt.config, attempt.loads = self._file.resolve(attempt.version, self.config)
             pairs = zip(self.config.members, attempt.config.members, strict=True)
             files = self._versions.current.models  # simulated members have none
-            if members := [b for a, b in pairs if model_identity(a) != model_identity(b) and b.name in files]:
+            if members := [b for a, b in pairs if a.model != b.model and b.name in files]:  # also if a file has moved
                 attempt.download = _Download(members, self._cache, self._close_sockets)
         if attempt.download is not None:
             if (models := attempt.download.poll()) is None:
                 return
+            self._downloaded |= {models[name].path for name in attempt.download.uncached}
             attempt.models, attempt.download = models, None
         if self._versions.pending is None:
             # The devices have memory for two models of a member, and not for a retired one besides.
@@ -263,7 +267,7 @@ class Updater:
         if needed and needed > (free := available_memory()):
             raise OutOfMemoryError(f"the new models need about {needed >> 20} MiB, and {free >> 20} MiB are available")
         self._last_number = number = self._last_number + 1
-        self._leases[number] = attempt.models
+        self._leases |= {model.path: model for model in attempt.models.values()}
         pairs = zip(config.members, current.origins, strict=True)
         origins = tuple(number if member.name in attempt.loads else origin for member, origin in pairs)
         pending = LiveVersion(number, attempt.version.id, expanded, origins, models, has_served=False)

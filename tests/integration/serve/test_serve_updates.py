@@ -225,23 +225,30 @@ def test_settings_and_models_change_under_load(
     ensemble.configure(**fields)
     ensemble.define("weights", m0={"weight": 5}, m2={"weight": 0.5})
     ensemble.define("shadow", m1={"weight": 2}, m2={"shadow": True})
+    ensemble.define("leader", m0={"shadow": True}, m1={"weight": 2})
+    ensemble.define("group", m0={"shadow": True}, m1={"shadow": True})
     ensemble.define("model", m1={"model": ensemble.onnx(3), "weight": 3})
     ensemble.define("models", m0={"model": ensemble.onnx(4)}, m2={"model": ensemble.onnx(3)})
     ensemble.start()
     with ensemble.load():
-        for version in ("weights", "shadow", "model", "models", "a"):
+        for version in ("weights", "shadow", "leader", "group", "model", "models", "a"):
             ensemble.switch(version)
     ensemble.assert_no_restart()
 
 
 @pytest.mark.slow
-def test_fused_group_of_all_members_changes_weights(ensemble: Ensemble) -> None:
+def test_fused_group_of_all_members_changes_weights_and_shadows(ensemble: Ensemble) -> None:
     ensemble.configure(folds=[["m0", "m1", "m2"]])
+    ensemble.define("restarted", m1={"shadow": True, "model": ensemble.onnx(3)})  # after two updates
     ensemble.define("b", m0={"weight": 7})
+    ensemble.define("shadow", m0={"weight": 7}, m1={"shadow": True})
+    ensemble.write("restarted")
     ensemble.start()
     with ensemble.load():
-        ensemble.switch("b")
-        ensemble.switch("a")
+        ensemble.wait_for_responses("restarted")
+        for version in ("b", "shadow", "a"):
+            ensemble.switch(version)
+    ensemble.assert_no_restart()
 
 
 def test_shard_sums_with_the_weights_of_each_request(ensemble: Ensemble, serve: Callable[..., Any]) -> None:

@@ -65,7 +65,7 @@ def test_change_is_made_in_place(common: dict[str, Any], change: dict[str, Any],
         ({}, {"serving": {"queueRows": 9}}, "serving.queueRows"),
         ({}, {"combination": {"cascade": CASCADE}}, "stages"),
         ({}, {"a": {"model": NEW | {"sha256": None}}}, "sha256"),
-        ({"folds": [["a", "b"]]}, {"a": {"shadow": True}, "folds": []}, "fused"),
+        ({"folds": [["a", "b"]]}, {"a": {"shadow": True, "model": NEW}}, "shadow in a fused group"),
         (
             {"combination": {"rule": "Concatenate", "predictions": "Values"}, "outputs": [EMBEDDING]},
             {"a": {"shadow": True}},

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
 
 import pytest
@@ -22,15 +25,16 @@ Scene = tuple[Arena, Callable[..., UpdateState]]
 def scene(tmp_path: Path) -> Iterator[Scene]:
     """Return the arena, and a function that requests a version with a file and weight, and returns the state."""
 
-    def configure(content: bytes, weight: float = 1):
-        (path := tmp_path / content.decode()).write_bytes(content)
-        model = {"uri": path.as_uri(), "format": "TorchScript", "sha256": hashlib.sha256(content).hexdigest()}
+    def configure(content: bytes, weight: float = 1, folder: str = tmp_path.as_uri()):
+        (tmp_path / content.decode()).write_bytes(content)
+        uri = f"{folder}/{content.decode()}"
+        model = {"uri": uri, "format": "TorchScript", "sha256": hashlib.sha256(content).hexdigest()}
         device = {"name": "d", "kind": "CPU", "type": "cpu-1", "memoryBytes": 1}
         members = [{"name": "a", "model": model, "weight": weight}]
         return make_config(members=members, devices=[device], cells=[("d", "a", 1)])
 
-    def apply(name: str, content: bytes = b"old", weight: float = 1) -> UpdateState:
-        file.write_text(Update(current=Version.of(configure(content, weight), name)).model_dump_json())
+    def apply(name: str, content: bytes = b"old", weight: float = 1, **source: str) -> UpdateState:
+        file.write_text(Update(current=Version.of(configure(content, weight, **source), name)).model_dump_json())
         updater.step()
         while updater._attempt and updater._attempt.download and not updater._attempt.error:
             time.sleep(0.005)
@@ -67,3 +71,28 @@ def test_number_of_retired_versions_is_bounded(scene: Scene) -> None:
     assert [apply(str(weight), weight=weight).current for weight in range(1, 7)] == list("123444")
     arena.versions.drained[0] = arena.versions.sequence[0]
     assert apply("6", weight=6).current == "6"
+
+
+def test_restarted_worker_gets_the_new_path_of_a_moved_model(scene: Scene, tmp_path: Path) -> None:
+    arena, apply = scene
+    (folder := tmp_path / "moved").mkdir()
+    (tmp_path / "old").rename(folder / "old")
+    assert apply("1", folder=folder.as_uri()).current == "1"
+    assert arena.versions.read().current.models["a"].path == folder / "old"
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
+def test_downloads_leave_the_cache_when_no_version_uses_them(scene: Scene, tmp_path: Path) -> None:
+    arena, apply = scene
+    table = arena.versions
+    with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        for name in ("first", "second", "third"):
+            step = partial(apply, name, name.encode(), folder=f"http://127.0.0.1:{server.server_port}")
+            step()
+            table.loaded[0] = table.read().pending.number
+            assert step().current == name
+            table.drained[0] = table.sequence[0]
+            step()
+        server.shutdown()
+    assert [path.read_bytes() for path in tmp_path.glob("sha256/*/*") if not path.suffix] == [b"third"]
