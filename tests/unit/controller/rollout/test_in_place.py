@@ -200,6 +200,24 @@ def test_settings_reach_the_pods_in_two_cycles_without_analysis(change):
     )
 
 
+@pytest.mark.parametrize("cpu", [False, True])
+def test_fused_member_becomes_a_shadow_and_returns(cpu, monkeypatch):
+    def make_fusable(*arguments, make=make_profile):
+        body = make(*arguments)
+        points = [point | {"seconds": 1e-4, "furtherSeconds": 1e-6} for point in body["spec"]["points"]]
+        return body | {"spec": body["spec"] | {"architecture": "0" * 16, "points": points}}
+
+    monkeypatch.setitem(globals(), "make_profile", make_fusable)
+    bed = Bed(cpu=cpu, memory_mib=64)
+    configs = [text for (kind, _), body in bed.objects.items() if kind == "ConfigMap" for text in body["data"].values()]
+    assert any(json.loads(text).get("folds") for text in configs)
+    for shadow in (True, False):
+        bed.edit(member={"shadow": shadow})
+        bed.settle()
+        bed.assert_in_place()
+        assert bed.updates()[0].current.members["a"].shadow is shadow
+
+
 def test_new_pod_joins_the_revision_with_the_current_settings():
     bed = Bed(spare=1)
     bed.edit(member={"weight": 3.0})
