@@ -142,7 +142,9 @@ def test_on_delete_recreates_lost_replica_at_old_revision(space: Space, operator
     def move() -> None:
         """Silence the replica's node until it serves elsewhere."""
         (pod,) = space.pods("digits")
-        home = pod["spec"]["nodeName"]
+        home, path = pod["spec"]["nodeName"], f"/api/v1/namespaces/{space.namespace}/pods/{pod['metadata']['name']}"
+        # An evicted pod stays Terminating while its kubelet is away, but KWOK would remove it at once.
+        space.plane.admin.merge(path, {"metadata": {"finalizers": ["example.com/kubelet"]}})
         kwok.lose(home)
         try:
             wait_for(
@@ -154,6 +156,7 @@ def test_on_delete_recreates_lost_replica_at_old_revision(space: Space, operator
             )
             space.wait("digits")
         finally:
+            space.plane.admin.merge(path, {"metadata": {"finalizers": None}})
             kwok.find(home)
 
     move()
