@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
-	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-trees bench-autoscale bench-plumbing bench-grpc bench-folds bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-images bench-partition bench-partition-gpu \
+	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autoscale bench-plumbing bench-grpc bench-folds bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-images bench-partition bench-partition-gpu \
 	bench-gpu bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
 
 help: ## List these commands
@@ -124,6 +124,9 @@ bench-real: $(DEV_READY) ## Published image and text models and tree folds, besi
 
 bench-score: $(DEV_READY) ## Batch scoring beside its plan, a PyTorch DataLoader loop and the bare models; its memory at ten times the size
 	$(BIN)/python benchmarks/score.py $(ARGS)
+
+bench-logging: $(DEV_READY) ## The throughput that logging 1% of the requests costs (needs wrk)
+	$(BIN)/python benchmarks/prediction_log.py $(ARGS)
 
 bench-trees: $(DEV_READY) ## Only the LightGBM and XGBoost folds (needs wrk)
 	$(BIN)/python benchmarks/trees.py $(ARGS)
