@@ -2,7 +2,7 @@
 
 Environment variables:
   MODELS  a folder that keeps the exported models between runs (default: build/bench-real)
-  IMAGES  a folder of JPEGs (default: 500 x 375 crops of scikit-learn's sample photos)
+  IMAGES  a folder of JPEGs, of which those up to 1,024 pixels are used (default: 500 x 375 crops of scikit-learn's sample photos)
   ROWS    the rows of the Parquet file (default: 1,000,000); memory is also measured at ten times as many
   ONLY    "images", "table" or "memory"
 """
@@ -35,6 +35,8 @@ from real_workloads import CLI, IMAGE_MODELS, run_cli
 
 RESNETS = IMAGE_MODELS[:2]
 LOADER_BATCH = 8
+MAX_PIXELS = 1024
+"""The default `maxLength`. A larger photo would need `--resize`, which the baseline does not apply."""
 MEMBERS, FEATURES = 5, 32
 WIDTHS = {"small": (256, 256), "tiny": (64,)}
 """Hidden layers of the tabular members. The tiny ones cost less than reading their rows."""
@@ -72,7 +74,8 @@ def write_photos(folder: Path, count: int) -> list[Path]:
     folder.mkdir()
     files = [folder / f"{i:06}.jpg" for i in range(count)]
     if given := os.environ.get("IMAGES"):
-        for file, source in zip(files, cycle(sorted(Path(given).iterdir())), strict=False):
+        sources = (path for path in sorted(Path(given).iterdir()) if max(Image.open(path).size) <= MAX_PIXELS)
+        for file, source in zip(files, cycle(sources), strict=False):
             shutil.copy(source, file)
     else:
         for i, (file, photo) in enumerate(zip(files, cycle(load_sample_images().images), strict=False)):
@@ -102,13 +105,17 @@ class LoaderLoop:
     def __init__(self, files: Sequence[Path], *, channels_last: bool) -> None:
         import timm
         import torch
-        from transformers import AutoModelForImageClassification
+        from transformers import AutoImageProcessor, AutoModelForImageClassification
 
         self.layout = torch.channels_last if channels_last else torch.contiguous_format
         self.small = timm.create_model(RESNETS[0].split("/")[1], pretrained=True).eval().to(memory_format=self.layout)
         self.large = AutoModelForImageClassification.from_pretrained(RESNETS[1]).eval().to(memory_format=self.layout)
         config = timm.data.resolve_model_data_config(self.small)
-        self.transforms = [timm.data.create_transform(**config | extra) for extra in ({}, {"crop_pct": 0.875})]
+        processor = AutoImageProcessor.from_pretrained(RESNETS[1])  # it rounds the crop's offset differently from timm
+        self.transforms = [
+            timm.data.create_transform(**config),
+            lambda image: processor(image, return_tensors="pt").pixel_values[0],
+        ]
         torch.set_num_threads(len(cores()))
         self.files = files
         self.predict(files[:LOADER_BATCH])

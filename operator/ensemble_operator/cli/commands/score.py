@@ -130,10 +130,10 @@ def _run(pipeline: Pipeline, total: int) -> dict[str, float]:
 def _render(summary: dict[str, Any]) -> Any:
     from rich.text import Text
 
-    lines = [f"{summary['rows']:,} rows are scored in {summary['out']}"]
+    lines = [f"scored rows: {summary['rows']:,}, in {summary['out']}"]
     if "seconds" in summary:
         rate, planned = (format_number(summary[key]) for key in ("rowsPerSecond", "plannedRowsPerSecond"))
         lines.append(f"this run took {format_number(summary['seconds'])} s at {rate} rows/s (planned: {planned})")
     if summary["badRows"]:
-        lines.append(f"{summary['badRows']:,} bad rows are left out; the reasons are in {summary['errorFile']}")
+        lines.append(f"bad rows left out: {summary['badRows']:,}; the reasons are in {summary['errorFile']}")
     return Text("\n".join(lines))

@@ -97,8 +97,8 @@ def run_on_cluster(
         raise
     if not rows:
         raise DataError(f"no row could be scored; the reasons are in {error_file}")
-    text = f"{rows:,} rows are scored in {out}"
-    text += f"\n{errors:,} bad rows are left out; the reasons are in {error_file}" if errors else ""
+    text = f"scored rows: {rows:,}, in {out}"
+    text += f"\nbad rows left out: {errors:,}; the reasons are in {error_file}" if errors else ""
     summary = {"out": out, "rows": rows, "badRows": errors, "job": name} | ({"errorFile": error_file} if errors else {})
     emit(options.output, summary, lambda: Text(text))
     return _BAD_ROWS_EXIT_CODE if errors else 0
