@@ -116,7 +116,7 @@ def _fewest_groups(problem: Problem, groups: Sequence[Sequence[PlanMember]]) -> 
 
 
 def _is_feasible(problem: Problem, members: Sequence[PlanMember], parts: Sequence[Fold | None]) -> bool:
-    """Return whether each group fits on a device and single-row latency is no worse than without fusion."""
+    """Return whether each group fits on a device and, online, a single row is no slower than without fusion."""
     known = [part for part in parts if part is not None]
     if len(known) < len(parts):
         return False
@@ -127,7 +127,7 @@ def _is_feasible(problem: Problem, members: Sequence[PlanMember], parts: Sequenc
         least = [part.profiles[type_].points[0] for part in known if type_ in part.profiles]
         if len(least) < len(known) or max(p.memory_bytes for p in least) > max(d.memory_bytes for d in devices):
             return False
-    return not slows_single_rows(problem, members, known)
+    return problem.is_offline or not slows_single_rows(problem, members, known)
 
 
 def slows_single_rows(problem: Problem, members: Sequence[PlanMember], parts: Sequence[Fold]) -> bool:

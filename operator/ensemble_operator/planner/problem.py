@@ -66,6 +66,8 @@ class Problem:
     """Chosen fused groups. Their members have identical columns, and profiles that hold their share of the cost."""
     fixed: bool = False
     """Evaluate the running cells without searching for another plan."""
+    is_offline: bool = False
+    """Whether the plan is for batch inference, where fusion may slow single rows."""
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.devices) <= MAX_DEVICES:

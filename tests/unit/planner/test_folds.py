@@ -139,6 +139,13 @@ def test_one_more_and_curve_agree_with_what_if(members: int, cores: int) -> None
     assert plan.problem.folded and not describe_skipped_fusion(plan)
 
 
+def test_offline_plan_fuses_although_a_single_row_is_slower() -> None:
+    case = folds_of(3, 3, (1e-5, 1e-6), 0.3)
+    online, offline = make_plan(case), make_plan(replace(case, is_offline=True))
+    assert not online.problem.folded and offline.problem.folded == (("fold-0", "fold-1", "fold-2"),)
+    assert offline.rate > online.rate
+
+
 def test_fused_groups_stay_within_cascade_stages() -> None:
     case = folds_of(5, 1, (1e-4, 1e-5), 0.3, loads=(1.0, 0.25, 1.0, 0.25, 1.0))
     plan = make_plan(case)

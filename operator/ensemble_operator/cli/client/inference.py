@@ -150,6 +150,8 @@ def _cast(tensor: TensorMetadata, array: NDArray[np.generic]) -> NDArray[np.gene
         raise DataError(f"data '{tensor.name}': row {row}, column {column} is infinite; expected a finite number")
     with np.errstate(over="ignore"):
         cast: NDArray[Any] = np.ascontiguousarray(array, dtype)
+    if array.dtype == dtype:
+        return cast
     overflowed = cast != array if integers else np.isfinite(array) & ~np.isfinite(cast)
     if overflowed.any():
         limits = np.iinfo(dtype) if integers else np.finfo(dtype)

@@ -79,14 +79,18 @@ def _plan_offline(manifest: Manifest, profiles: Sequence[Path]) -> tuple[Plannin
     prepared = prepare_planning(manifest, profiles)
     if measured := load_measured_plan(prepared):
         return prepared, measured.plan
-    plan, spec = find_best_plans(prepared.problem)[0], manifest.ensemble.spec
+    plan, spec = _solve(prepared), manifest.ensemble.spec
     is_given = profiles or manifest.profiles or any("batch_sizes" in m.model_fields_set for m in spec.members)
     is_small = queue_rows(local_runtime_config(prepared, plan, Listen())) >= 8 * _LARGE_BATCH
     if is_given or not is_small or plan.rate < _CHEAP_ROWS_PER_SECOND * len(plan.devices):
         return prepared, plan
     members = tuple(member.model_copy(update={"batch_sizes": (_LARGE_BATCH,)}) for member in spec.members)
     prepared = prepare_planning(_update_spec(manifest, members=members), profiles)
-    return prepared, find_best_plans(prepared.problem)[0]
+    return prepared, _solve(prepared)
+
+
+def _solve(prepared: PlanningInput) -> Plan:
+    return find_best_plans(replace(prepared.problem, is_offline=True))[0]
 
 
 def _configure_offline_serving(config: RuntimeConfig) -> RuntimeConfig:
