@@ -2,7 +2,7 @@
 
 Environment variables:
   MODELS  a folder that keeps the exported models between runs (default: build/bench-real)
-  IMAGES  a folder of JPEGs, of which those up to 1,024 pixels are used (default: 500 x 375 crops of scikit-learn's sample photos)
+  IMAGES  a folder of JPEGs; those above 1,024 pixels are skipped (default: crops of scikit-learn's sample photos)
   ROWS    the rows of the Parquet file (default: 1,000,000); memory is also measured at ten times as many
   ONLY    "images", "table" or "memory"
 """
