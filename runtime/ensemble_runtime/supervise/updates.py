@@ -126,6 +126,8 @@ class _Download:
                 result = self._reader.recv()
             except (EOFError, OSError):
                 raise ModelUnavailableError("the process that downloaded the models has died") from None
+        with suppress(ChildProcessError):  # the supervisor has already reaped it
+            os.waitpid(self._pid, 0)  # until it has exited, it holds the leases that it inherited
         if isinstance(result, tuple):
             raise error_from_exit_code(*result)
         return {name: with_lease(model) for name, model in result.items()}
