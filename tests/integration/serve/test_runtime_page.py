@@ -16,11 +16,14 @@ from numpy.typing import NDArray
 
 from support.doc_examples import blocks
 
+BATCH_PAGES = ("docs/how-to/score-a-dataset.md", "docs/reference/python-api.md")
+"""Their programs need a manifest and a dataset, and no server."""
+
 
 def test_documented_configuration_serves_documented_clients(
     serve: Callable[..., Any], weights: dict[Path, NDArray[np.float32]], config: dict[str, Any], tmp_path: Path
 ) -> None:
-    (shown,) = blocks("json")
+    (shown,) = (block for block in blocks("json") if block.page == "docs/runtime.md")
     document = json.loads(shown.text)
     for member, file in zip(document["members"], weights, strict=True):
         member["model"]["uri"] = file.as_uri()
@@ -33,7 +36,7 @@ def test_documented_configuration_serves_documented_clients(
     (tmp_path / "config.json").write_text(json.dumps(document))
     address = serve(document).address()
     said = []
-    for program in blocks("python"):
+    for program in (block for block in blocks("python") if block.page not in BATCH_PAGES):
         command = [
             sys.executable,
             "-c",
