@@ -128,7 +128,7 @@ class RolloutFailure:
 
 
 class RolloutState(Schema):
-    """How a spec revision is rolled out, and how far that has come. It is empty if no pod had to change."""
+    """The method and the progress of a spec revision's rollout. It is empty if no pod had to change."""
 
     model_config = ConfigDict(extra="ignore")
 

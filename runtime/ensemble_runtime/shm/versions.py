@@ -62,7 +62,7 @@ class Versions:
 
     @property
     def analysis_key(self) -> str:
-        """Identifies the sums of the analysis, which begin anew when it changes. Empty if there is no analysis."""
+        """Identifies the sums of the analysis, which are reset when it changes. It is empty without an analysis."""
         if self.pending is None or self.analysis is None:
             return ""
         return f"{self.pending.number}/{self.analysis.tolerance}/{self.analysis.max_slowdown}"

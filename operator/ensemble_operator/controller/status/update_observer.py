@@ -19,7 +19,7 @@ from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_runtime.config.updates import UpdateState
 
 SILENCE_SECONDS = 30.0
-"""The time without a valid response after which a pod is given up for in-place updates."""
+"""The time without a valid response after which a pod counts as unreachable for in-place updates."""
 _PERIOD_SECONDS = 0.25
 _ANALYSIS_PERIOD_SECONDS = 2.0
 """Sums change with every poll, and each change causes a reconcile cycle and a status write."""
