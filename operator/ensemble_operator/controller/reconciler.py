@@ -266,7 +266,7 @@ class Reconciler:
         """By ensemble, the UIDs of its pods that are still terminating after their deadline."""
         self._writer = ObjectWriter(kube, cache, self.trigger)
         self._pool_store = PoolStore(settings, cache, self._writer)
-        self.reporter = StatusReporter(kube, cache)
+        self.reporter = StatusReporter(kube, cache, self.trigger)
         self._parsed, self._profiling = EnsembleParser(), ProfilingManager()
         self._backoff, self._rejections = Backoff(), NodeRejections(settings.node_patience_seconds)
         self._observed: dict[str, RuntimeStats] = {}

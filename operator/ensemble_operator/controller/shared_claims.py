@@ -42,21 +42,21 @@ class SharedClaims:
         return {**decisions, **{key: replace(decisions[key], waiting=self._errors[key]) for key in failed}}
 
     async def sync(self, is_managed: Callable[[str], bool]) -> bool:
-        """Give every pod with a share its claim, and return whether the errors changed."""
+        """Give every pod with a share its claim, and return whether a cached claim or the errors changed."""
         self.backoff.advance(time.monotonic())
-        claims, errors = self._cache.all(CLAIMS), dict[ObjectKey, str]()
+        claims, errors, changed = self._cache.all(CLAIMS), dict[ObjectKey, str](), False
         for key, pods in self._list_users(is_managed).items():
             claim, uids = claims.get(key), {uid for uid, _ in pods.values()}
             exists = claim is not None and claim.shared
             if claim is not None and (claim.deleting or (exists and uids <= claim.owners)):
                 continue
             if not self.backoff.is_waiting(key, time.monotonic()):
-                await self._apply(key, pods, exists=exists)
+                changed |= await self._apply(key, pods, exists=exists)
             if not exists and (error := self.backoff.last_error(key)) is not None:
                 owners = (device.share.ensemble for _, device in pods.values() if device.share)
                 message = f"cannot create the ResourceClaim of its shared GPU: {error}"
                 errors |= {(key[0], owner.partition("/")[2]): message for owner in owners}
-        changed, self._errors = errors != self._errors, errors
+        changed, self._errors = changed or errors != self._errors, errors
         return changed
 
     def _list_users(self, is_managed: Callable[[str], bool]) -> dict[ObjectKey, dict[str, tuple[str, Device]]]:
@@ -74,7 +74,8 @@ class SharedClaims:
                             users[namespace, make_shared_claim_name(device)][name] = pod.uid, device
         return users
 
-    async def _apply(self, key: ObjectKey, pods: Mapping[str, tuple[str, Device]], *, exists: bool) -> None:
+    async def _apply(self, key: ObjectKey, pods: Mapping[str, tuple[str, Device]], *, exists: bool) -> bool:
+        """Apply a claim, and return whether its cached record changed."""
         _, device = pods[min(pods)]
         body = build_shared_claim(key[0], device, {name: uid for name, (uid, _) in pods.items()}, self._settings)
         try:
@@ -82,8 +83,10 @@ class SharedClaims:
                 # The spec is immutable, and a changed setting would render another one.
                 del body["spec"]
                 body["metadata"]["uid"] = seen.uid
-            self._cache.observe(CLAIMS, await self._kube.apply(body, manager=MANAGER + ("-owners" if exists else "")))
-            self.backoff.reset(key)
+            result = await self._kube.apply(body, manager=MANAGER + ("-owners" if exists else ""))
         except KubeError as error:
             logger.warning("cannot apply the ResourceClaim %s: %s", "/".join(key), error)
             self.backoff.record_failure(key, str(error), time.monotonic())
+            return False
+        self.backoff.reset(key)
+        return self._cache.observe(CLAIMS, result)

@@ -164,3 +164,29 @@ def test_observed_stage_ratios_replace_the_pods(stages):
         assert await pods() == {replacement}
 
     asyncio.run(scenario())
+
+
+def test_edit_that_first_appears_in_a_status_response_is_reconciled(monkeypatch):
+    """The watch event of that edit arrives later. It triggers nothing, because it is older than the cached object."""
+    triggers = []
+    monkeypatch.setattr(Reconciler, "trigger", lambda _: triggers.append(True))
+
+    async def scenario():
+        cluster = Cluster(ensemble(), node(), profile())
+        reconciler = await started(cluster)
+
+        async def run_until_idle():
+            while triggers:
+                triggers.clear()
+                await reconciler.cycle()
+            return [body for (kind, _), body in cluster.objects.items() if kind == "Pod"]
+
+        (pod,) = await run_until_idle()
+        cluster.store(pod | {"spec": pod["spec"] | {"nodeName": "node"}, "status": READY})
+        await reconciler.list_all()
+        await run_until_idle()
+        reconciler.update_stats("digits", RuntimeStats(rate=10.0))
+        cluster.store(ensemble() | {"spec": ensemble()["spec"] | {"suspend": True}})
+        assert not await run_until_idle()
+
+    asyncio.run(scenario())

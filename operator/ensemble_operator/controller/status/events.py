@@ -6,8 +6,8 @@ import contextlib
 import hashlib
 import json
 import time
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, Literal
 
@@ -157,9 +157,9 @@ def _is_warning(condition: _RawCondition, *, fewer: bool) -> bool:
 class StatusReporter:
     """Writes statuses and Events, and tracks every ensemble's conditions for the metrics."""
 
-    def __init__(self, kube: KubeClient, cache: ObjectCache) -> None:
-        """Read stored statuses from `cache`, and write new ones through to it."""
-        self._kube, self._cache = kube, cache
+    def __init__(self, kube: KubeClient, cache: ObjectCache, on_edit: Callable[[], None]) -> None:
+        """Read and write statuses through `cache`. Call `on_edit` if a response contains an edit of the ensemble."""
+        self._kube, self._cache, self._on_edit = kube, cache, on_edit
         self._deduplicator = EventDeduplicator()
         self.states: dict[str, EnsembleState] = {}
         """The last reported state of each ensemble, by UID."""
@@ -203,7 +203,11 @@ class StatusReporter:
             raise
         if result is None:
             return
-        self._cache.observe(ENSEMBLES, result)
+        # The watch event of an edit that the response contains is now outdated, and will not trigger a cycle.
+        if self._cache.observe(ENSEMBLES, result):
+            stored = self._cache.get(ENSEMBLES, record.namespace, record.name)
+            if stored is not None and stored.record != replace(record, status=to_canonical_json(result["status"])):
+                self._on_edit()
         for event in events_for_transitions(before, after):
             await self.emit(record, event)
 
