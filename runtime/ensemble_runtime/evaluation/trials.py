@@ -9,6 +9,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,8 @@ from ensemble_runtime.util.tables import DataError
 _BATCH_SIZE, _LARGE_ROW_BATCH_SIZE, _LARGE_ROW_BYTES = 32, 8, 2**16
 """Larger batches of large rows, such as images, take no less time per row."""
 _PROGRESS_SECONDS = 0.2
+_MIN_TIMED_SECONDS = 0.1
+"""Shorter trials are repeated, because one interruption could otherwise decide between two precisions."""
 
 
 @dataclass(frozen=True)
@@ -153,22 +156,32 @@ def _run_trial(
     clock = time.process_time if gpu_meter is None and thread_count(device) == 1 else time.perf_counter
     parts: list[list[Array]] = []
     order: list[int] = []
-    seconds, reported, reported_at = 0.0, 0, time.monotonic()
-    for positions, batch in _read_batches(folder, len(config.inputs), trial.rows, size):
+    times: list[float] = []
+    reported, reported_at = 0, time.monotonic()
+    read_batches = partial(_read_batches, folder, len(config.inputs), trial.rows, size)
+    for positions, batch in read_batches():
         if not parts and not trial.calibrates:
             model.predict(batch)  # warm-up
         start = clock()
         results = model.predict(batch)
-        seconds += clock() - start
+        times.append(clock() - start)
         check_outputs(member.name, results, config.outputs, len(positions))
         parts.append([x.astype(spec.numpy) for x, spec in zip(results, config.outputs, strict=True)])
         order += positions
         if time.monotonic() - reported_at > _PROGRESS_SECONDS or len(order) == len(trial.rows):
             on_rows(len(order) - reported)
             reported, reported_at = len(order), time.monotonic()
+    spent = sum(times)
+    while spent < _MIN_TIMED_SECONDS and not trial.calibrates:
+        began = clock()
+        for index, (_, batch) in enumerate(read_batches()):
+            start = clock()
+            model.predict(batch)
+            times[index] = min(times[index], clock() - start)
+        spent += clock() - began
     outputs = [join_rows(own)[np.argsort(order)] for own in zip(*parts, strict=True)]
     memory = _read_resident_bytes() - before if gpu_meter is None else gpu_meter.peak_bytes()
-    return TrialResult(outputs, seconds, max(0, memory), recorder.fit())
+    return TrialResult(outputs, sum(times), max(0, memory), recorder.fit())
 
 
 def join_rows(parts: Sequence[Array]) -> Array:

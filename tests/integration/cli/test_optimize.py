@@ -18,7 +18,8 @@ from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.util.cpu_features import list_accelerated_precisions
 
-WIDTH, POSITIONS, ROWS = 512, 16, 500
+WIDTH, POSITIONS, ROWS = 512, 64, 500
+"""With fewer positions, the overhead of a call outweighs the gain of INT8 on one row, and autotuning rejects it."""
 needs_int8 = pytest.mark.skipif("INT8" not in list_accelerated_precisions(), reason="needs a CPU with VNNI")
 
 
