@@ -161,10 +161,10 @@ def _cast(tensor: TensorMetadata, array: NDArray[np.generic]) -> NDArray[np.gene
     return cast
 
 
-def _encode_tensor(datatype: Datatype, array: NDArray[Any]) -> bytes:
-    """Serialize an array as a binary tensor."""
+def _encode_tensor(datatype: Datatype, array: NDArray[Any]) -> bytes | memoryview:
+    """Return the bytes of a binary tensor, without a copy if the array holds them already."""
     if datatype not in (Datatype.BYTES, Datatype.BF16):
-        return array.tobytes()
+        return array.ravel().view("u1").data
     from ensemble_runtime.util.wire_elements import encode_texts, to_bf16
 
     if datatype is Datatype.BF16:
@@ -177,27 +177,23 @@ def _encode_tensor(datatype: Datatype, array: NDArray[Any]) -> bytes:
 
 def encode_request(server: ServedModel, arrays: Arrays, rows: Rows, parameters: Mapping[str, object]) -> bytes:
     """Serialize an HTTP inference request for the selected rows, with binary tensors."""
-    import numpy as np
-
-    described, tensors = [], []
+    described, buffers = [], []
     for tensor in server.inputs:
         part = arrays[tensor.name][rows]
-        if is_ragged(part):
-            part = np.stack(list(part))
-        tensors.append(_encode_tensor(tensor.datatype, part))
-        size = {"binary_data_size": len(tensors[-1])}
-        shape = list(part.shape)
+        pieces, shape = (part, [len(part), *part[0].shape]) if is_ragged(part) else ([part], list(part.shape))
+        encoded = [_encode_tensor(tensor.datatype, piece) for piece in pieces]
+        buffers += encoded
+        size = {"binary_data_size": sum(map(len, encoded))}
         described.append({"name": tensor.name, "datatype": tensor.datatype.value, "shape": shape, "parameters": size})
     document = {"parameters": {"binary_data_output": True, **parameters}, "inputs": described}
     header = json.dumps(document, separators=(",", ":")).encode()
-    body = header + b"".join(tensors)
     key = "".join(f"{name}: {value}\r\n" for name, value in auth_headers().items())
     head = (
         f"POST {server.infer_path} HTTP/1.1\r\nHost: {urlsplit(server.base).netloc}\r\n{key}"
         f"Content-Type: application/octet-stream\r\n{HEADER_LENGTH}: {len(header)}\r\n"
-        f"Content-Length: {len(body)}\r\n\r\n"
+        f"Content-Length: {len(header) + sum(map(len, buffers))}\r\n\r\n"
     )
-    return head.encode() + body
+    return b"".join([head.encode(), header, *buffers])
 
 
 @dataclass(frozen=True)
