@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections.abc import Coroutine, Iterable
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
@@ -108,6 +109,16 @@ async def connect(base: str) -> Connection:
     except OSError as error:
         raise ServerUnreachableError(f"cannot connect to {base}: {error}") from error
     return connection
+
+
+async def run_concurrently(coroutines: Iterable[Coroutine[None, None, None]]) -> None:
+    """Run coroutines until all have finished or one fails. Raise only the first error: connections fail alike."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            for coroutine in coroutines:
+                group.create_task(coroutine)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
 
 
 def _parse_headers(head: bytes) -> tuple[RawResponse, int]:

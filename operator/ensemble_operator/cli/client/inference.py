@@ -6,11 +6,15 @@ import asyncio
 import json
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
 
-from ensemble_operator.cli.client.connection import Connection, connect
+import numpy as np
+from numpy.typing import NDArray
+
+from ensemble_operator.cli.client.connection import Connection, connect, run_concurrently
 from ensemble_operator.cli.client.server import (
     HEADER_LENGTH,
     RETRY_STATUSES,
@@ -21,14 +25,11 @@ from ensemble_operator.cli.client.server import (
 )
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError
 from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.util.wire_elements import decode_texts, encode_texts, from_bf16, to_bf16
 
-if TYPE_CHECKING:
-    import numpy as np
-    from numpy.typing import NDArray
-
-    Arrays = Mapping[str, NDArray[Any]]
-    Rows = slice | NDArray[Any]
-    """Row selection of one request, as a numpy index."""
+Arrays = Mapping[str, NDArray[Any]]
+Rows = slice | NDArray[Any]
+"""Row selection of one request, as a numpy index."""
 
 
 _TARGET_SECONDS = 3.0
@@ -51,14 +52,12 @@ def split_rows(server: ServedModel, arrays: Arrays, rows: int, max_rows: int, co
         max_rows: The user's limit of rows per request.
         concurrency: The number of concurrent requests.
     """
-    import numpy as np
-
     predicted_rate = server.predicted_rows_per_second
     rows_in_time = max_rows if predicted_rate is None else int(predicted_rate * _TARGET_SECONDS / concurrency)
     groups = _group_by_shape(arrays, rows)
     requests: list[Rows] = []
     for indices in groups:
-        row_bytes = sum(_row_bytes(array[indices[0]]) for array in arrays.values())
+        row_bytes = sum(getattr(array[indices[0]], "nbytes", 0) for array in arrays.values())
         size = max(1, min(max_rows, server.max_rows, rows_in_time, _MAX_REQUEST_BYTES // max(row_bytes, 1)))
         starts = range(0, len(indices), size)
         if len(groups) == 1:
@@ -84,10 +83,6 @@ def is_ragged(array: NDArray[Any]) -> bool:
     return array.dtype == object and array.ndim == 1 and len(array) > 0 and hasattr(array[0], "shape")
 
 
-def _row_bytes(row: Any) -> int:
-    return int(getattr(row, "nbytes", 0))
-
-
 def validate_inputs(server: ServedModel, arrays: Arrays) -> tuple[Arrays, int]:
     """Return the arrays cast to the model's datatypes, and their row count.
 
@@ -101,41 +96,27 @@ def validate_inputs(server: ServedModel, arrays: Arrays) -> tuple[Arrays, int]:
         raise DataError(
             f"data: got {_format_names(arrays)}, expected the inputs of '{server.model}': {_format_names(known)}"
         )
-    out = {}
-    for tensor in server.inputs:
-        array = arrays[tensor.name]
-        if is_ragged(array):
-            out[tensor.name] = _cast_ragged(tensor, array)
-            continue
-        fits = array.ndim == len(tensor.shape) + 1 and all(
-            want in (-1, have) for want, have in zip(tensor.shape, array.shape[1:], strict=True)
-        )
-        if not fits:
-            expected = ["rows", *tensor.shape]
-            raise DataError(f"data '{tensor.name}': got shape {list(array.shape)}, expected {expected}")
-        out[tensor.name] = _cast(tensor, array)
+    out = {tensor.name: _validate_input(tensor, arrays[tensor.name]) for tensor in server.inputs}
     rows = {len(array) for array in out.values()}
     if len(rows) != 1 or 0 in rows:
         raise DataError(f"data: got {sorted(rows)} rows, expected the same number, at least one, of every input")
     return out, rows.pop()
 
 
-def _cast_ragged(tensor: TensorMetadata, array: NDArray[Any]) -> NDArray[Any]:
-    """Validate and cast each row of a ragged array."""
-    import numpy as np
-
-    rows = np.empty(len(array), object)
-    for index, row in enumerate(array):
-        rows[index] = validate_inputs(ServedModel("", "", (tensor,), 1, None), {tensor.name: row[None]})[0][
-            tensor.name
-        ][0]
-    return rows
+def _validate_input(tensor: TensorMetadata, array: NDArray[Any]) -> NDArray[Any]:
+    """Check the shape of an input and cast it; a ragged one row by row."""
+    if is_ragged(array):
+        return np.fromiter((_validate_input(tensor, row[None])[0] for row in array), object)
+    fits = array.ndim == len(tensor.shape) + 1 and all(
+        want in (-1, have) for want, have in zip(tensor.shape, array.shape[1:], strict=True)
+    )
+    if not fits:
+        raise DataError(f"data '{tensor.name}': got shape {list(array.shape)}, expected {['rows', *tensor.shape]}")
+    return _cast(tensor, array)
 
 
 def _cast(tensor: TensorMetadata, array: NDArray[np.generic]) -> NDArray[np.generic]:
     """Cast an array to the input's datatype. Floats may lose precision, but no value may overflow."""
-    import numpy as np
-
     if tensor.datatype is Datatype.BYTES:
         if array.dtype.kind not in "OSU":
             raise DataError(f"data '{tensor.name}': got {array.dtype}, expected text")
@@ -163,12 +144,10 @@ def _cast(tensor: TensorMetadata, array: NDArray[np.generic]) -> NDArray[np.gene
 
 def _encode_tensor(datatype: Datatype, array: NDArray[Any]) -> bytes | memoryview:
     """Return the bytes of a binary tensor, without a copy if the array holds them already."""
-    if datatype not in (Datatype.BYTES, Datatype.BF16):
-        return array.ravel().view("u1").data
-    from ensemble_runtime.util.wire_elements import encode_texts, to_bf16
-
     if datatype is Datatype.BF16:
         return to_bf16(array).tobytes()
+    if datatype is not Datatype.BYTES:
+        return array.ravel().view("u1").data
     try:
         return encode_texts(text if isinstance(text, bytes) else str(text).encode() for text in array.ravel().tolist())
     except UnicodeEncodeError as error:
@@ -210,8 +189,6 @@ def decode_response(body: bytes, header_length: int | None) -> InferenceResult:
     Raises:
         ServerRefusedError: The body violates the protocol.
     """
-    import numpy as np
-
     end = len(body) if header_length is None else header_length
     try:
         document = json.loads(body[:end])
@@ -220,27 +197,21 @@ def decode_response(body: bytes, header_length: int | None) -> InferenceResult:
             datatype, shape = Datatype(output["datatype"]), output["shape"]
             size = output.get("parameters", {}).get("binary_data_size")
             if size is None:
-                dtype = np.dtype(np.str_ if datatype is Datatype.BYTES else datatype.numpy)
-                outputs[output["name"]] = np.asarray(output["data"], dtype).reshape(shape)
+                values = np.asarray(output["data"], np.str_ if datatype is Datatype.BYTES else datatype.numpy)
             else:
-                outputs[output["name"]] = _decode_tensor(datatype, body[end : end + size], shape)
+                values = _decode_tensor(datatype, body[end : end + size], math.prod(shape))
                 end += size
+            outputs[output["name"]] = values.reshape(shape)
         return InferenceResult(outputs, document.get("parameters", {}))
     except (ValueError, LookupError, TypeError) as error:
         raise ServerRefusedError(f"the response violates the Open Inference Protocol: {error!r}") from error
 
 
-def _decode_tensor(datatype: Datatype, raw: bytes, shape: Sequence[int]) -> NDArray[Any]:
-    """Deserialize a binary tensor."""
-    import numpy as np
-
-    if datatype not in (Datatype.BYTES, Datatype.BF16):
-        return np.frombuffer(raw, datatype.numpy).reshape(shape)
-    from ensemble_runtime.util.wire_elements import decode_texts, from_bf16
-
-    if datatype is Datatype.BF16:
-        return from_bf16(raw).reshape(shape)
-    return np.array([text.decode() for text in decode_texts(raw, math.prod(shape))], np.str_).reshape(shape)
+def _decode_tensor(datatype: Datatype, raw: bytes, count: int) -> NDArray[Any]:
+    """Deserialize a binary tensor of `count` elements into a flat array."""
+    if datatype is Datatype.BYTES:
+        return np.array([text.decode() for text in decode_texts(raw, count)], np.str_)
+    return from_bf16(raw) if datatype is Datatype.BF16 else np.frombuffer(raw, datatype.numpy)
 
 
 def _format_names(names: Iterable[str]) -> str:
@@ -274,39 +245,19 @@ def predict(
     """
     inputs, rows = validate_inputs(server, arrays)
     parts = split_rows(server, inputs, rows, rows_per_request, _CONNECTIONS)
-    try:
-        results = asyncio.run(_send_all(server, inputs, parts, parameters, lambda done: on_progress(done, rows)))
-    except ExceptionGroup as group:  # all connections usually fail in the same way
-        raise group.exceptions[0] from None
-    return _restore_order(_concatenate(results), parts)
+    results: dict[int, InferenceResult] = {}
+    waiting, done = enumerate(parts), 0
 
-
-async def _send_all(
-    server: ServedModel,
-    arrays: Arrays,
-    parts: list[Rows],
-    parameters: Mapping[str, object],
-    on_progress: Callable[[int], None],
-) -> list[InferenceResult]:
-    results: list[InferenceResult | None] = [None] * len(parts)
-    waiting = iter(range(len(parts)))
-    done = 0
-
-    async def work() -> None:
+    async def send_requests() -> None:
         nonlocal done
-        connection = await connect(server.base)
-        try:
-            for i in waiting:
-                results[i] = await _send_with_retries(connection, encode_request(server, arrays, parts[i], parameters))
-                done += _row_count(parts[i])
-                on_progress(done)
-        finally:
-            connection.close()
+        with closing(await connect(server.base)) as connection:
+            for i, part in waiting:
+                results[i] = await _send_with_retries(connection, encode_request(server, inputs, part, parameters))
+                done += part.stop - part.start if isinstance(part, slice) else len(part)
+                on_progress(done, rows)
 
-    async with asyncio.TaskGroup() as group:
-        for _ in range(min(_CONNECTIONS, len(parts))):
-            group.create_task(work())
-    return [result for result in results if result is not None]
+    asyncio.run(run_concurrently(send_requests() for _ in parts[:_CONNECTIONS]))
+    return _concatenate([results[i] for i in range(len(parts))], parts)
 
 
 async def _send_with_retries(connection: Connection, request: bytes) -> InferenceResult:
@@ -320,45 +271,26 @@ async def _send_with_retries(connection: Connection, request: bytes) -> Inferenc
     raise ServerRefusedError(format_http_error(response.status, response.body), response.status)
 
 
-def _concatenate(results: list[InferenceResult]) -> InferenceResult:
-    import numpy as np
-
+def _concatenate(results: Sequence[InferenceResult], parts: Sequence[Rows]) -> InferenceResult:
+    """Join the responses, and restore the original row order if the requests were grouped by shape."""
     if len({tuple(result.outputs) for result in results}) != 1:
         raise ServerRefusedError(
             "the responses have different outputs because some are partial; retry, or omit --members"
         )
+    order = slice(None) if isinstance(parts[0], slice) else np.argsort(np.concatenate([*map(np.asarray, parts)]))
     outputs = {}
     for name in results[0].outputs:
-        parts = [result.outputs[name] for result in results]
-        if len({array.shape[1:] for array in parts}) > 1:
+        arrays = [result.outputs[name] for result in results]
+        if len({array.shape[1:] for array in arrays}) > 1:
             raise DataError(
                 f"data: the shape of output '{name}' differs between rows; predict rows of each size separately"
             )
-        outputs[name] = np.concatenate(parts)
-    parameters: dict[str, Any] = {}
-    for result in results:
-        parameters.update(result.parameters)
-    return InferenceResult(outputs, parameters)
-
-
-def _row_count(rows: Rows) -> int:
-    return rows.stop - rows.start if isinstance(rows, slice) else len(rows)
-
-
-def _restore_order(result: InferenceResult, parts: Sequence[Rows]) -> InferenceResult:
-    """Restore the original row order after requests were grouped by shape."""
-    import numpy as np
-
-    if isinstance(parts[0], slice):
-        return result
-    order = np.argsort(np.concatenate([np.asarray(part) for part in parts]))
-    return InferenceResult({name: array[order] for name, array in result.outputs.items()}, result.parameters)
+        outputs[name] = np.concatenate(arrays)[order]
+    return InferenceResult(outputs, {key: value for result in results for key, value in result.parameters.items()})
 
 
 def mask_nan_labels(outputs: Arrays, specs: Mapping[str, TensorSpec]) -> tuple[Arrays, NDArray[Any]]:
     """Return the label outputs, masked in the rows whose result is NaN, and the indices of those rows."""
-    import numpy as np
-
     combined = {name: x for name, x in outputs.items() if (name in specs if specs else "@" not in name)}
     is_nan = {name: np.isnan(x.reshape(len(x), -1)).any(axis=1) for name, x in combined.items() if x.dtype.kind == "f"}
     rows = np.flatnonzero(np.any(list(is_nan.values()), axis=0)) if is_nan else np.empty(0, np.intp)

@@ -6,19 +6,20 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import cycle, islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from ensemble_operator.cli.client.connection import connect
+import numpy as np
+from numpy.typing import NDArray
+
+from ensemble_operator.cli.client.connection import connect, run_concurrently
 from ensemble_operator.cli.client.inference import encode_request
 from ensemble_operator.cli.client.server import RETRY_STATUSES, ServedModel, format_http_error
 from ensemble_operator.cli.command_errors import ServerRefusedError
 from ensemble_runtime.config import Datatype
-
-if TYPE_CHECKING:
-    import numpy as np
-    from numpy.typing import NDArray
+from ensemble_runtime.util.synthetic_texts import synthetic_texts
 
 _WARM_UP_RATIO = 0.2
 _MAX_DISTINCT_REQUESTS, _MAX_REQUEST_BYTES = 8, 32 * 2**20
@@ -118,25 +119,22 @@ def generate_load(server: ServedModel, load: Load, on_progress: Callable[[float]
         ServerRefusedError: The server returned an error, or no response in time.
         ServerUnreachableError: The connection was lost.
     """
+    requests = _build_requests(server, load.rows)
+    start, expected = time.perf_counter(), load.seconds * (1 + _WARM_UP_RATIO)
+    recorder = _Recorder(load, start + load.seconds * _WARM_UP_RATIO)
+
+    async def report_progress() -> None:
+        while (now := time.perf_counter()) < recorder.end:
+            on_progress(min((now - start) / expected, 1.0))
+            await asyncio.sleep(_TICK_SECONDS)
+
+    rotations = (islice(cycle(requests), i % len(requests), None) for i in range(load.connections))
+    tasks = [report_progress(), *(_send(server, rotation, recorder) for rotation in rotations)]
     try:
-        return asyncio.run(_run(server, load, on_progress))
-    except ExceptionGroup as group:  # all connections usually fail in the same way
-        raise group.exceptions[0] from None
+        asyncio.run(asyncio.wait_for(run_concurrently(tasks), expected + _GRACE_SECONDS))
     except TimeoutError:
         message = f"{server.base}: not enough answers within {_GRACE_SECONDS:g} s more than the time to measure"
         raise ServerRefusedError(message) from None
-
-
-async def _run(server: ServedModel, load: Load, on_progress: Callable[[float], None]) -> LoadResult:
-    requests = _build_requests(server, load.rows)
-    start = time.perf_counter()
-    expected = load.seconds * (1 + _WARM_UP_RATIO)
-    recorder = _Recorder(load, start + load.seconds * _WARM_UP_RATIO)
-    async with asyncio.timeout(expected + _GRACE_SECONDS), asyncio.TaskGroup() as group:
-        group.create_task(_report_progress(start, expected, recorder, on_progress))
-        for connection in range(load.connections):
-            rotated = islice(cycle(requests), connection % len(requests), None)
-            group.create_task(_send(server, rotated, recorder))
     if not recorder.latencies:
         raise ServerRefusedError(f"no response within {load.seconds:g} s; increase --seconds")
     return LoadResult(load, len(recorder.latencies), recorder.rejected, tuple(sorted(recorder.latencies)))
@@ -153,8 +151,7 @@ def _build_requests(server: ServedModel, rows: int) -> list[bytes]:
 
 
 async def _send(server: ServedModel, requests: Iterator[bytes], recorder: _Recorder) -> None:
-    connection = await connect(server.base)
-    try:
+    with closing(await connect(server.base)) as connection:
         for request in requests:
             if (sent := time.perf_counter()) >= recorder.end:
                 break
@@ -166,24 +163,10 @@ async def _send(server: ServedModel, requests: Iterator[bytes], recorder: _Recor
                 raise ServerRefusedError(format_http_error(response.status, response.body))
             else:
                 recorder.record(sent, time.perf_counter())
-    finally:
-        connection.close()
-
-
-async def _report_progress(
-    start: float, expected: float, recorder: _Recorder, on_progress: Callable[[float], None]
-) -> None:
-    while (now := time.perf_counter()) < recorder.end:
-        on_progress(min((now - start) / expected, 1.0))
-        await asyncio.sleep(_TICK_SECONDS)
 
 
 def random_rows(server: ServedModel, rows: int, seed: int = 0) -> dict[str, NDArray[np.generic]]:
     """Generate deterministic synthetic inputs: floats, words, or 0 and 1, which are valid as any index."""
-    import numpy as np
-
-    from ensemble_runtime.util.synthetic_texts import synthetic_texts
-
     random = np.random.default_rng(seed)
     arrays: dict[str, NDArray[np.generic]] = {}
     for tensor in server.inputs:

@@ -167,27 +167,18 @@ def is_ready(base: str, *, own: bool = False) -> bool:
 
 def format_http_error(status: int, body: bytes) -> str:
     """Format an error response, with a hint about the API key for status 401."""
-    return f"{status} {_error_message(body)}" + (
-        f"; set {API_KEY_VARIABLE} to your API key" if status == HTTPStatus.UNAUTHORIZED else ""
-    )
-
-
-def _error_message(body: bytes) -> str:
-    """Extract the error message from a response body."""
     try:
-        return str(json.loads(body)["error"])
+        message = json.loads(body)["error"]
     except (ValueError, LookupError, TypeError):
-        return body[:200].decode(errors="replace")
+        message = body[:200].decode(errors="replace")
+    hint = f"; set {API_KEY_VARIABLE} to your API key" if status == HTTPStatus.UNAUTHORIZED else ""
+    return f"{status} {message}{hint}"
 
 
 def _split_url(url: str) -> tuple[str, str | None]:
     parts = urlsplit(url)
     segments = [segment for segment in parts.path.split("/") if segment]
-    if (
-        parts.scheme not in ("http", "https")
-        or not parts.netloc
-        or not (not segments or segments[:2] == ["v2", "models"])
-    ):
+    if parts.scheme not in ("http", "https") or not parts.netloc or segments[:2] not in ([], ["v2", "models"]):
         raise DataError(f"got '{url}', expected http://HOST:PORT or http://HOST:PORT/v2/models/NAME")
     return f"{parts.scheme}://{parts.netloc}", segments[2] if len(segments) > 2 else None
 
