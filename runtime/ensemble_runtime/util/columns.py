@@ -79,7 +79,7 @@ def find_columns(wanted: Sequence[str], found: Collection[str]) -> dict[str, str
                 groups.setdefault(_sanitize(name), []).append(name)
     for key, (name, *rivals) in missing.items():
         if not rivals and len(spare.get(key, ())) == 1:
-            one, other = _fold(name), _fold(spare[key][0])
+            one, other = normalize_name(name), normalize_name(spare[key][0])
             if one == other or key in (one, other):  # `a+` and `a-` are different columns
                 matches[name] = spare[key][0]
     return matches
@@ -260,12 +260,13 @@ def _is_text_input(tensor: TableInput) -> bool:
     return tensor.datatype == "BYTES"
 
 
-def _fold(name: str) -> str:
+def normalize_name(name: str) -> str:
+    """Case-fold and NFKC-normalize a name; macOS stores accents as combining characters."""
     return unicodedata.normalize("NFKC", name).strip().casefold()
 
 
 def _sanitize(name: str) -> str:
-    return re.sub(r"\W", "_", _fold(name))
+    return re.sub(r"\W", "_", normalize_name(name))
 
 
 def _missing_columns_error(missing: Sequence[str], found: Iterable[str]) -> DataError:

@@ -6,21 +6,22 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
 
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.data.files import TextFormat, read_raw, read_rows
 from ensemble_operator.cli.data.images import ImageFolder, list_images
 from ensemble_operator.cli.output import format_names, note
+from ensemble_operator.planner.page_parts import natural
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.util.columns import find_columns
 from ensemble_runtime.util.tables import decode_text
 
-if TYPE_CHECKING:
-    from numpy.typing import NDArray
-
-    Array = NDArray[Any]
-    Data = Mapping[str, Array] | ImageFolder
+Array = NDArray[Any]
+Data = Mapping[str, Array] | ImageFolder
 
 Size = tuple[float, float]
 """Width and height."""
@@ -42,10 +43,6 @@ def read_masks(folder: Path, data: Data) -> Array:
     Raises:
         DataError: A mask is missing, unreadable or in colour, or the masks differ in size.
     """
-    import numpy as np
-
-    from ensemble_operator.planner.page_parts import natural
-
     files = sorted(folder.glob("[!.]*.npy"), key=lambda file: natural(file.name)) or list(list_images(folder).files)
     if isinstance(data, ImageFolder):
         names = [str(file.relative_to(folder).with_suffix("")) for file in files]
@@ -63,7 +60,6 @@ def read_masks(folder: Path, data: Data) -> Array:
 
 
 def _read_mask(file: Path) -> Array:
-    import numpy as np
     from PIL import Image
 
     try:
@@ -92,8 +88,6 @@ class BoxLabels:
         Raises:
             DataError: Only one side has relative coordinates, and the image size is unknown.
         """
-        import numpy as np
-
         most = max(1, *map(len, self.boxes))
         if most * len(self.boxes) > _MAX_PADDED_BOXES:
             raise DataError(f"--labels: got up to {most:,} boxes in each of {len(self.boxes):,} rows; use fewer rows")

@@ -8,7 +8,7 @@ import math
 import re
 import sys
 import unicodedata
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from io import BytesIO
 from itertools import product
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     Arrays = Mapping[str, NDArray[Any]]
+    Columns = dict[str, NDArray[Any]]
 
 
 _WRAPPER_KEYS = ("instances", "dataframe_records", "dataframe_split")
@@ -49,27 +50,18 @@ FORMATS = {
     ".npy": "npy",
     ".npz": "npz",
     ".json": "json",
-    ".jsonl": "lines",
-    ".ndjson": "lines",
-    ".parquet": "parquet",
-    ".pq": "parquet",
-    ".csv": "table",
-    ".tsv": "table",
-    ".tab": "table",
-    ".txt": "table",
+    **dict.fromkeys((".jsonl", ".ndjson"), "lines"),
+    **dict.fromkeys((".parquet", ".pq"), "parquet"),
+    **dict.fromkeys((".csv", ".tsv", ".tab", ".txt"), "table"),
 }
 UNSUPPORTED = {
-    ".xlsx": "workbooks are not supported; save the sheet as CSV",
-    ".xls": "workbooks are not supported; save the sheet as CSV",
-    ".ods": "workbooks are not supported; save the sheet as CSV",
-    ".pkl": "pickle files are never loaded; save the rows as .npz, .parquet or .csv",
-    ".pickle": "pickle files are never loaded; save the rows as .npz, .parquet or .csv",
-    ".gz": "the file is compressed; extract it first",
-    ".zip": "the file is compressed; extract it first",
+    **dict.fromkeys((".xlsx", ".xls", ".ods"), "workbooks are not supported; save the sheet as CSV"),
+    **dict.fromkeys((".pkl", ".pickle"), "pickle files are never loaded; save the rows as .npz, .parquet or .csv"),
+    **dict.fromkeys((".gz", ".zip"), "the file is compressed; extract it first"),
 }
 
 
-def read_json(text: str, source: str, is_text: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
+def read_json(text: str, source: str, is_text: TextColumns = no_text_columns) -> Columns:
     """Parse a JSON document into arrays by input or column name; a single unnamed array has the name ``""``.
 
     Raises:
@@ -78,19 +70,7 @@ def read_json(text: str, source: str, is_text: TextColumns = no_text_columns) ->
     return extract_arrays(_parse_json(text, source), source, is_text)
 
 
-def read_json_lines(text: str, source: str, is_text: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
-    """Parse JSON Lines, one row per line.
-
-    Raises:
-        DataError: As for `read_json`; the message names the line.
-    """
-    lines = [(i, line) for i, line in enumerate(text.splitlines(), 1) if line.strip()]
-    if not lines:
-        raise DataError(f"{source}: the file is empty; expected one row per line")
-    return extract_arrays([_parse_json(line, f"{source}: line {i}") for i, line in lines], source, is_text)
-
-
-def extract_arrays(value: Any, source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
+def extract_arrays(value: Any, source: str, is_text: TextColumns) -> Columns:
     """Convert a parsed document into arrays, reporting a malformed layout as a `DataError`."""
     try:
         return _from_any_layout(value, source, is_text)
@@ -107,9 +87,12 @@ def _parse_json(text: str, source: str) -> Any:
         raise DataError(f"{source}: the JSON is nested too deeply") from error
 
 
-def _from_any_layout(value: Any, source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
-    if isinstance(value, list) and value and all(isinstance(row, dict) for row in value):
-        return _from_records(value, source, is_text)
+def _from_any_layout(value: Any, source: str, is_text: TextColumns) -> Columns:
+    def convert(columns: Mapping[str, Any]) -> Columns:
+        return {name: _to_array(rows, f"{source}: '{name}'", is_text(name)) for name, rows in columns.items()}
+
+    if _is_records(value):
+        return convert(_transpose_records(value))
     if isinstance(value, list):
         return {"": _to_array(value, source, is_text(""))}
     if not isinstance(value, dict) or not value:
@@ -117,23 +100,28 @@ def _from_any_layout(value: Any, source: str, is_text: TextColumns) -> dict[str,
     for name in _WRAPPER_KEYS:
         if value.keys() <= {name, "signature_name", "params"} and name in value:
             return _from_any_layout(value[name], source, is_text)
-    inputs = value.get("inputs")
-    if isinstance(inputs, list) and inputs and all(isinstance(x, dict) for x in inputs):
-        return {str(tensor.get("name")): _from_request_tensor(tensor, source, is_text) for tensor in inputs}
-    if isinstance(value.get("data"), list) and (isinstance(value.get("columns"), list) or "schema" in value):
-        return _from_split(value, source, is_text)
-    if all(isinstance(column, dict) for column in value.values()):
-        return _from_nested(value, source, is_text)
-    return {str(name): _to_array(rows, f"{source}: '{name}'", is_text(str(name))) for name, rows in value.items()}
+    if _is_records(value.get("inputs")):
+        return {str(tensor.get("name")): _from_request_tensor(tensor, source) for tensor in value["inputs"]}
+    rows, names = value.get("data"), value.get("columns")
+    if isinstance(rows, list) and (isinstance(names, list) or "schema" in value):  # pandas' `split` and `table`
+        if names is None:
+            return _from_any_layout(rows, source, is_text) if rows else {}
+        if any(not isinstance(row, list) or len(row) != len(names) for row in rows):
+            raise DataError(f"{source}: every row of `data` must have {len(names)} values, one for each of `columns`")
+        return convert({str(name): [row[i] for row in rows] for i, name in enumerate(names)})
+    return convert(_flatten_nested(value, source) if _is_records(list(value.values())) else value)
 
 
-def _from_records(rows: Sequence[Mapping[str, Any]], source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
-    """Convert a list of records into columns; an absent key is a missing value."""
-    names = dict.fromkeys(name for row in rows for name in row)
-    return {name: _to_array([row.get(name) for row in rows], f"{source}: '{name}'", is_text(name)) for name in names}
+def _is_records(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and all(isinstance(row, dict) for row in value)
 
 
-def _from_request_tensor(tensor: Mapping[str, Any], source: str, is_text: TextColumns) -> NDArray[Any]:
+def _transpose_records(rows: Collection[Mapping[str, Any]]) -> dict[str, list[Any]]:
+    """Convert records into columns; an absent key is a missing value."""
+    return {name: [row.get(name) for row in rows] for name in dict.fromkeys(name for row in rows for name in row)}
+
+
+def _from_request_tensor(tensor: Mapping[str, Any], source: str) -> NDArray[Any]:
     """Convert an input tensor of an Open Inference Protocol request."""
     import numpy as np
 
@@ -150,33 +138,16 @@ def _from_request_tensor(tensor: Mapping[str, Any], source: str, is_text: TextCo
         raise DataError(f"{source}: invalid request input '{name}': {error!r}") from error
 
 
-def _from_split(value: Mapping[str, Any], source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
-    """Convert the pandas orients `split` and `table`."""
-    rows, names = value["data"], value.get("columns")
-    if names is None:
-        records = all(isinstance(row, dict) for row in rows)
-        return _from_records(rows, source, is_text) if records else {"": _to_array(rows, source, is_text(""))}
-    if any(not isinstance(row, list) or len(row) != len(names) for row in rows):
-        raise DataError(f"{source}: every row of `data` must have {len(names)} values, one for each of `columns`")
-    return {
-        str(name): _to_array([row[i] for row in rows], f"{source}: '{name}'", is_text(str(name)))
-        for i, name in enumerate(names)
-    }
-
-
-def _from_nested(value: Mapping[str, Mapping[str, Any]], source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
+def _flatten_nested(value: Mapping[str, Mapping[str, Any]], source: str) -> dict[str, list[Any]]:
     """Convert the pandas orients `columns` (the default) and `index`; the numeric keys identify the rows."""
     inner = {key for column in value.values() for key in column}
     outer_counts, inner_counts = (all(key.isdecimal() for key in keys) for keys in (value.keys(), inner))
     if outer_counts == inner_counts:
         raise DataError(f"{source}: cannot distinguish rows from columns; save the file with orient='records'")
     if outer_counts:
-        return _from_records(list(value.values()), source, is_text)
-    rows = list(next(iter(value.values())))
-    return {
-        name: _to_array([column.get(row) for row in rows], f"{source}: '{name}'", is_text(name))
-        for name, column in value.items()
-    }
+        return _transpose_records(value.values())
+    rows = next(iter(value.values()))
+    return {name: [column.get(row) for row in rows] for name, column in value.items()}
 
 
 def _to_array(values: Any, source: str, text: bool = False) -> NDArray[Any]:
@@ -200,12 +171,7 @@ def _to_array(values: Any, source: str, text: bool = False) -> NDArray[Any]:
         raise DataError(f"{source}: not a numeric array: {error}") from error
 
 
-def read_parquet(raw: bytes, source: str, is_text: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
-    """Read the columns of a Parquet file by name; lists become further axes, and null becomes NaN.
-
-    Raises:
-        DataError: pyarrow is not installed, or the file is not Parquet.
-    """
+def _read_parquet(raw: bytes, source: str, is_text: TextColumns) -> Columns:
     arrow, parquet = import_pyarrow()
     try:
         table = parquet.read_table(BytesIO(raw))
@@ -214,8 +180,8 @@ def read_parquet(raw: bytes, source: str, is_text: TextColumns = no_text_columns
     return from_arrow(table, source, is_text)
 
 
-def from_arrow(table: Any, source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
-    """Convert an Arrow table or record batch; see `read_parquet`."""
+def from_arrow(table: Any, source: str, is_text: TextColumns) -> Columns:
+    """Convert the columns of an Arrow table or record batch; lists become further axes, and null becomes NaN."""
     return {
         name: _from_arrow_column(column, f"{source}: '{name}'", is_text(name))
         for name, column in zip(table.column_names, table.columns, strict=True)
@@ -238,26 +204,16 @@ def _from_arrow_column(column: Any, source: str, text: bool) -> NDArray[Any]:
     return _to_array(column.to_pylist(), source, text)
 
 
-def write_parquet(path: str, names: Sequence[str], arrays: Mapping[str, NDArray[Any]]) -> None:
-    """Write one column per output, as lists if a row has several values; `names` optionally label the rows.
-
-    Raises:
-        DataError: pyarrow is not installed.
-        OSError: The file cannot be written.
-    """
+def _write_parquet(file: Path, arrays: Arrays, names: Sequence[str]) -> None:
+    """Write one column per output, as lists if a row has several values."""
     arrow, parquet = import_pyarrow()
     columns: dict[str, Any] = {"file": list(names)} if names else {}
-    columns |= {
-        name: values if values.ndim == 1 and not hasattr(values, "mask") else _to_lists(values)
-        for name, values in arrays.items()
-    }
-    parquet.write_table(arrow.table(columns), path)
-
-
-def _to_lists(values: NDArray[Any]) -> list[Any]:
-    """Convert rows into lists; one-dimensional rows keep their dtype."""
-    rows: list[Any] = list(values) if values.ndim == 2 and not hasattr(values, "mask") else values.tolist()
-    return rows
+    for name, values in arrays.items():
+        if values.ndim > 2 or hasattr(values, "mask"):
+            columns[name] = values.tolist()
+        else:  # arrays keep their dtype
+            columns[name] = values if values.ndim == 1 else list(values)
+    parquet.write_table(arrow.table(columns), str(file))
 
 
 def import_pyarrow() -> tuple[Any, Any]:
@@ -328,15 +284,17 @@ def parse_rows(content: RawFile, text_format: TextFormat, is_text: TextColumns) 
     if file.is_dir():
         return list_images(file)
     kind = FORMATS.get(file.suffix.lower()) or detect_binary_format(raw)
-    match kind:
-        case "npy" | "npz":
-            return read_numpy(raw, source, kind)
-        case "parquet":
-            return read_parquet(raw, source, is_text)
+    if kind in ("npy", "npz"):
+        return read_numpy(raw, source, kind)
+    if kind == "parquet":
+        return _read_parquet(raw, source, is_text)
     text = decode_text(raw, source, text_format.encoding)
     if kind == "table" or (kind is None and not text.lstrip().startswith(("{", "["))):
         return read_table(text, source, text_format.decimal, is_text, note)
-    return (read_json_lines if is_json_lines(text, kind) else read_json)(text, source, is_text)
+    if not is_json_lines(text, kind):
+        return read_json(text, source, is_text)
+    rows = [_parse_json(line, f"{source}: line {i}") for i, line in enumerate(text.splitlines(), 1) if line.strip()]
+    return extract_arrays(rows, source, is_text)
 
 
 def detect_binary_format(raw: bytes) -> str | None:
@@ -385,7 +343,7 @@ def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = ()) -> None:
             case ".csv" | ".tsv":
                 _write_table(file, arrays, names, "\t" if file.suffix.lower() == ".tsv" else ",")
             case ".parquet" | ".pq":
-                write_parquet(str(file), names, arrays)
+                _write_parquet(file, arrays, names)
             case ".json":
                 labels = {"file": list(names)} if names else {}
                 file.write_text(to_json(labels | {name: values.tolist() for name, values in arrays.items()}) + "\n")

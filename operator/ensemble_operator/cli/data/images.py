@@ -48,12 +48,10 @@ class ImageDecoder:
     """Decodes image files into a model's only input; see `ImageFolder.rows`."""
 
     def __init__(self, server: ServedModel, pixels: PixelRange | None, *, resize: bool, source: str) -> None:
-        import numpy as np
-
         if len(server.inputs) != 1:
             raise DataError(f"{source}: images require one input, but '{server.model}' has {len(server.inputs)}")
         (tensor,) = server.inputs
-        is_float = np.dtype(tensor.datatype.numpy).kind == "f"
+        is_float = tensor.datatype.fractions
         if pixels is None and is_float:
             raise DataError(
                 f"{source}: input '{tensor.name}' is float; give its value range: --pixels 0-1, "
@@ -76,12 +74,8 @@ class ImageDecoder:
                 if not self._resize:
                     self._layout.check_size(get_upright_size(image), source)
                 arrays.append(self._layout.convert(image, self._pixels))
-        if len({array.shape for array in arrays}) == 1:
-            return {self._name: np.stack(arrays)}
-        rows = np.empty(len(arrays), object)
-        for index, array in enumerate(arrays):
-            rows[index] = array
-        return {self._name: rows}
+        is_uniform = len({array.shape for array in arrays}) == 1
+        return {self._name: np.stack(arrays) if is_uniform else np.fromiter(arrays, object)}
 
 
 def list_images(folder: Path) -> ImageFolder:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import re
-import unicodedata
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.cli.client.inference import validate_inputs
@@ -20,14 +22,11 @@ from ensemble_operator.cli.data.images import ImageFolder
 from ensemble_operator.cli.data.inputs import DataOptions, to_inputs
 from ensemble_operator.cli.output import format_names, note
 from ensemble_runtime.config import Datatype, OutputKind, Predictions, TensorSpec
-from ensemble_runtime.util.columns import find_columns, text_columns_for
+from ensemble_runtime.util.columns import find_columns, normalize_name, text_columns_for
 from ensemble_runtime.util.tables import MISSING_VALUES
 
-if TYPE_CHECKING:
-    from numpy.typing import NDArray
-
-    Array = NDArray[Any]
-    Arrays = Mapping[str, Array]
+Array = NDArray[Any]
+Arrays = Mapping[str, Array]
 
 
 MAX_OUTPUT_BYTES = 4 * 2**30
@@ -83,8 +82,6 @@ def split_labels(
 
 def _stack_columns(columns: Arrays, classes: Sequence[str]) -> Array:
     """Return a single column, or several side by side: in the order of the classes if they have those names."""
-    import numpy as np
-
     if len(columns) == 1:
         return next(iter(columns.values()))
     found = find_columns(classes, columns)
@@ -109,36 +106,28 @@ def _order_by_file_name(names: Sequence[str], table: Arrays, source: str) -> Arr
     raise DataError(f"--labels: {source} has no label for '{unlabelled[0]}'")
 
 
-def labelled_rows(labels: Array, rows: int, missing: Collection[str]) -> Array:
-    """Return a mask of the rows that have a label.
-
-    Args:
-        labels: One label per row.
-        rows: The number of data rows.
-        missing: Lower-case texts that denote a missing label.
+def _find_labelled_rows(labels: Array, rows: int, output: TensorSpec) -> Array:
+    """Return a mask of the rows whose label is not None, NaN, or a text that denotes a missing value.
 
     Raises:
         DataError: The numbers of labels and rows differ, or no row has a label.
     """
-    import numpy as np
-
     if len(labels) != rows:
         raise DataError(f"--labels: got {len(labels):,} labels for {rows:,} rows")
     if labels.dtype.kind in "biuf":
         absent = np.isnan(labels)
     else:
-        absent = np.array([_is_missing(label, missing) for label in labels.ravel().tolist()])
+        # A class may be named `none`, and a set of labels may be empty.
+        valid = {name.lower() for name in output.classes} | ({""} if output.kind is OutputKind.MULTI_LABEL else set())
+        missing = {""} if output.text else MISSING_VALUES - valid
+        values = labels.ravel().tolist()
+        absent = np.array([x.strip().lower() in missing if isinstance(x, str) else x is None or x != x for x in values])
     known = ~absent.reshape(rows, -1).any(axis=1)
     if not known.any():
         raise DataError("--labels: no row has a label")
     if not known.all():
         note(f"{rows - known.sum():,} of {rows:,} rows have no label and are skipped")
     return np.asarray(known)
-
-
-def _is_missing(label: object, missing: Collection[str]) -> bool:
-    """Return whether a label is None, NaN, or a text that denotes a missing value."""
-    return label.strip().lower() in missing if isinstance(label, str) else label is None or label != label
 
 
 def to_targets(labels: Array, output: TensorSpec, shape: tuple[int, ...], *, scored: bool) -> Array:
@@ -172,12 +161,10 @@ def to_targets(labels: Array, output: TensorSpec, shape: tuple[int, ...], *, sco
 
 def _to_multi_hot(labels: Array, output: TensorSpec, shape: tuple[int, ...]) -> Array:
     """Convert 0/1 indicators, or texts such as ``cat|dog``, into booleans with the labels on the last axis."""
-    import numpy as np
-
     if labels.dtype.kind not in "biuf" and labels.ndim == 1 and len(output.shape) == 1:
-        names = {_normalize(name): i for i, name in enumerate(output.classes or map(str, range(shape[1])))}
+        names = {normalize_name(name): i for i, name in enumerate(output.classes or map(str, range(shape[1])))}
         hot = np.zeros((len(labels), shape[1]), np.bool_)
-        for row, text in enumerate(map(_normalize, labels.tolist())):
+        for row, text in enumerate(map(normalize_name, labels.tolist())):
             parts = [part.strip(" '\"") for part in re.split(r"[|;,]", text.strip("[]()"))]
             for word in (word for part in parts for word in ([part] if part in names else part.split())):
                 if word not in names:
@@ -191,8 +178,6 @@ def _to_multi_hot(labels: Array, output: TensorSpec, shape: tuple[int, ...]) -> 
 
 def _to_masks(labels: Array, output: TensorSpec, shape: tuple[int, ...], positions: tuple[int, ...]) -> Array:
     """Convert masks of class indices, or one-hot masks, into class indices with -1 for unlabelled pixels."""
-    import numpy as np
-
     if labels.dtype.kind not in "biuf" or (labels != np.trunc(labels)).any():
         raise DataError(f"--labels: output '{output.name}' is a segmentation; expected masks of class numbers")
     count = len(output.classes) if output.labels else max(2, shape[1 + output.axis_index])
@@ -216,8 +201,6 @@ def to_class_indices(labels: Array, output: TensorSpec) -> Array:
     Raises:
         DataError: A label is missing or is not a class of the output.
     """
-    import numpy as np
-
     count = max(2, output.shape[output.axis_index] if output.shape else 1)  # one probability stands for two classes
     if len(output.shape) <= 1 and labels.shape[1:] == (count,) and np.isin(labels, (0, 1)).all():
         if (several := labels.sum(axis=1) != 1).any():
@@ -227,16 +210,16 @@ def to_class_indices(labels: Array, output: TensorSpec) -> Array:
             )
         return np.asarray(labels.argmax(axis=1))
     names = {name: index for index, name in enumerate(output.classes)}
-    names |= {_normalize(name): index for name, index in names.items() if _normalize(name) not in names}
+    names |= {normalize_name(name): index for name, index in names.items() if normalize_name(name) not in names}
     texts = [_label_text(label) for label in labels.ravel().tolist()]
-    indices = [names.get(text, names.get(_normalize(text))) for text in texts]
+    indices = [names.get(text, names.get(normalize_name(text))) for text in texts]
     if names and None not in indices:
         return np.array(indices).reshape(labels.shape)
-    words = {_normalize(text) for text in set(texts)}
+    words = {normalize_name(text) for text in set(texts)}
     for negative, positive in _BINARY_WORDS if count == 2 and words != {"1"} else ():
         if words <= {negative, positive} and (not names or names.keys() == {"0", "1"}):
             note(f"label '{positive}' is taken as the positive class")
-            return np.array([_normalize(text) == positive for text in texts], np.int64).reshape(labels.shape)
+            return np.array([normalize_name(text) == positive for text in texts], np.int64).reshape(labels.shape)
     if labels.dtype.kind not in "biuf":
         row = indices.index(None) if names else 0
         if not texts[row]:
@@ -294,8 +277,6 @@ def to_numeric_targets(labels: Array, shape: tuple[int, ...], output: TensorSpec
     Raises:
         DataError: A label is missing or not numeric, or the sizes differ.
     """
-    import numpy as np
-
     if labels.dtype.kind not in "biuf":
         raise DataError(f"--labels: got text ('{str(labels.ravel()[0])[:40]}'), expected numbers for '{output.name}'")
     found = _reshape_labels(labels, shape)
@@ -310,20 +291,16 @@ def to_text_targets(labels: Array, shape: tuple[int, ...]) -> Array:
     Raises:
         DataError: The sizes differ.
     """
-    import numpy as np
-
     found = _reshape_labels(labels, shape)
     return np.array([_label_text(label) for label in found.ravel().tolist()], np.str_).reshape(shape)
 
 
 def match_member_spelling(targets: Array, members: Array) -> Array:
     """Respell text labels to match the members' outputs in case and Unicode normalization."""
-    import numpy as np
-
     produced = set(members.ravel().tolist())
-    spellings = {_normalize(text): text for text in sorted(produced)}
+    spellings = {normalize_name(text): text for text in sorted(produced)}
     respelled = [
-        text if text in produced else spellings.get(_normalize(text), text) for text in targets.ravel().tolist()
+        text if text in produced else spellings.get(normalize_name(text), text) for text in targets.ravel().tolist()
     ]
     if unseen := sorted(set(respelled) - produced):
         note(f"labels that no member predicts: {format_names(unseen)}")
@@ -332,8 +309,6 @@ def match_member_spelling(targets: Array, members: Array) -> Array:
 
 def encode_text_output(output: TensorSpec, arrays: Arrays) -> tuple[TensorSpec, dict[str, Array]]:
     """Encode a text output and its arrays as integers: each text's index in sorted order."""
-    import numpy as np
-
     _, indices = np.unique(np.concatenate([array.ravel() for array in arrays.values()]), return_inverse=True)
     ends = np.cumsum([array.size for array in arrays.values()])[:-1]
     parts = zip(arrays.items(), np.split(indices.ravel(), ends), strict=True)
@@ -344,11 +319,6 @@ def encode_text_output(output: TensorSpec, arrays: Arrays) -> tuple[TensorSpec, 
 def _label_text(label: object) -> str:
     """Format a label; 3.0 becomes 3, because a column with missing values is parsed as floats."""
     return str(int(label)) if isinstance(label, float) and label.is_integer() else str(label).strip()
-
-
-def _normalize(name: str) -> str:
-    """Case-fold and NFKC-normalize a name; macOS stores accents as combining characters."""
-    return unicodedata.normalize("NFKC", name).strip().casefold()
 
 
 @dataclass(frozen=True)
@@ -410,7 +380,7 @@ def keep_labelled_rows(spec: EnsembleSpec, output: TensorSpec, arrays: Arrays, f
         DataError: No row has a label, or a label is invalid.
     """
     rows = len(next(iter(arrays.values())))
-    known = labelled_rows(found, rows, _missing_label_values(output))
+    known = _find_labelled_rows(found, rows, output)
     arrays = {name: array[known] for name, array in arrays.items()}
     if not output.fixed:
         return HeldOutSet(arrays, found[known], False, output)
@@ -425,12 +395,6 @@ def count_label_columns(output: TensorSpec) -> int:
     size = math.prod(output.shape) if output.fixed else 1
     has_extra_axis = output.kind in (OutputKind.QUANTILES, OutputKind.MEAN_VARIANCE)
     return max(1, size // output.shape[output.axis_index]) if has_extra_axis else size
-
-
-def _missing_label_values(output: TensorSpec) -> Collection[str]:
-    """Return the texts that denote a missing label, except class names such as `none`, and an empty label set."""
-    valid = {name.lower() for name in output.classes} | ({""} if output.kind is OutputKind.MULTI_LABEL else set())
-    return {""} if output.text else MISSING_VALUES - valid
 
 
 def evaluated_output(spec: EnsembleSpec, target: str | None = None) -> TensorSpec:

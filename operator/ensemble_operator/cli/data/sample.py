@@ -7,16 +7,16 @@ import io
 from collections import defaultdict
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.data.inputs import DataOptions
 from ensemble_operator.cli.data.labels import read_held_out
 from ensemble_runtime.config import TensorSpec
-
-if TYPE_CHECKING:
-    from numpy.typing import NDArray
 
 _MAX_ROWS, _MAX_BYTES = 4096, 16 * 2**20
 _GOLDEN_RATIO = (5**0.5 - 1) / 2
@@ -48,8 +48,6 @@ def read_sample(ensemble: InferenceEnsemble, file: SampleFile) -> Sample:
     Raises:
         DataError: The data is unreadable, or does not match the inputs.
     """
-    import numpy as np
-
     inputs, arrays = ensemble.spec.inputs, read_held_out(ensemble, file.path, None, file.options).arrays
     total = len(arrays[inputs[0].name])
     count = min(total, _MAX_ROWS, max(1, _MAX_BYTES // ensemble.spec.row_bytes))
@@ -75,8 +73,6 @@ def _encode_row(spec: TensorSpec, row: Any, index: int) -> NDArray[Any]:
     Raises:
         DataError: The server would reject the row for its size.
     """
-    import numpy as np
-
     values, where = np.asarray(row), f"data '{spec.name}': row {index}"
     length = max((size for size, dim in zip(values.shape, spec.shape, strict=True) if dim == -1), default=0)
     if length > spec.max_length:
