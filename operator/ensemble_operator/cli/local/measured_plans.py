@@ -8,24 +8,24 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Mapping
-from dataclasses import MISSING, Field, dataclass, fields, is_dataclass, replace
+from dataclasses import MISSING, dataclass, fields, is_dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import BaseModel, ConfigDict, ValidationError
-from pydantic_core import PydanticUndefined, to_json
+from pydantic_core import to_json
 
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.cli.local.planning import PlanningInput
 from ensemble_operator.cli.output import format_number, note
+from ensemble_operator.planner.folds import with_folds
+from ensemble_operator.planner.given import given_plan
+from ensemble_operator.planner.pairs import with_pairs
+from ensemble_operator.planner.plan import Plan
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.store import get_default_root, replace_file
 from ensemble_runtime.config import BatchSize, Schema
 from ensemble_runtime.errors import EnsembleError
-
-if TYPE_CHECKING:
-    from ensemble_operator.planner.plan import Plan
-
 
 _FIRST_RELEASE_FIELDS = {
     "Combination": {"rule", "predictions", "trim", "model"},
@@ -81,22 +81,13 @@ def _to_plain(value: Any, serialized: Any = MISSING) -> object:
 
 def _hashed_fields(value: Any) -> list[str]:
     """Return the names of the fields that enter the hash."""
-    first = _FIRST_RELEASE_FIELDS.get(type(value).__name__, set())
-    return [name for name, default in _field_defaults(value) if name in first or getattr(value, name) != default]
-
-
-def _field_defaults(value: Any) -> Iterator[tuple[str, object]]:
-    """Yield each field's name and default."""
     if isinstance(value, BaseModel):
-        for name, field in type(value).model_fields.items():
-            default = field.get_default(call_default_factory=True, validated_data={})
-            yield name, MISSING if default is PydanticUndefined else default
+        declared = type(value).model_fields.items()
+        defaults = {name: field.get_default(call_default_factory=True, validated_data={}) for name, field in declared}
     else:
-        yield from ((field.name, _dataclass_default(field)) for field in fields(value))
-
-
-def _dataclass_default(field: Field[Any]) -> object:
-    return field.default if field.default_factory is MISSING else field.default_factory()
+        defaults = {x.name: x.default if x.default_factory is MISSING else x.default_factory() for x in fields(value)}
+    first = _FIRST_RELEASE_FIELDS.get(type(value).__name__, set())
+    return [name for name, default in defaults.items() if name in first or getattr(value, name) != default]
 
 
 @dataclass(frozen=True)
@@ -151,10 +142,6 @@ def save_measured_plan(prepared: PlanningInput, measured: MeasuredPlan) -> bool:
 
 def load_measured_plan(prepared: PlanningInput) -> MeasuredPlan | None:
     """Return the cached plan for this input, if any, and report its use on stderr."""
-    from ensemble_operator.planner.folds import with_folds
-    from ensemble_operator.planner.given import given_plan
-    from ensemble_operator.planner.pairs import with_pairs
-
     path = _plan_path(prepared)
     try:
         stored = _StoredPlans.model_validate_json(path.read_bytes())
@@ -176,23 +163,16 @@ def load_measured_plan(prepared: PlanningInput) -> MeasuredPlan | None:
 
 
 def _plan_path(prepared: PlanningInput) -> Path:
-    return get_default_root().parent / "plans" / f"{stable_hash(_cache_key(prepared))}.json"
-
-
-def _cache_key(prepared: PlanningInput) -> list[Any]:
-    """Return everything that a plan and its throughput depend on."""
+    """Return the cache file, named by everything that a plan and its throughput depend on."""
     problem = prepared.problem
-    return [
+    key = [
         {name: getattr(prepared.ensemble.spec, name) for name in _SPEC_FIELDS},
         sorted(prepared.digests.items()),
         problem.devices,
-        [
-            sorted(_unfused_profiles(profiles))
-            for member in problem.members
-            for profiles in (member.profiles, member.pairs)
-        ],
+        [sorted(_unfused_profiles(own)) for member in problem.members for own in (member.profiles, member.pairs)],
         sorted(problem.interference.items()),
     ]
+    return get_default_root().parent / "plans" / f"{stable_hash(key)}.json"
 
 
 def _unfused_profiles(profiles: Mapping[str, Profile]) -> Iterator[tuple[str, Profile]]:

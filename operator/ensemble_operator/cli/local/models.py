@@ -39,13 +39,27 @@ _IRRELEVANT_FIELDS = {"name", "weight", "shadow", "partition"}
 """Member fields that do not affect the result of a check."""
 
 
-def fetch_digests(members: Sequence[Member]) -> dict[str, str]:
-    """Fetch the members' models, and return their digests by member name.
+def fetch_digests(members: Sequence[Member], *options: str) -> dict[str, str]:
+    """Fetch the members' models, and return their digests by member name. `options` go to the runtime's `fetch`.
 
     Raises:
         RuntimeCommandError: A model cannot be fetched.
     """
-    return _fetch(members)
+    if not members:
+        return {}
+    plain = set(Member.model_fields)  # omit the planner-only fields
+    request = {"members": [m.model_dump(mode="json", by_alias=True, include=plain) for m in members]}
+    digests: dict[str, str] = {}
+    with progress() as bar:
+        task = bar.add_task("fetching", total=None, detail=", ".join(member.name for member in members))
+        for record in run_runtime_command("fetch", *options, document=request):
+            if "sha256" in record:
+                digests[record["member"]] = record["sha256"]
+            else:
+                done, total = record["bytes"], record["ofBytes"]
+                size = f"{done / _MB:,.0f}" + (f" of {total / _MB:,.0f}" if total else "")
+                bar.update(task, completed=done, total=total, detail=f"{record['member']}: {size} MB")
+    return digests
 
 
 def fetch_missing(members: Iterable[Member]) -> None:
@@ -57,8 +71,7 @@ def fetch_missing(members: Iterable[Member]) -> None:
         RuntimeCommandError: A model cannot be fetched.
     """
     remote = [m for m in members if m.model.sha256 and any(not s.uri.startswith("file://") for s in m.sources)]
-    if remote:
-        _fetch(remote, "--missing")
+    fetch_digests(remote, "--missing")
 
 
 def warn_about_spec(spec: EnsembleSpec) -> None:
@@ -132,25 +145,6 @@ def members_to_load(ensemble: InferenceEnsemble, digests: Mapping[str, str], pla
     return [*(to_runtime_member(m, digests[m.name]) for m in ensemble.spec.members if m.name in real), *combining]
 
 
-def _fetch(members: Sequence[Member], *options: str) -> dict[str, str]:
-    plain = set(Member.model_fields)  # omit the planner-only fields
-    request = {"members": [m.model_dump(mode="json", by_alias=True, include=plain) for m in members]}
-    digests: dict[str, str] = {}
-    with progress() as bar:
-        task = bar.add_task("fetching", total=None, detail=", ".join(member.name for member in members))
-        for record in run_runtime_command("fetch", *options, document=request):
-            if "sha256" in record:
-                digests[record["member"]] = record["sha256"]
-            else:
-                bar.update(task, completed=record["bytes"], total=record["ofBytes"], detail=_format_progress(record))
-    return digests
-
-
-def _format_progress(record: dict[str, Any]) -> str:
-    known = f" of {record['ofBytes'] / _MB:,.0f}" if record["ofBytes"] else ""
-    return f"{record['member']}: {record['bytes'] / _MB:,.0f}{known} MB"
-
-
 def apply_length_limits(spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device]) -> EnsembleSpec:
     """Limit variable-length inputs to the length that all members accept, such as BERT's 512 positions.
 
@@ -169,14 +163,9 @@ def apply_length_limits(spec: EnsembleSpec, digests: Mapping[str, str], devices:
     for device in devices:
         unknown = [m for m in spec.members if device.kind in m.device_kinds and _read_lengths(files[m.name]) is None]
         if unknown:
-            request = {
-                "members": [dump_config(to_runtime_member(member, digests[member.name])) for member in unknown],
-                "inputs": [dump_config(tensor) for tensor in spec.inputs],
-                "outputs": [dump_config(tensor) for tensor in spec.outputs],
-                "device": dump_config(to_runtime_device(device)),
-            }
-            for record in run_runtime_command("lengths", document=request):
-                _save_lengths(files[record["member"]], record)
+            for record in run_runtime_command("lengths", document=build_request(spec, unknown, digests, device)):
+                lengths = {name: record[name] for name in ("maxLength", "outputs")}
+                _write_cache(files[record["member"]], json.dumps(lengths))
         if all(_read_lengths(file) is not None for file in files.values()):
             break
     known = {name: probed for name, file in files.items() if (probed := _read_lengths(file)) is not None}
@@ -212,9 +201,7 @@ def _with_input_limit(index: int, spec: TensorSpec, member: str, limit: int) -> 
 def _lengths_path(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
     plain = to_runtime_member(member, digest)
     fields = plain.model_dump(mode="json", exclude={"name", "weight", "shadow", "model"}, exclude_defaults=True)
-    tensors = [[dump_config(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
-    key = json.dumps([digest, str(member.model.format), fields, tensors], sort_keys=True)
-    return get_default_root().parent / "lengths" / hashlib.sha256(key.encode()).hexdigest()
+    return _cache_path("lengths", digest, str(member.model.format), fields, list(dump_tensors(spec).values()))
 
 
 def _read_lengths(file: Path) -> dict[str, Any] | None:
@@ -225,15 +212,22 @@ def _read_lengths(file: Path) -> dict[str, Any] | None:
     return probed
 
 
-def _save_lengths(file: Path, record: Mapping[str, Any]) -> None:
-    with suppress(OSError):  # the lengths are probed again next time
-        file.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(file, json.dumps({name: record[name] for name in ("maxLength", "outputs")}))
-
-
 def dump_config(document: Schema) -> dict[str, Any]:
     """Serialize a configuration model for a runtime command."""
     return document.model_dump(mode="json", by_alias=True)
+
+
+def dump_tensors(spec: EnsembleSpec) -> dict[str, Any]:
+    """Serialize an ensemble's inputs and outputs for a runtime command."""
+    return {"inputs": list(map(dump_config, spec.inputs)), "outputs": list(map(dump_config, spec.outputs))}
+
+
+def build_request(
+    spec: EnsembleSpec, members: Iterable[MemberSpec], digests: Mapping[str, str], device: Device
+) -> dict[str, Any]:
+    """Return the input of a runtime command that runs members on a device."""
+    dumped = [dump_config(to_runtime_member(member, digests[member.name])) for member in members]
+    return {"members": dumped, **dump_tensors(spec), "device": dump_config(to_runtime_device(device))}
 
 
 def check_members(
@@ -251,23 +245,22 @@ def check_members(
         RuntimeCommandError: A model does not match the manifest.
     """
     markers = {member.name: _member_marker(spec, member, digests[member.name]) for member in spec.members}
-    unshared = [digest for digest in measured if list(digests.values()).count(digest) == 1]
-    _touch_markers(markers[name] for name, digest in digests.items() if digest in unshared)
+    for name, digest in digests.items():
+        if digest in measured and list(digests.values()).count(digest) == 1:
+            _write_cache(markers[name])
     unknown = [member for member in spec.members if not markers[member.name].exists()]
+    groups: dict[tuple[Device, int], list[MemberSpec]] = {}
+    for member in unknown:  # each is checked on its first eligible device, at its smallest batch size
+        if device := next((device for device in devices if device.kind in member.device_kinds), None):
+            groups.setdefault((device, min(member.batch_sizes)), []).append(member)
     with progress(quiet=not unknown) as bar:
         task = bar.add_task("checking", total=len(unknown), detail="")
-        for device, size, members in _group_by_device(unknown, devices):
-            request = {
-                "members": [dump_config(to_runtime_member(member, digests[member.name])) for member in members],
-                "inputs": [dump_config(tensor) for tensor in spec.inputs],
-                "outputs": [dump_config(tensor) for tensor in spec.outputs],
-                "device": dump_config(to_runtime_device(device)),
-                "batchSize": size,
-            }
+        for (device, size), members in groups.items():
+            request = build_request(spec, members, digests, device) | {"batchSize": size}
             for record in run_runtime_command("check", document=request):
                 bar.update(task, advance=1, detail=record["member"])
                 if record["checked"]:
-                    _touch_markers([markers[record["member"]]])
+                    _write_cache(markers[record["member"]])
     _check_stacking(spec, devices)
 
 
@@ -286,24 +279,10 @@ def _check_stacking(spec: EnsembleSpec, devices: Sequence[Device]) -> None:
     }
     local = Path(unquote(source.uri.removeprefix("file://")))
     status = local.stat() if source.sha256 is None and local.is_file() else None
-    marker = _marker_path(
-        [request["members"], request["inputs"], request["outputs"], status and (status.st_mtime_ns, status.st_size)]
-    )
+    stamp = status and (status.st_mtime_ns, status.st_size)
+    marker = _cache_path("checked", request["members"], request["inputs"], request["outputs"], stamp)
     if not marker.exists() and all(record["checked"] for record in run_runtime_command("check", document=request)):
-        _touch_markers([marker])
-
-
-def _group_by_device(
-    members: Sequence[MemberSpec], devices: Sequence[Device]
-) -> list[tuple[Device, int, list[MemberSpec]]]:
-    """Group the members by their first eligible device and their smallest batch size."""
-    groups: dict[tuple[str, int], tuple[Device, int, list[MemberSpec]]] = {}
-    for member in members:
-        device = next((device for device in devices if device.kind in member.device_kinds), None)
-        if device is not None:
-            size = min(member.batch_sizes)
-            groups.setdefault((device.name, size), (device, size, []))[2].append(member)
-    return list(groups.values())
+        _write_cache(marker)
 
 
 def _member_marker(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
@@ -312,17 +291,15 @@ def _member_marker(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
         mode="json", exclude=_IRRELEVANT_FIELDS, exclude_defaults=True
     )
     fields["model"] = {"sha256": digest, "format": str(member.model.format), "pickle": member.model.allow_pickle}
-    tensors = [[dump_config(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
-    return _marker_path([fields, tensors])
+    return _cache_path("checked", fields, list(dump_tensors(spec).values()))
 
 
-def _marker_path(key_parts: Sequence[Any]) -> Path:
+def _cache_path(folder: str, *key_parts: object) -> Path:
     key = json.dumps(key_parts, sort_keys=True)
-    return get_default_root().parent / "checked" / hashlib.sha256(key.encode()).hexdigest()
+    return get_default_root().parent / folder / hashlib.sha256(key.encode()).hexdigest()
 
 
-def _touch_markers(markers: Iterable[Path]) -> None:
-    for marker in markers:
-        with suppress(OSError):  # the member is checked again next time
-            marker.parent.mkdir(parents=True, exist_ok=True)
-            marker.touch()
+def _write_cache(path: Path, text: str = "") -> None:
+    with suppress(OSError):  # the work is repeated next time
+        path.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(path, text)

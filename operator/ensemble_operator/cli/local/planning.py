@@ -19,8 +19,8 @@ from ensemble_operator.api.objective import Goal
 from ensemble_operator.cli.data.sample import Sample, SampleFile, read_sample
 from ensemble_operator.cli.local.models import (
     apply_length_limits,
+    build_request,
     check_members,
-    dump_config,
     fetch_digests,
     fetch_missing,
     restrict_to_working_gpus,
@@ -39,18 +39,13 @@ from ensemble_operator.manifests.planning_problem import (
     list_required_profiles,
     select_usable_devices,
 )
-from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
+from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_operator.planner.campaign import Progress
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import Problem
 from ensemble_operator.planner.solve import candidates, make_plan
 from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model
-from ensemble_operator.profiles.table import (
-    InterferenceKey,
-    ProfileRequest,
-    ProfileTable,
-    parse_model_profiles,
-)
+from ensemble_operator.profiles.table import InterferenceKey, ProfileRequest, ProfileTable, parse_model_profiles
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
 
@@ -60,11 +55,7 @@ _MAX_LATENCY_RATIO = 0.9
 
 
 def measure_interference(
-    spec: EnsembleSpec,
-    digests: Mapping[str, str],
-    profiles: ProfileTable,
-    plan: Plan,
-    store: ProfileStore,
+    spec: EnsembleSpec, digests: Mapping[str, str], profiles: ProfileTable, plan: Plan, store: ProfileStore
 ) -> ProfileTable:
     """Measure the unknown interference between members that a plan co-locates on physical devices.
 
@@ -82,14 +73,8 @@ def measure_interference(
         task = bar.add_task("profiling pairs", total=len(wanted), detail="", visible=bool(wanted))
         for device, pair, sizes in wanted:
             bar.update(task, detail=f"{' and '.join(pair)} on {device.type}")
-            request = {
-                "members": [dump_config(to_runtime_member(members[name], digests[name])) for name in pair],
-                "inputs": [dump_config(tensor) for tensor in spec.inputs],
-                "outputs": [dump_config(tensor) for tensor in spec.outputs],
-                "device": dump_config(to_runtime_device(device)),
-                "batchSizes": sizes,
-                "pairs": [pair],
-            }
+            request = build_request(spec, [members[name] for name in pair], digests, device)
+            request |= {"batchSizes": sizes, "pairs": [pair]}
             for record in run_runtime_command("interference", document=request):
                 one, other = record["digest"], record["other"]
                 factors[device.type, one, other] = factor = min(20.0, max(0.05, record["factor"]))
@@ -281,7 +266,7 @@ def resolve_digests(spec: EnsembleSpec) -> tuple[EnsembleSpec, dict[str, str]]:
     recovered from the profile digest.
     """
     unpinned = [member for member in spec.members if member.digest is None]
-    fetched = fetch_digests(unpinned) if unpinned else {}
+    fetched = fetch_digests(unpinned)
     pinned = {m.name: pin_digest(m, fetched[m.name]) for m in unpinned}
     members = tuple(x if (x := pinned.get(m.name)) and x.digest != x.model.sha256 else m for m in spec.members)
     return spec.model_copy(update={"members": members}), {m.name: m.digest or fetched[m.name] for m in members}
@@ -307,7 +292,7 @@ def find_best_plans(
         OutOfMemoryError: The members do not fit on the devices.
     """
     deadline = time.monotonic() + seconds
-    with progress() as bar, defer_first_interrupt() if anytime else nullcontext(_never) as interrupted:
+    with progress() as bar, defer_first_interrupt() if anytime else nullcontext(lambda: False) as interrupted:
         task = bar.add_task("planning", detail="")
 
         def report(at: Progress) -> None:
@@ -318,10 +303,6 @@ def find_best_plans(
             return interrupted() or time.monotonic() >= deadline
 
         return candidates(problem, count, stop=stop, progress=report)
-
-
-def _never() -> bool:
-    return False
 
 
 @contextmanager

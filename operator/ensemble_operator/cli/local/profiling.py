@@ -15,7 +15,7 @@ from queue import SimpleQueue
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.cli.data.sample import Sample
-from ensemble_operator.cli.local.models import dump_config
+from ensemble_operator.cli.local.models import dump_config, dump_tensors
 from ensemble_operator.cli.output import note, note_if_no_tty, progress
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
@@ -132,8 +132,7 @@ class Profiler:
         peers = [other for other in self.devices if other.cores and other.node == device.node and not quick]
         request = {
             "members": [dump_config(to_runtime_member(member, want.digest))],
-            "inputs": [dump_config(tensor) for tensor in spec.inputs],
-            "outputs": [dump_config(tensor) for tensor in spec.outputs],
+            **dump_tensors(spec),
             "devices": [dump_config(to_runtime_device(device))],
             "batchSizes": [*want.batch_sizes, *(point.batch_size for point in want.known)],
             "folds": bool(want.known) or can_be_fused(spec, member, device.kind),

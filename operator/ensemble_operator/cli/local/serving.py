@@ -100,7 +100,8 @@ class RuntimeProcess:
         with progress(quiet=quiet) as bar:
             task = bar.add_task("loading", total=total, detail=f"0 of {total} cells")
             while not is_ready(self.url, own=True):
-                self._check_alive()
+                if (code := self._process.poll()) is not None:
+                    raise RuntimeEndedError(code)
                 ready = _count_ready_cells(self.url)
                 bar.update(task, completed=ready, detail=f"{ready} of {total} cells")
                 time.sleep(_POLL_SECONDS)
@@ -135,10 +136,6 @@ class RuntimeProcess:
             except (subprocess.TimeoutExpired, KeyboardInterrupt):
                 self._process.kill()
                 self._process.wait()
-
-    def _check_alive(self) -> None:
-        if (code := self._process.poll()) is not None:
-            raise RuntimeEndedError(code)
 
 
 def require_free_port(host: str, port: int) -> None:
@@ -230,7 +227,9 @@ def run_trials(prepared: PlanningInput, plans: Sequence[Plan]) -> list[PlanTrial
             so_far = f", best so far {format_number(best)} rows/s" if best else ""
             bar.update(task, completed=i, detail=f"plan {i + 1} of {len(plans)}{so_far}")
             try:
-                trials.append(PlanTrial(plan, _measure_rate(prepared, plan)))
+                with serve_privately(prepared, plan, quiet=True) as server:
+                    result = generate_load(server, _choose_saturating_load(server, plan))
+                trials.append(PlanTrial(plan, result.rows_per_second))
             except EnsembleError as error:
                 note(f"plan {plan.digest}: {error}")
                 failures.append(error)
@@ -238,11 +237,6 @@ def run_trials(prepared: PlanningInput, plans: Sequence[Plan]) -> list[PlanTrial
     if len(failures) == len(plans):
         raise failures[0]
     return trials
-
-
-def _measure_rate(prepared: PlanningInput, plan: Plan) -> float:
-    with serve_privately(prepared, plan, quiet=True) as server:
-        return generate_load(server, saturating_load(server, plan, _TRIAL_SECONDS)).rows_per_second
 
 
 @contextmanager
@@ -261,13 +255,13 @@ def serve_privately(prepared: PlanningInput, plan: Plan, *, quiet: bool = False)
         yield discover_model(runtime.url, prepared.ensemble.metadata.name)
 
 
-def saturating_load(server: ServedModel, plan: Plan, seconds: float) -> Load:
+def _choose_saturating_load(server: ServedModel, plan: Plan) -> Load:
     """Return a load that keeps all workers busy: twice the largest total batch size of any member in flight."""
     batches = [batch for row in plan.matrix for batch in row]
     rows = min(max(batches), server.max_rows, _MAX_TRIAL_ROWS)
     at_once = max(map(sum, zip(*plan.matrix, strict=True)))
     least, most = _TRIAL_CONNECTIONS
-    return Load(max(least, min(most, math.ceil(2 * at_once / rows))), rows, seconds)
+    return Load(max(least, min(most, math.ceil(2 * at_once / rows))), rows, _TRIAL_SECONDS)
 
 
 def find_free_port(host: str) -> int:

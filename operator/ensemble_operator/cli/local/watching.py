@@ -130,8 +130,8 @@ class ManifestWatcher:
             raise _RestartRequiredError("a member's deviceKinds exclude its device, which needs a new plan")
         warn_about_spec(spec)
         keys = {m.name: _identify_model(m) for m in spec.members if m.model.sha256 is None}
-        if unknown := [m for m in spec.members if m.name in keys and keys[m.name] not in self._digests]:
-            self._digests |= {keys[name]: digest for name, digest in fetch_digests(unknown).items()}
+        unknown = [m for m in spec.members if m.name in keys and keys[m.name] not in self._digests]
+        self._digests |= {keys[name]: digest for name, digest in fetch_digests(unknown).items()}
         members = tuple(pin_digest(m, self._digests[keys[m.name]]) if m.name in keys else m for m in spec.members)
         digests = {member.name: str(member.digest) for member in members}
         physical = [device for device in plan.devices if device.kind is not DeviceKind.SIMULATED]
