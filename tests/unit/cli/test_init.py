@@ -6,7 +6,6 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from hashlib import sha256
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -59,7 +58,8 @@ def model(file: str, *outputs: SampleOutput, longest: int | None = None, **input
         format=ModelFormat.ONNX,
         inputs=tuple(TensorSignature(name=name, datatype=Datatype.FP32, shape=shape) for name, shape in shapes.items()),
     )
-    return InspectedModel(file, signature, Sample(inputs=tuple(shapes.values()), outputs=outputs, max_length=longest))
+    sample = Sample(inputs=tuple(shapes.values()), outputs=outputs, max_length=longest)
+    return InspectedModel(file=file, signature=signature, sample=sample)
 
 
 def test_probability_outputs_need_no_overrides() -> None:
@@ -107,12 +107,13 @@ def test_size_1_axes_may_differ_only_for_reshapable_formats() -> None:
     y = output("y", 3, sums=True)
     flat, deep = model("flat", y, x=(4,)), model("deep", y, x=(1, 4))
     assert infer_signature([flat, deep]).inputs[0].shape == (4,)
-    scripted = replace(deep, signature=deep.signature.model_copy(update={"format": ModelFormat.TORCH_SCRIPT}))
+    scripted_flat, scripted = (
+        x.model_copy(update={"signature": x.signature.model_copy(update={"format": ModelFormat.TORCH_SCRIPT})})
+        for x in (flat, deep)
+    )
     assert infer_signature([flat, scripted]).inputs[0].shape == (1, 4)
     with pytest.raises(ModelInvalidError, match=r"'x' of shape \[4\]"):
-        infer_signature(
-            [replace(flat, signature=flat.signature.model_copy(update={"format": ModelFormat.TORCH_SCRIPT})), scripted]
-        )
+        infer_signature([scripted_flat, scripted])
 
 
 def test_label_is_derived_from_probabilities_and_voted_on_without_them() -> None:
@@ -134,7 +135,7 @@ def test_label_is_derived_from_probabilities_and_voted_on_without_them() -> None
 
 def test_audio_max_length_applies_only_to_the_input() -> None:
     audio = model("wav2vec2", output("logits", -1, 32), x=(-1,), longest=1024)
-    audio = replace(audio, sample=audio.sample.model_copy(update={"samples": 160_000}))
+    audio = audio.with_sample(samples=160_000)
     found = infer_signature([audio])
     assert [tensor.max_length for tensor in (*found.inputs, *found.outputs)] == [160_000, None]
 
@@ -230,9 +231,9 @@ def test_tensor_without_batch_axis_is_rejected() -> None:
     rate = TensorSignature(name="sr", datatype=Datatype.INT64, shape=())
     found = model("vad.onnx", output("y", 1))
     outlier = InspectedModel(
-        "vad.onnx",
-        found.signature.model_copy(update={"inputs": (rate,)}),
-        Sample(inputs=((),), outputs=(output("y", 1),)),
+        file="vad.onnx",
+        signature=found.signature.model_copy(update={"inputs": (rate,)}),
+        sample=Sample(inputs=((),), outputs=(output("y", 1),)),
     )
     with pytest.raises(ModelInvalidError, match=r"vad\.onnx: 'sr' has no batch axis"):
         infer_signature([outlier])

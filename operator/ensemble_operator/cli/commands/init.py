@@ -7,7 +7,7 @@ import re
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from glob import glob
 from itertools import zip_longest
 from pathlib import Path
@@ -18,7 +18,7 @@ from pydantic import TypeAdapter, ValidationError
 from ensemble_operator.api.ensemble import ServiceName
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.data.files import TextFormat, read_rows
-from ensemble_operator.cli.data.images import ImageFolder
+from ensemble_operator.cli.data.images import ImageFolder, natural_key
 from ensemble_operator.cli.init.manifest import MemberEntry, render_manifest
 from ensemble_operator.cli.init.preprocessing import (
     ImageGraph,
@@ -88,7 +88,7 @@ def find_model_files(arguments: Iterable[str]) -> tuple[list[ModelFile], dict[st
             address = urlsplit(text)
             found.append(ModelFile(Path("/", address.hostname or "", unquote(address.path).strip("/")), text))
             continue
-        paths = [Path(text)] if Path(text).exists() else sorted(map(Path, glob(text, recursive=True)), key=_natural_key)  # noqa: PTH207
+        paths = [Path(text)] if Path(text).exists() else sorted(map(Path, glob(text, recursive=True)), key=natural_key)  # noqa: PTH207
         if not paths:
             raise ModelUnavailableError(f"{text}: No such file or folder")
         for path in (path.parent if path.name in _SOURCE_FILES else path for path in paths):
@@ -121,20 +121,17 @@ def _search_folder(folder: Path, skipped: dict[str, list[Path]]) -> list[ModelFi
             sources.add(here)
             folders.clear()
             continue
+        links = {name for name in folders if (here / name).is_symlink()}  # `os.walk` does not follow them
         for name in sorted([*folders, *names]):
             if name.startswith("."):
                 skipped["hidden"].append(here / name)
-            elif name in folders and (here / name).is_symlink():
+            elif name in links:
                 skipped["link to a folder; pass it as an argument"].append(here / name)
             elif name not in folders:
                 entries.append(here / name)
-            else:
-                continue
-            if name in folders:
-                folders.remove(name)
-    entries.sort(key=_natural_key)
-    models = [path for path in entries if is_model_file(path)]
-    models = sorted([*models, *sources], key=_natural_key)
+        folders[:] = [name for name in folders if not name.startswith(".")]
+    entries.sort(key=natural_key)
+    models = sorted([*filter(is_model_file, entries), *sources], key=natural_key)
     others = [
         path
         for path in entries
@@ -199,11 +196,6 @@ def _is_external_data(path: Path, models: Iterable[Path]) -> bool:
     )
 
 
-def _natural_key(path: Path) -> list[tuple[int, str]]:
-    """Return a sort key that puts fold2 before fold10."""
-    return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", str(path)) if part]
-
-
 def derive_member_names(files: Sequence[Path]) -> tuple[str, ...]:
     """Derive a unique short name for each file from its stem, adding folders or suffixes if stems collide."""
     steps = [(*path.absolute().parent.parts[1:], path.name.partition(".")[0] or path.stem) for path in files]
@@ -241,12 +233,6 @@ def derive_ensemble_name(files: Sequence[Path]) -> str:
 
 def _slug(text: str, fallback: str) -> str:
     return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:63].strip("-") or fallback
-
-
-def manifest_folder() -> Path:
-    """Return the manifest's folder: that of the file that stdout is redirected to, or the working directory."""
-    output = _redirected_stdout()
-    return output.parent if output else Path.cwd()
 
 
 def _redirected_stdout() -> Path | None:
@@ -307,20 +293,20 @@ def write_manifest(
         parse_task(task)  # fail before the models are loaded
     files, skipped = find_model_files(arguments)
     for reason, paths in skipped.items():
-        if paths:
-            rest = len(paths) - _MAX_SKIPPED_NAMES
-            listed = ", ".join(map(str, paths[:_MAX_SKIPPED_NAMES])) + (f" and {rest} more" if rest > 0 else "")
-            note(f"skipped {listed} ({reason})")
+        rest = len(paths) - _MAX_SKIPPED_NAMES
+        listed = ", ".join(map(str, paths[:_MAX_SKIPPED_NAMES])) + (f" and {rest} more" if rest > 0 else "")
+        note(f"skipped {listed} ({reason})")
     files, source_guesses = resolve_sources(files)
     if len(files) > MAX_MEMBERS:
         raise ManifestError(f"got {len(files)} files, expected at most {MAX_MEMBERS} members")
     models = list(_inspect_models(files, shapes, text, hints)) if files else []
     if not models:
         raise ModelInvalidError("; ".join(["none of these files is a usable model", *source_guesses]))
-    folder, paths = manifest_folder(), [_naming_path(file) for file, _, _ in models]
-    inspected = [
-        replace(model, name=own) for (_, model, _), own in zip(models, derive_member_names(paths), strict=True)
-    ]
+    files = [file for file, _ in models]
+    output, paths = _redirected_stdout(), list(map(_naming_path, files))
+    folder = output.parent if output else Path.cwd()
+    names = derive_member_names(paths)
+    inspected = [model.model_copy(update={"name": own}) for (_, model), own in zip(models, names, strict=True)]
     graphs: tuple[ImageGraph, ...] = ()
     if images:
         signature, graphs = infer_image_signature(inspected, images.size, images.normalize, hints)
@@ -330,11 +316,9 @@ def write_manifest(
     decisions.guesses += source_guesses
     if images is None and len({model.images for model in inspected if model.images}) > 1:
         decisions.add("the models expect different image preprocessing; pass --image any to apply each model's own")
-    if versions := _find_possible_versions([file.path for file, _, _ in models if file.is_from_folder]):
-        message = (
-            f"{format_names(map(str, versions))} are all members; if they are versions of one model, list the files"
-        )
-        decisions.add(message, is_guess=True)
+    if versions := _find_possible_versions([file.path for file in files if file.is_from_folder]):
+        listed = format_names(map(str, versions))
+        decisions.add(f"{listed} are all members; if they are versions of one model, list the files", is_guess=True)
     if strict and decisions.guesses:
         raise ModelInvalidError("\n".join(f"--strict forbids this guess: {guess}" for guess in decisions.guesses))
     preprocessors = [(file_uri(folder / graph.file, folder), graph_digest(graph), ModelFormat.ONNX) for graph in graphs]
@@ -344,16 +328,17 @@ def write_manifest(
             model.name,
             file.uri or file_uri(file.path, folder),
             model.signature.format,
-            digest,
+            model.sha256 or "",
             own,
             prepare,
             model.signature.class_name,
             model.signature.is_pickled,
         )
-        for model, (file, _, digest), own, prepare in zip_longest(inspected, models, signature.overrides, preprocessors)
+        for model, file, own, prepare in zip_longest(inspected, files, signature.overrides, preprocessors)
     ]
-    folds = _count_same_architecture([model.architecture for model in inspected])
-    manifest = render_manifest(name or derive_ensemble_name(paths), signature, members, hints.rule, folds)
+    architectures = Counter(model.architecture for model in inspected if model.architecture)
+    groups = [count for _, count in architectures.most_common() if count > 1]
+    manifest = render_manifest(name or derive_ensemble_name(paths), signature, members, hints.rule, groups)
     for line in (*decisions.notes, *(f"WARNING: this is a guess: {guess}" for guess in decisions.guesses)):
         note(line)
     load_manifest(manifest, folder=str(folder), source="the manifest")  # the rule may not support these outputs
@@ -388,11 +373,6 @@ def _tokenizer_source(tokenizer: TokenizerInfo, folder: Path) -> tuple[str, str,
     return location, tokenizer.sha256, ModelFormat.TOKENIZER
 
 
-def _count_same_architecture(architectures: Sequence[str | None]) -> list[int]:
-    """Return the sizes of the groups of members that share an architecture, largest first."""
-    return [count for _, count in Counter(filter(None, architectures)).most_common() if count > 1]
-
-
 def _check_name(name: str) -> None:
     try:
         TypeAdapter(ServiceName).validate_python(name)
@@ -421,14 +401,14 @@ def parse_rule(text: str) -> str:
 
 def _inspect_models(
     files: Sequence[ModelFile], shapes: Mapping[str, Sequence[int]], text: bool, hints: Hints
-) -> Iterator[tuple[ModelFile, InspectedModel, str]]:
-    """Yield each file with its description and digest. Non-models found in a folder are reported and skipped."""
+) -> Iterator[tuple[ModelFile, InspectedModel]]:
+    """Yield each file with its description. Non-models found in a folder are reported and skipped."""
     remote = [
         Member(name=f"model-{i}", model=ModelSource(uri=file.uri, format=ModelFormat.ONNX))
         for i, file in enumerate(files)
         if file.uri
     ]
-    digests = fetch_digests(remote) if remote else {}
+    digests = fetch_digests(remote)
     request = DescriptionRequest(
         files=tuple(file.uri or str(file.path) for file in files),
         digests={member.model.uri: digests[member.name] for member in remote},
@@ -447,4 +427,4 @@ def _inspect_models(
             if described.refused is not None and file.is_from_folder:
                 note(f"skipped {file.path} ({described.refused})")
                 continue
-            yield file, require_runnable(described), described.sha256 or ""
+            yield file, require_runnable(described)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from ensemble_operator.cli.init.tensors import (
     Decisions,
@@ -166,15 +166,10 @@ def _infer_table(models: Sequence[InspectedModel], hints: Hints, decisions: Deci
     columns = tuple(dict.fromkeys(name for names in (max(per_model, key=len), *per_model) for name in names))
     texts = _find_text_columns(models, per_model, hints, decisions)
     numbers = tuple(name for name in columns if name not in texts)
-    shape = (-1, len(numbers or columns))
-    widened = [replace(model, sample=model.sample.model_copy(update={"inputs": (shape,)})) for model in models]
-    inferred = _match_inputs(widened, decisions)
+    inferred = _match_inputs([m.with_sample(inputs=((-1, len(numbers or columns)),)) for m in models], decisions)
     tensors = [with_fields(inferred.tensors[0], columns=numbers)] if numbers else []
-    evidence = " and ".join(
-        dict.fromkeys(
-            source or ("the header of --data" if hints.table else "") for _, source in found if source or hints.table
-        )
-    )
+    sources = (source or ("the header of --data" if hints.table else "") for _, source in found)
+    evidence = " and ".join(dict.fromkeys(filter(None, sources)))
     for tensor in tensors:
         decisions.add(
             f"input '{tensor.name}': columns {format_names(numbers)}; evidence: {evidence}; override: --columns A,B,..."

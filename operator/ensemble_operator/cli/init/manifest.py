@@ -39,9 +39,9 @@ class MemberEntry:
 
 
 def render_manifest(
-    name: str, signature: EnsembleSignature, members: Sequence[MemberEntry], rule: str, folds: Sequence[int] = ()
+    name: str, signature: EnsembleSignature, members: Sequence[MemberEntry], rule: str, groups: Sequence[int] = ()
 ) -> str:
-    """Return the manifest as YAML; `folds` holds the sizes of the groups that share an architecture."""
+    """Return the manifest as YAML; `groups` holds the sizes of the groups that share an architecture."""
     lines = [
         f"apiVersion: {API_VERSION}",
         "kind: InferenceEnsemble",
@@ -52,7 +52,7 @@ def render_manifest(
         *map(_tensor_line, signature.inputs),
         "  outputs:",
         *map(_tensor_line, signature.outputs),
-        _with_comment("  members:", _architecture_comment(folds, len(members))),
+        _with_comment("  members:", _architecture_comment(groups, len(members))),
         *(line for member in members for line in _member_lines(member)),
         *_combination_lines(signature, rule),
     ]
@@ -110,18 +110,9 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
     overrides = member.overrides
     if overrides.precision is not Precision.FP32:
         yield f"      precision: {overrides.precision.value}"
-    if overrides.inputs:
-        yield f"      inputs: {_format_value(overrides.inputs)}"
-    if overrides.outputs:
-        yield f"      outputs: {_format_value(overrides.outputs)}"
-    if overrides.classes:
-        yield f"      classes: {_format_list(overrides.classes)}"
-    if overrides.predictions is not None:
-        yield f"      predictions: {overrides.predictions.value}"
-    if overrides.columns:
-        yield f"      columns: {_format_list(overrides.columns)}"
-    if overrides.detection:
-        yield f"      detection: {_format_value(overrides.detection)}"
+    for key in ("inputs", "outputs", "classes", "predictions", "columns", "detection"):
+        if value := getattr(overrides, key):
+            yield f"      {key}: {_format_value(value)}"
 
 
 def _combination_lines(signature: EnsembleSignature, rule: str) -> Iterator[str]:

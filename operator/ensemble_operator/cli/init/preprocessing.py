@@ -7,17 +7,14 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ensemble_operator.cli.init.signature import EnsembleSignature, infer_precision, infer_signature
 from ensemble_operator.cli.init.tensors import NO_HINTS, Hints, InspectedModel
 from ensemble_operator.cli.options import MEAN_AND_STD, Normalization
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.config.model_description import ChannelValues, ImagePreprocessing, SampleOutput, TensorSignature
+from ensemble_runtime.config.model_description import ImagePreprocessing, SampleOutput, TensorSignature
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnavailableError
-
-if TYPE_CHECKING:
-    from numpy.typing import NDArray
 
 _GRAPH_FILE_NAME = re.compile(r"prepare-image-\d+x\d+-[a-z0-9-]+\.onnx")
 _TEXT_INPUT = TensorSignature(name="text", datatype=Datatype.BYTES, shape=(-1, 1))
@@ -27,89 +24,83 @@ _TEXT_COMMENTS: dict[tuple[int, ...], str] = {
 }
 
 
-@dataclass(frozen=True)
-class _Subgraph:
-    """ONNX nodes and initializers that compute `scaled` from `colours`."""
+class _GraphBuilder:
+    """Collects the nodes and initializers of a preprocessing graph. Their order and names determine its digest."""
 
-    nodes: Sequence[Any]
-    constants: Mapping[str, NDArray[Any]]
+    def __init__(self) -> None:
+        self._nodes: list[tuple[str, list[str], str, dict[str, Any]]] = []
+        self._constants: list[tuple[str, Any, str]] = []
+
+    def add(self, operator: str, inputs: list[str], output: str, **attributes: Any) -> None:
+        """Add a node."""
+        self._nodes.append((operator, inputs, output, attributes))
+
+    def add_constants(self, dtype: str, **constants: Any) -> None:
+        """Add initializers of one numpy dtype."""
+        self._constants += [(name, values, dtype) for name, values in constants.items()]
+
+    def serialize(self, shape: Sequence[int]) -> bytes:
+        """Return the model that computes `pixels` of this row shape from `image`."""
+        import numpy as np
+        from onnx import TensorProto, helper, numpy_helper
+
+        graph = helper.make_graph(
+            [helper.make_node(name, inputs, [output], **options) for name, inputs, output, options in self._nodes],
+            "image",
+            [helper.make_tensor_value_info("image", TensorProto.UINT8, ["rows", "height", "width", 3])],
+            [helper.make_tensor_value_info("pixels", TensorProto.FLOAT, ["rows", *shape])],
+            [numpy_helper.from_array(np.array(values, dtype), name) for name, values, dtype in self._constants],
+        )
+        model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 18)], ir_version=8)
+        content: bytes = model.SerializeToString(deterministic=True)
+        return content
 
 
-def _resize(height: int, width: int, *, scaled: str = "scaled", **attributes: Any) -> _Subgraph:
+def _resize(graph: _GraphBuilder, height: int, width: int, output: str, **attributes: Any) -> None:
     """Resize the whole image without preserving its aspect ratio."""
-    import numpy as np
-    from onnx import helper
-
-    nodes = [
-        # Pass the full size: ONNX Runtime moves a Transpose incorrectly past a Resize that has `axes`.
-        helper.make_node("Shape", ["colours"], ["rows"], start=0, end=1),
-        helper.make_node("Concat", ["rows", "plane"], ["size"], axis=0),
-        helper.make_node(
-            "Resize", ["colours", "", "", "size"], [scaled], **{"mode": "linear", "antialias": 1, **attributes}
-        ),
-    ]
-    return _Subgraph(nodes, {"plane": np.array([3, height, width], np.int64)})
+    # Pass the full size: ONNX Runtime moves a Transpose incorrectly past a Resize that has `axes`.
+    graph.add("Shape", ["colours"], "rows", start=0, end=1)
+    graph.add("Concat", ["rows", "plane"], "size", axis=0)
+    graph.add("Resize", ["colours", "", "", "size"], output, antialias=1, **attributes)
+    graph.add_constants("int64", plane=[3, height, width])
 
 
-def _rescale_preprocessing(images: ImagePreprocessing, height: int, width: int) -> ImagePreprocessing:
-    """Adapt published preprocessing to another input size, keeping the crop ratio."""
-    if images.shortest is None:
-        return images.model_copy(update={"height": height, "width": width})
-    shortest = images.shortest * min(height, width) // min(images.height, images.width)
-    return images.model_copy(update={"height": height, "width": width, "shortest": shortest})
-
-
-def _resize_as_published(images: ImagePreprocessing) -> _Subgraph:
+def _resize_as_published(graph: _GraphBuilder, images: ImagePreprocessing) -> None:
     """Resize as the publisher's code does, including its rounding to 8-bit values."""
-    import numpy as np
-    from onnx import helper
-
     attributes = {"mode": "cubic", "cubic_coeff_a": -0.5} if images.cubic else {"mode": "linear"}
     if images.shortest is None:
-        scaling = _resize(images.height, images.width, scaled="smooth", **attributes)
+        _resize(graph, images.height, images.width, "smooth", **attributes)
     else:
-        scaling = _resize_and_center_crop(images, images.shortest, attributes)
-    nodes = [
-        helper.make_node("Round", ["smooth"], ["whole"]),
-        helper.make_node("Clip", ["whole", "black", "white"], ["scaled"]),
-    ]
-    ends = {"black": np.array(0, np.float32), "white": np.array(255, np.float32)}
-    return _Subgraph([*scaling.nodes, *nodes], {**scaling.constants, **ends})
+        _resize_and_center_crop(graph, images, **attributes)
+    graph.add("Round", ["smooth"], "whole")
+    graph.add("Clip", ["whole", "black", "white"], "scaled")
+    graph.add_constants("float32", black=0, white=255)
 
 
-def _resize_and_center_crop(images: ImagePreprocessing, shortest: int, attributes: Mapping[str, Any]) -> _Subgraph:
-    """Resize the shorter side to `shortest`, keeping the aspect ratio, and crop the centre."""
-    import numpy as np
-    from onnx import TensorProto, helper
+def _resize_and_center_crop(graph: _GraphBuilder, images: ImagePreprocessing, **attributes: Any) -> None:
+    """Resize the shorter side to `images.shortest`, keeping the aspect ratio, and crop the centre."""
+    from onnx import TensorProto
 
-    half = [helper.make_node("Div", ["margins", "two"], ["begin"])]
+    graph.add("Shape", ["colours"], "rows", start=0, end=2)
+    graph.add("Shape", ["colours"], "given", start=2, end=4)
+    graph.add("ReduceMin", ["given"], "shorter")
+    graph.add("Mul", ["given", "shortest"], "product")
+    graph.add("Div", ["product", "shorter"], "sides")
+    graph.add("Concat", ["rows", "sides"], "size", axis=0)
+    graph.add("Resize", ["colours", "", "", "size"], "all", antialias=1, **attributes)
+    graph.add("Sub", ["sides", "kept"], "margins")
     if images.halves_to_even:
-        half = [
-            helper.make_node("Cast", ["margins"], ["both"], to=TensorProto.FLOAT),
-            helper.make_node("Div", ["both", "two"], ["one"]),
-            helper.make_node("Round", ["one"], ["rounded"]),
-            helper.make_node("Cast", ["rounded"], ["begin"], to=TensorProto.INT64),
-        ]
-    nodes = [
-        helper.make_node("Shape", ["colours"], ["rows"], start=0, end=2),
-        helper.make_node("Shape", ["colours"], ["given"], start=2, end=4),
-        helper.make_node("ReduceMin", ["given"], ["shorter"]),
-        helper.make_node("Mul", ["given", "shortest"], ["product"]),
-        helper.make_node("Div", ["product", "shorter"], ["sides"]),
-        helper.make_node("Concat", ["rows", "sides"], ["size"], axis=0),
-        helper.make_node("Resize", ["colours", "", "", "size"], ["all"], antialias=1, **attributes),
-        helper.make_node("Sub", ["sides", "kept"], ["margins"]),
-        *half,
-        helper.make_node("Add", ["begin", "kept"], ["end"]),
-        helper.make_node("Slice", ["all", "begin", "end", "plane"], ["smooth"]),
-    ]
-    constants = {
-        "shortest": np.array([shortest], np.int64),
-        "kept": np.array([images.height, images.width], np.int64),
-        "two": np.array([2], np.float32 if images.halves_to_even else np.int64),
-        "plane": np.array([2, 3], np.int64),
-    }
-    return _Subgraph(nodes, constants)
+        graph.add("Cast", ["margins"], "both", to=TensorProto.FLOAT)
+        graph.add("Div", ["both", "two"], "one")
+        graph.add("Round", ["one"], "rounded")
+        graph.add("Cast", ["rounded"], "begin", to=TensorProto.INT64)
+    else:
+        graph.add("Div", ["margins", "two"], "begin")
+    graph.add("Add", ["begin", "kept"], "end")
+    graph.add("Slice", ["all", "begin", "end", "plane"], "smooth")
+    graph.add_constants("int64", shortest=[images.shortest], kept=[images.height, images.width])
+    graph.add_constants("float32" if images.halves_to_even else "int64", two=[2])
+    graph.add_constants("int64", plane=[2, 3])
 
 
 @dataclass(frozen=True)
@@ -131,55 +122,31 @@ class ImageGraph:
     def content(self) -> bytes:
         """Serialize the graph deterministically."""
         import numpy as np
-        from onnx import TensorProto, helper, numpy_helper
+        from onnx import TensorProto
 
-        preprocessing = self.trained_with
-        mean, deviation = (np.array(values, np.float32) for values in _mean_and_std(preprocessing))
-        scaling = (
-            _resize(self.height, self.width)
-            if isinstance(preprocessing, Normalization)
-            else _resize_as_published(preprocessing)
-        )
-        constants = {
-            **scaling.constants,
-            "mean": (255 * mean).reshape(3, 1, 1),
-            "deviation": (255 * deviation).reshape(3, 1, 1),
-        }
-        planes = "planes" if self.channels_last else "pixels"
-        nodes = [
-            helper.make_node("Cast", ["image"], ["fractions"], to=TensorProto.FLOAT),
-            helper.make_node("Transpose", ["fractions"], ["colours"], perm=[0, 3, 1, 2]),
-            *scaling.nodes,
-            helper.make_node("Sub", ["scaled", "mean"], ["centred"]),
-            helper.make_node("Div", ["centred", "deviation"], [planes]),
-        ]
+        graph, size = _GraphBuilder(), (self.height, self.width)
+        graph.add("Cast", ["image"], "fractions", to=TensorProto.FLOAT)
+        graph.add("Transpose", ["fractions"], "colours", perm=[0, 3, 1, 2])
+        if isinstance(self.trained_with, Normalization):
+            _resize(graph, *size, "scaled", mode="linear")
+            statistics = MEAN_AND_STD[self.trained_with]
+        else:
+            _resize_as_published(graph, self.trained_with)
+            statistics = self.trained_with.mean, self.trained_with.deviation
+        mean, deviation = 255 * np.array(statistics, np.float32).reshape(2, 3, 1, 1)
+        graph.add_constants("float32", mean=mean, deviation=deviation)
+        graph.add("Sub", ["scaled", "mean"], "centred")
+        graph.add("Div", ["centred", "deviation"], "planes" if self.channels_last else "pixels")
         if self.channels_last:
-            nodes.append(helper.make_node("Transpose", [planes], ["pixels"], perm=[0, 2, 3, 1]))
-        size = [self.height, self.width]
-        shape = ["rows", *size, 3] if self.channels_last else ["rows", 3, *size]
-        graph = helper.make_graph(
-            nodes,
-            "image",
-            [helper.make_tensor_value_info("image", TensorProto.UINT8, ["rows", "height", "width", 3])],
-            [helper.make_tensor_value_info("pixels", TensorProto.FLOAT, shape)],
-            [numpy_helper.from_array(values, name) for name, values in constants.items()],
-        )
-        model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 18)], ir_version=8)
-        content: bytes = model.SerializeToString(deterministic=True)
-        return content
-
-
-def _mean_and_std(trained_with: Normalization | ImagePreprocessing) -> tuple[ChannelValues, ChannelValues]:
-    if isinstance(trained_with, Normalization):
-        return MEAN_AND_STD[trained_with]
-    return trained_with.mean, trained_with.deviation
+            graph.add("Transpose", ["planes"], "pixels", perm=[0, 2, 3, 1])
+        return graph.serialize((*size, 3) if self.channels_last else (3, *size))
 
 
 def _preprocessing_slug(trained_with: Normalization | ImagePreprocessing) -> str:
     """Describe the resizing, cropping and normalization for use in a file name."""
     if isinstance(trained_with, Normalization):
         return trained_with
-    numbers = _mean_and_std(trained_with)
+    numbers = trained_with.mean, trained_with.deviation
     known = next((name for name, values in MEAN_AND_STD.items() if values == numbers), None)
     parts = (
         f"of-{trained_with.shortest}" if trained_with.shortest else "whole",
@@ -229,39 +196,44 @@ def _with_image_input(
     row = shapes[0][1:] if len(shapes) == 1 else ()
     is_float = str(model.inputs[0].datatype or Datatype.FP32).startswith("FP")
     if len(row) != 3 or 3 not in (row[0], row[2]) or not is_float:
-        found = ", ".join(f"'{x.name}' {x.datatype or ''} {list((x.shape or ())[1:])}" for x in model.inputs)
         raise ModelInvalidError(
             f"{model.file}: --image requires a model with one float input of shape [3, height, width] "
-            f"or [height, width, 3]; this one takes {found}"
+            f"or [height, width, 3]; this one takes {_format_inputs(model)}"
         )
     channels_last = row[0] != 3
     image = TensorSignature(name="image", datatype=Datatype.UINT8, shape=(-1, size, size, 3))
-    signature = model.signature.model_copy(update={"inputs": (image,)})
-    sample = model.sample.model_copy(update={"inputs": (image.shape,), "max_length": None})
     graph = _choose_graph(model, row[:2] if channels_last else row[1:], size, normalize, channels_last)
-    return replace(model, signature=signature, sample=sample), graph
+    return _with_input(model, image), graph
 
 
 def _choose_graph(
     model: InspectedModel, model_size: Sequence[int], size: int, normalize: Normalization | None, channels_last: bool
 ) -> ImageGraph:
-    preprocessing = model.images
-    if normalize is None and preprocessing is None:
+    if normalize is not None:
+        if size == -1 and -1 in model_size:
+            raise ModelInvalidError(f"{model.file}: the model has no fixed image size; choose one with --image N")
+        height, width = (size if own == -1 else own for own in model_size)
+        return ImageGraph(height, width, normalize, channels_last)
+    if (images := model.images) is None:
         raise ModelInvalidError(
             f"{model.file}: its preprocessing is unknown, because there is no preprocessor_config.json beside it; "
             "pass --normalize"
         )
-    if normalize is None and preprocessing is not None:
-        height, width = (
-            published if own == -1 else own
-            for own, published in zip(model_size, (preprocessing.height, preprocessing.width), strict=True)
-        )
-        return ImageGraph(height, width, _rescale_preprocessing(preprocessing, height, width), channels_last)
-    if size == -1 and -1 in model_size:
-        raise ModelInvalidError(f"{model.file}: the model has no fixed image size; choose one with --image N")
-    height, width = (size if own == -1 else own for own in model_size)
-    assert normalize is not None
-    return ImageGraph(height, width, normalize, channels_last)
+    published = images.height, images.width
+    height, width = (side if own == -1 else own for own, side in zip(model_size, published, strict=True))
+    shortest = images.shortest and images.shortest * min(height, width) // min(published)  # keeps the crop ratio
+    resized = images.model_copy(update={"height": height, "width": width, "shortest": shortest})
+    return ImageGraph(height, width, resized, channels_last)
+
+
+def _with_input(model: InspectedModel, tensor: TensorSignature) -> InspectedModel:
+    """Return a model as it appears behind a preprocessor with this input."""
+    model = model.model_copy(update={"signature": model.signature.model_copy(update={"inputs": (tensor,)})})
+    return model.with_sample(inputs=(tensor.shape,), max_length=None)
+
+
+def _format_inputs(model: InspectedModel) -> str:
+    return ", ".join(f"'{x.name}' {x.datatype or ''} {list((x.shape or ())[1:])}" for x in model.inputs)
 
 
 def write_graphs(graphs: Iterable[ImageGraph], folder: Path) -> None:
@@ -319,10 +291,10 @@ def _with_text_input(model: InspectedModel) -> InspectedModel:
     Raises:
         ModelInvalidError: The model has no token inputs, no tokenizer, or only per-token outputs.
     """
-    if any(not _is_token_input(tensor) for tensor in model.inputs):
-        found = ", ".join(f"'{x.name}' {x.datatype or ''} {list((x.shape or ())[1:])}" for x in model.inputs)
+    if any(x.datatype not in (Datatype.INT32, Datatype.INT64) or (x.shape or ())[1:] != (-1,) for x in model.inputs):
         raise ModelInvalidError(
-            f"{model.file}: --text requires a model whose inputs are token ids of shape [-1]; this one takes {found}"
+            f"{model.file}: --text requires a model whose inputs are token ids of shape [-1]; this one takes "
+            f"{_format_inputs(model)}"
         )
     if model.tokenizer is None:
         raise ModelInvalidError(
@@ -335,14 +307,7 @@ def _with_text_input(model: InspectedModel) -> InspectedModel:
             f"{model.file}: returns one output per token, which requires client-side tokenization; omit --text, or "
             "export the model with one output per text"
         )
-    signature = model.signature.model_copy(update={"inputs": (_TEXT_INPUT,)})
-    sample = model.sample.model_copy(update={"inputs": (_TEXT_INPUT.shape,), "outputs": outputs, "max_length": None})
-    return replace(model, signature=signature, sample=sample)
-
-
-def _is_token_input(tensor: TensorSignature) -> bool:
-    is_integer = tensor.datatype in (Datatype.INT32, Datatype.INT64)
-    return is_integer and (tensor.shape or ())[1:] == (-1,)
+    return _with_input(model, _TEXT_INPUT).with_sample(outputs=outputs)
 
 
 def _mask_per_token_output(output: SampleOutput) -> SampleOutput:

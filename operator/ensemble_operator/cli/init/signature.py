@@ -92,18 +92,7 @@ def require_runnable(described: DescribedModel) -> InspectedModel:
     """
     if described.refused is not None or described.signature is None or described.sample is None:
         raise ModelInvalidError(f"{described.file}: {described.refused}")
-    return InspectedModel(
-        described.file,
-        described.signature,
-        described.sample,
-        described.architecture,
-        images=described.images,
-        tokenizer=described.tokenizer,
-        pairs=described.pairs,
-        task=described.task,
-        classes=described.classes,
-        columns=described.columns,
-    )
+    return InspectedModel(**dict(described))
 
 
 def infer_signature(models: Sequence[InspectedModel], hints: Hints = NO_HINTS) -> EnsembleSignature:
@@ -187,11 +176,8 @@ class _OutputBuilder:
         tasks: dict[str, tuple[Task | None, str | None]] = {}
         for name in names:
             if (variance := self._find_variance(name, flags)) is not None:
-                tasks[name] = variance
-                tasks[variance[1]] = (
-                    flags.get(variance[1]) or replace(variance[0], kind=_Kind.REGRESSION, spread=None),
-                    None,
-                )
+                spread_task, mean = tasks[name] = variance
+                tasks[mean] = flags.get(mean) or replace(spread_task, kind=_Kind.REGRESSION, spread=None), None
         first = self._column(names[0])
         is_first_logits = not any(x.distributions or is_single_value(x) for x in first)
         is_vote = self._hints.rule in (Rule.SOFT_VOTE, Rule.HARD_VOTE)
@@ -208,10 +194,8 @@ class _OutputBuilder:
             if task is None and shared and not is_value_name(name):
                 task = shared
             may_be_logits = is_first_logits or SCORE_NAME.search(name) is not None
-            tasks[name] = (
-                task or guess_task(column, name, expects_classes=is_vote and is_primary, may_be_logits=may_be_logits),
-                None,
-            )
+            task = task or guess_task(column, name, expects_classes=is_vote and is_primary, may_be_logits=may_be_logits)
+            tasks[name] = task, None
         return {name: tasks[name] for name in names}
 
     def _find_variance(self, name: str, flags: Mapping[str, Task]) -> tuple[Task, str] | None:
@@ -276,12 +260,8 @@ class _OutputBuilder:
 
     def _build_classifier(self, name: str, task: Task, column: Sequence[SampleOutput]) -> EnsembleTensor:
         is_mask = not is_float(column[0])
-        if (
-            task.kind is _Kind.SEGMENTATION
-            and not is_mask
-            and row_shape(column[0]) == self._input_shape[1:]
-            and not column[0].distributions
-        ):
+        is_input_sized = row_shape(column[0]) == self._input_shape[1:]
+        if task.kind is _Kind.SEGMENTATION and is_input_sized and not is_mask and not column[0].distributions:
             column = [x.model_copy(update={"shape": (-1, 1, *row_shape(x))}) for x in column]  # a squeezed channel
         axis = find_class_axis(task, column, self._input_shape)
         widths = [(row_shape(x) or (1,))[axis] for x in column]
@@ -301,33 +281,19 @@ class _OutputBuilder:
             merged = [_with_width(x, axis, len(classes)) for x in column]
         tensor = merge_tensors(self._models, merged, name, is_input=False)
         task = fit_task(replace(task, axis=axis), tensor.shape, column)
+        has_softmax = [softmax and task.kind is not _Kind.MULTI_LABEL for softmax in has_softmax]
         forms = self._forms[name] = [
-            find_predictions(task, model, x, has_sigmoid=not softmax or task.kind is _Kind.MULTI_LABEL)
+            find_predictions(task, model, x, has_sigmoid=not softmax)
             for model, x, softmax in zip(self._models, column, has_softmax, strict=True)
         ]
-        is_mask = Predictions.VALUES in forms
-        require_equal(
-            self._models,
-            [form is Predictions.VALUES for form in forms],
-            lambda x: f"returns {'labels' if x else 'scores'}",
-        )
-        functions = {
-            "softmax" if softmax and task.kind is not _Kind.MULTI_LABEL else "sigmoid"
-            for softmax, form in zip(has_softmax, forms, strict=True)
-            if form is Predictions.LOGITS
-        }
-        who = (
-            "each member"
-            if len(set(forms)) == 1
-            else format_names(m.file for m, form in zip(self._models, forms, strict=True) if form is Predictions.LOGITS)
-        )
-        detail = (
-            "label masks, voted per voxel"
-            if is_mask
-            else f"a {' or '.join(sorted(functions))} is applied to the logits of {who}"
-            if functions
-            else "probabilities"
-        )
+        are_masks = [form is Predictions.VALUES for form in forms]
+        require_equal(self._models, are_masks, lambda x: f"returns {'labels' if x else 'scores'}")
+        is_mask = any(are_masks)
+        detail = "label masks, voted per voxel" if is_mask else "probabilities"
+        if logits := [i for i, form in enumerate(forms) if form is Predictions.LOGITS]:
+            functions = {"softmax" if has_softmax[i] else "sigmoid" for i in logits}
+            members = "each member" if len(logits) == len(forms) else format_names(self._models[i].file for i in logits)
+            detail = f"a {' or '.join(sorted(functions))} is applied to the logits of {members}"
         has_axis = len(tensor.shape) > 1 and not is_mask
         tensor = self._report(
             replace(tensor, classes=classes), task, f"{detail}; classes on axis {axis}" if has_axis else detail
@@ -358,13 +324,8 @@ class _OutputBuilder:
             parameter = task.layout or task.spread or ",".join(map(str, task.quantiles or ()))
             message += f"confirm: {option}{format_kind(task.kind)}{f':{parameter}' if parameter else ''}; "
             tensor = replace(tensor, comment="; ".join(filter(None, ("the kind is a guess", tensor.comment))))
-        others = (
-            ("segmentation",)
-            if len(tensor.shape) > 2
-            else ("binary",)
-            if tensor.shape in ((), (1,))
-            else ("multi-class", "multi-label")
-        )
+        is_scalar, is_map = tensor.shape in ((), (1,)), len(tensor.shape) > 2
+        others = ["segmentation"] if is_map else ["binary"] if is_scalar else ["multi-class", "multi-label"]
         examples = ", ".join(kind for kind in ("regression", *others) if kind != format_kind(task.kind))
         self._decisions.add(
             f"{message}override: {option}KIND" + (f", e.g. {examples}" if task.is_guess else ""), is_guess=task.is_guess
@@ -442,8 +403,7 @@ class _OutputBuilder:
         if not flag:
             self._decisions.add(
                 f"output '{name}' is voted on, and may contradict '{source.name}'; to derive it from the "
-                "probabilities, "
-                f"pass --task {name}=label --classes A,B,...",
+                f"probabilities, pass --task {name}=label --classes A,B,...",
                 is_guess=True,
             )
         return []
@@ -490,12 +450,8 @@ class _OutputBuilder:
         if flags and flag is None:
             return []
         found = [find_detector(model, flag) for model in self._models]
-        require_equal(
-            self._models,
-            [x is not None for x in found],
-            lambda x: f"is {'a' if x else 'not a'} detector",
-            "; choose a kind with --task",
-        )
+        are_detectors, remedy = [x is not None for x in found], "; choose a kind with --task"
+        require_equal(self._models, are_detectors, lambda x: f"is {'a' if x else 'not a'} detector", remedy)
         return [detector for detector in found if detector]
 
     def _build_detections(self, detectors: Sequence[Detector]) -> EnsembleTensor:
@@ -524,13 +480,8 @@ class _OutputBuilder:
             }
             overrides.detection = {} if own == common else own
         counts = [row_shape(x)[0] for x, layout in zip(first, layouts, strict=True) if layout is DetectionLayout.BOXES]
-        tensor = EnsembleTensor(
-            name,
-            Datatype.FP32,
-            (max([_MAX_BOXES, *counts]), BOX_COLUMNS),
-            classes=classes,
-            comment="x1, y1, x2, y2, score, class",
-        )
+        shape = max([_MAX_BOXES, *counts]), BOX_COLUMNS
+        tensor = EnsembleTensor(name, Datatype.FP32, shape, classes=classes, comment="x1, y1, x2, y2, score, class")
         task = next((x.task for x in detectors if x.task.is_guess), detectors[0].task)
         tensor = self._report(
             tensor, task, f"boxes in the layout {format_names(map(str, dict.fromkeys(layouts)))} are fused"
@@ -562,10 +513,8 @@ def _match_outputs(
     for model, own in zip(models, selected, strict=True):
         by_name = {key.lower(): i for key, i in own.items()} | own
         found = {name: by_name[key] for name in names for key in (name.lower(), name) if key in by_name}
-        missing, spare = (
-            [name for name in names if name not in found],
-            [key for key in own if own[key] not in found.values()],
-        )
+        missing = [name for name in names if name not in found]
+        spare = [key for key in own if own[key] not in found.values()]
         if missing and (not found or len(missing) == len(spare) == 1):
             pairs = list(zip(missing, spare, strict=False))
             found |= {name: own[key] for name, key in pairs}

@@ -64,12 +64,11 @@ def parse_task(text: str, evidence: str = FLAG_EVIDENCE) -> Task:
         raise ManifestError(f"--task: got '{text}', expected one of {', '.join(map(format_kind, OutputKind))}, skip")
     task = Task(_KINDS[name], evidence)
     layouts = {layout.lower(): layout for layout in DetectionLayout}
+    has_axis = task.kind in (*CLASSIFYING_KINDS, _Kind.MEAN_VARIANCE, _Kind.QUANTILES)
     for detail in details:
         if task.kind in CLASSIFYING_KINDS and detail in ("logits", "probabilities"):
             task = replace(task, predictions=Predictions(detail))
-        elif task.kind in (*CLASSIFYING_KINDS, _Kind.MEAN_VARIANCE, _Kind.QUANTILES) and re.fullmatch(
-            r"axis=-?\d", detail
-        ):
+        elif has_axis and re.fullmatch(r"axis=-?\d", detail):
             task = replace(task, axis=int(detail.partition("=")[2]))
         elif task.kind in (_Kind.VARIANCE, _Kind.MEAN_VARIANCE) and detail in _SPREADS:
             task = replace(task, spread=_SPREADS[detail])
@@ -87,7 +86,7 @@ def parse_task(text: str, evidence: str = FLAG_EVIDENCE) -> Task:
 
 def format_kind(kind: OutputKind) -> str:
     """Return a kind as `--task` spells it."""
-    return re.sub(r"(?<=[a-z])(?=[A-Z])", "-", kind).lower()
+    return _to_snake_case(kind).replace("_", "-")
 
 
 def row_shape(output: SampleOutput) -> tuple[int, ...]:
@@ -367,30 +366,21 @@ def _match_layout(model: InspectedModel, *, is_detector: bool) -> Detector | Non
         vectors = sorted((i for i in peers if len(row_shape(outputs[i])) == 1), key=lambda i: not outputs[i].integral)
         if len(vectors) == 2 and outputs[vectors[0]].integral and is_in_unit_range(outputs[vectors[1]]):
             indices = {"boxes": box, "labels": vectors[0], "scores": vectors[1]}
-            return detector(
-                DetectionLayout.TORCHVISION, "the shapes of three outputs", indices, is_guess=not is_detector
-            )
+            evidence = "the shapes of three outputs"
+            return detector(DetectionLayout.TORCHVISION, evidence, indices, is_guess=not is_detector)
         logits = [i for i in peers if i in tables and not is_in_unit_range(outputs[i])]
         if logits and (is_detector or box in named["boxes"] or is_in_unit_range(outputs[box])):
             best = next((i for i in logits if SCORE_NAME.search(outputs[i].name or "")), logits[0])
             spare = row_shape(outputs[best])[1] - len(model.classes)  # DETR has a column for "no object"
             layout = DetectionLayout.DEFORMABLE_DETR if spare == 0 else DetectionLayout.DETR
-            return detector(
-                layout,
-                "logits and a box for each query",
-                {"logits": best, "pred_boxes": box},
-                is_guess=spare not in (0, 1),
-            )
+            indices = {"logits": best, "pred_boxes": box}
+            return detector(layout, "logits and a box for each query", indices, is_guess=spare not in (0, 1))
     for i in tables:
         output, (first, last) = outputs[i], row_shape(outputs[i])
         if output.box_layout is not None:
             is_certain = output.box_layout == DetectionLayout.BOXES and bool(output.highest)
-            return detector(
-                DetectionLayout(output.box_layout),
-                "the sample outputs look like boxes with scores",
-                {"": i},
-                is_guess=not is_certain,
-            )
+            evidence = "the sample outputs look like boxes with scores"
+            return detector(DetectionLayout(output.box_layout), evidence, {"": i}, is_guess=not is_certain)
         if is_detector or (last == 6 and first == -1 and output.highest is None):  # no boxes for synthetic images
             raw = DetectionLayout.YOLO_V8 if last == -1 or 0 < first < last else DetectionLayout.YOLO_V5
             return detector(

@@ -12,14 +12,7 @@ from typing import TypeVar
 from ensemble_operator.cli.output import format_names
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.model_description import (
-    DeclaredTask,
-    ImagePreprocessing,
-    Sample,
-    Signature,
-    TensorSignature,
-    TokenizerInfo,
-)
+from ensemble_runtime.config.model_description import DescribedModel, Sample, Signature, TensorSignature
 from ensemble_runtime.config.rules import DEFAULT_RULE
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 
@@ -27,27 +20,11 @@ Names = tuple[str, ...]
 _Value = TypeVar("_Value", bound=Hashable)
 
 
-@dataclass(frozen=True)
-class InspectedModel:
-    """A runnable model file with its signature and the result of a sample run."""
+class InspectedModel(DescribedModel):
+    """The description of a model file that can be a member: it has a signature and the result of a sample run."""
 
-    file: str
-    """The path or URI as given on the command line."""
     signature: Signature
     sample: Sample
-    architecture: str | None = None
-    """Fingerprint shared by files that differ only in their weights."""
-    images: ImagePreprocessing | None = None
-    """The published image preprocessing, if any."""
-    tokenizer: TokenizerInfo | None = None
-    """The tokenizer found next to the model, if any."""
-    pairs: bool = False
-    """Whether the published configuration indicates text pairs as input."""
-    task: DeclaredTask | None = None
-    classes: Names = ()
-    """The class names in the model's metadata."""
-    columns: Names = ()
-    """The feature names in the model's metadata."""
     name: str = ""
     """The member's name."""
 
@@ -56,6 +33,10 @@ class InspectedModel:
         """The inputs with the shapes used in the sample run."""
         pairs = zip(self.signature.inputs, self.sample.inputs, strict=True)
         return [tensor.model_copy(update={"shape": shape}) for tensor, shape in pairs]
+
+    def with_sample(self, **changes: object) -> InspectedModel:
+        """Return the model with other fields in its sample."""
+        return self.model_copy(update={"sample": self.sample.model_copy(update=changes)})
 
 
 @dataclass(frozen=True)
