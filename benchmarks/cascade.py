@@ -25,7 +25,7 @@ from torch import nn
 
 from ensemble_runtime.config import Cascade, Combination, Datatype, Hosting, Rule, RuntimeConfig, SameAnswer, TensorSpec
 from ensemble_runtime.config.combination import default_stages
-from ensemble_runtime.evaluation.cascade_search import CalibratedCascade, find_thresholds, loss_p_value
+from ensemble_runtime.evaluation.cascade_search import CalibratedCascade, CascadeSearch, loss_p_value
 from ensemble_runtime.evaluation.evaluator import EvaluatedMember
 from ensemble_runtime.evaluation.selection import MemberOutputs
 
@@ -110,7 +110,7 @@ class Ensemble:
     def found(self, agreement: float) -> CalibratedCascade:
         """Tune a cascade as `ensemblectl evaluate --labels` would."""
         costs = [cost.cost for cost in self.costs.values()]
-        found = find_thresholds(self.members, costs, agreement, truth=self.labels)
+        found = CascadeSearch(self.members, costs, self.labels).find(agreement, keep_accuracy=True)
         assert found is not None  # there are enough rows
         return found
 

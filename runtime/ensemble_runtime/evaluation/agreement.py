@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
 
-from ensemble_runtime.combine.early_exit import StagedSum
 from ensemble_runtime.combine.outputs import OutputRules, combine_outputs
 from ensemble_runtime.combine.rules.base import ALL_ROWS, Mask, member_shares
 from ensemble_runtime.combine.rules.registry import make_row_rule
 from ensemble_runtime.config import OutputKind, Predictions, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.combination import default_stages
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.evaluation.cascade_search import cascade_outputs, max_disagreements
+from ensemble_runtime.evaluation.cascade_search import cascade_outputs, max_disagreements, simulate_cascade
 from ensemble_runtime.evaluation.metrics import Array, Metric, mean_per_row
 from ensemble_runtime.evaluation.selection import MemberOutputs
 from ensemble_runtime.evaluation.tasks import make_task
@@ -57,18 +57,8 @@ class OfflineCombiner:
         if (cascade := config.combination.cascade) is None:
             return combine_outputs(config.outputs, config.combination, self._weights, values), loads
         scores = MemberOutputs(values[0], self._weights, config.combination.of(config.outputs[0], config.outputs))
-        summed = StagedSum(scores.combination, self._weights, cascade.thresholds_of)
-        total, last = summed.empty(values[0].shape[1:]), np.zeros(len(values[0][0]), np.intp)
-        rows, share = np.arange(len(last)), 0.0
-        for i, stage in enumerate(self._stages):
-            last[rows], loads[stage] = i, len(rows) / len(last)
-            if len(rows) and i < len(self._stages) - 1:
-                summed.add(total, rows, stage, [values[0][member] for member in stage])
-                share += summed.share(stage)
-                threshold = cascade.thresholds[i] if cascade.thresholds else None
-                rows = rows[summed.undecided(total[rows], summed.bar(share, threshold))]
-        stages = self._stages[: last.max() + 1]
-        return [cascade_outputs(scores, stages, last)], loads
+        ran, last = simulate_cascade(scores, self._stages, cascade.thresholds, cascade.thresholds_of)
+        return [cascade_outputs(scores, self._stages, last)], ran.mean(axis=1)
 
 
 def select_measure(config: RuntimeConfig, spec: TensorSpec) -> str | None:
@@ -172,8 +162,6 @@ def is_established(agreement: float, disagreeing: int, rows: int) -> bool:
 
 def find_lower_bound(disagreeing: int, rows: int) -> float:
     """Return the one-sided Clopper-Pearson bound of the agreement, rounded down."""
-    low, high = 0, 10**_BOUND_DIGITS
-    while high - low > 1:
-        middle = (low + high) // 2
-        low, high = (middle, high) if is_established(middle / 10**_BOUND_DIGITS, disagreeing, rows) else (low, middle)
-    return float(low / 10**_BOUND_DIGITS)
+    scale = 10**_BOUND_DIGITS
+    bound = bisect_left(range(1, scale), True, key=lambda step: not is_established(step / scale, disagreeing, rows))
+    return float(bound / scale)

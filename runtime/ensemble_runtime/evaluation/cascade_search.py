@@ -65,26 +65,33 @@ class MemberCost:
         return share * self.row + self.batch * (share / max(1.0, share * self.size)) if share else 0.0
 
 
-def simulate_exact_cascade(members: MemberOutputs, stages: Sequence[Sequence[int]]) -> tuple[NDArray[np.bool_], Array]:
-    """Return which members run, (members, rows), and the predictions, if rows exit only when their class is certain."""
-    summed, values = StagedSum(members.combination, members.weights), members.values
-    total, shares = np.zeros(values[0].shape), np.zeros(len(values[0]))
-    ran, rows = np.zeros((len(values), len(shares)), np.bool_), np.arange(len(shares))
-    share = 0.0
-    for stage in stages:
-        ran[np.array(stage)[:, None], rows] = True
-        summed.add(total, rows, stage, [values[member] for member in stage])
-        share += summed.share(stage)
-        shares[rows] = share
-        rows = rows[summed.undecided(total[rows], summed.bar(share))]
-    return ran, summed.answers(total, shares)
+def simulate_cascade(
+    members: MemberOutputs,
+    stages: Sequence[Sequence[int]],
+    thresholds: Sequence[float] | None = None,
+    certainty: Certainty = Certainty.MARGIN,
+) -> tuple[NDArray[np.bool_], NDArray[np.intp]]:
+    """Return which members run, (members, rows), and the last stage of each row.
+
+    Without thresholds, rows exit only when their class is certain.
+    """
+    summed, values = StagedSum(members.combination, members.weights, certainty), members.values
+    total, last = summed.empty(values[0].shape), np.zeros(len(values[0]), np.intp)
+    ran, rows, share = np.zeros(values.shape[:2], np.bool_), np.arange(len(last)), 0.0
+    for i, stage in enumerate(stages):
+        ran[np.array(stage)[:, None], rows], last[rows] = True, i
+        if len(rows) and i < len(stages) - 1:
+            summed.add(total, rows, stage, [values[member] for member in stage])
+            share += summed.share(stage)
+            rows = rows[summed.undecided(total[rows], summed.bar(share, thresholds[i] if thresholds else None))]
+    return ran, last
 
 
 def cascade_outputs(members: MemberOutputs, stages: Sequence[Sequence[int]], last: NDArray[np.intp]) -> Array:
     """Return the predictions of a cascade, given the last stage of each row."""
     summed, values = StagedSum(members.combination, members.weights), members.values
     total, shares = np.zeros(values[0].shape), np.zeros(len(values[0]))
-    for stage, ran in enumerate(stages):
+    for stage, ran in enumerate(stages[: last.max() + 1]):
         rows = np.flatnonzero(last >= stage)
         summed.add(total, rows, ran, [values[member] for member in ran])
         shares[rows] += summed.share(ran)
@@ -175,15 +182,12 @@ def make_candidates(
 ) -> Iterator[Candidate]:
     """Yield cascades of two and three stages, ordered by cost or by agreement, for each confidence measure."""
     count = len(members.values)
-    whole = members.combined(range(count)).argmax(axis=-1)
+    whole = members.combine().argmax(axis=-1)
     agreeing = [float((values.argmax(axis=-1) == whole).mean()) for values in members.values]
     cheapest = sorted(range(count), key=lambda member: (costs[member].row, -agreeing[member]))
     useful = sorted(range(count), key=lambda member: (-agreeing[member], costs[member].row))
     for certainty, order in product(Certainty, dict.fromkeys((tuple(cheapest), tuple(useful)))):
-        exits = {
-            (stage_exit.ran, shape): stage_exit
-            for stage_exit, shape in _stage_exits(members, order, certainty, whole, truth)
-        }
+        exits = dict(_stage_exits(members, order, certainty, whole, truth))
         cuts = sorted({ran for ran, _ in exits})
         yield from (Candidate(order, certainty, (exits[cut, 0.0],)) for cut in cuts)
         yield from (
@@ -199,8 +203,8 @@ def _stage_exits(
     certainty: Certainty,
     whole: NDArray[np.intp],
     truth: NDArray[np.int64] | None,
-) -> Iterator[tuple[StageExit, float]]:
-    """Yield the possible exit points, with thresholds of each shape."""
+) -> Iterator[tuple[tuple[int, float], StageExit]]:
+    """Yield the possible exit points, by the number of members that have run and the shape of the thresholds."""
     summed = StagedSum(members.combination, members.weights, certainty)
     shares = [summed.share([member]) for member in order]
     leads, confidence, harm = _prefix_statistics(members, order, summed, whole, truth)
@@ -213,7 +217,7 @@ def _stage_exits(
             thresholds = _sweep_thresholds(summed, share, shape, members.values.shape[-1])
             criteria = [summed.bar(share, threshold) for threshold in thresholds]
             stops = _first_passed(criteria, leads[place], confidence[place])
-            yield StageExit(ran, thresholds, stops, changed, harm[place, changed]), shape
+            yield (ran, shape), StageExit(ran, thresholds, stops, changed, harm[place, changed])
 
 
 def _prefix_statistics(
@@ -374,17 +378,6 @@ def _calibrated(candidate: Candidate, step: int, eased: tuple[float, ...] | None
     )
 
 
-def find_thresholds(
-    members: MemberOutputs,
-    costs: Sequence[MemberCost],
-    agreement: float,
-    eased: float | None = None,
-    truth: NDArray[np.int64] | None = None,
-) -> CalibratedCascade | None:
-    """Run a `CascadeSearch`. With `truth`, the cascade also preserves accuracy."""
-    return CascadeSearch(members, costs, truth).find(agreement, eased, keep_accuracy=truth is not None)
-
-
 def max_disagreements(rows: int, allowed: float) -> int | None:
     """Return the most disagreements in `rows` that show a true rate of at most `allowed` (exact binomial test).
 
@@ -411,16 +404,12 @@ def _last_step(sweep: SweepCounts, most: int, judged: SweepCounts | None = None)
     if judged is None:
         return last
     for step in steps[:last]:
-        if _loses_accuracy(int(judged.worse[step]), int(judged.better[step])):
+        worse, better = int(judged.worse[step]), int(judged.better[step])
+        if worse > better and loss_p_value(worse, better) <= _LOSS_SIGNIFICANCE:
             # The previous step only just passes, and might fail on new data. Half as many changes rarely do.
             safe = judged.disagreeing[:step] <= judged.disagreeing[step - 1] // 2
             return int(safe.nonzero()[0][-1])
     return last
-
-
-def _loses_accuracy(worse: int, better: int) -> bool:
-    """Return whether significantly more rows become wrong than correct."""
-    return worse > better and loss_p_value(worse, better) <= _LOSS_SIGNIFICANCE
 
 
 def _binomial_pmf(count: int, rows: int, share: float) -> float:

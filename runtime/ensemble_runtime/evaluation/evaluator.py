@@ -15,13 +15,14 @@ from ensemble_runtime.config import Combination, OutputKind, Predictions, Schema
 from ensemble_runtime.config.combination import can_cascade, default_stages
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.evaluation.agreement import find_finite_rows
 from ensemble_runtime.evaluation.cascade_search import (
     CalibratedCascade,
     CascadeSearch,
     MemberCost,
     cascade_outputs,
     rows_needed,
-    simulate_exact_cascade,
+    simulate_cascade,
 )
 from ensemble_runtime.evaluation.metrics import Array, Metric, calibration
 from ensemble_runtime.evaluation.selection import MIN_ROWS, MemberOutputs, find_frontier, fit_weights
@@ -79,19 +80,12 @@ def evaluate(request: EvaluationRequest) -> dict[str, Any]:
             arrays = {name: file[name] for name in file.files}
     except (OSError, ValueError) as error:
         raise ManifestError(f"{request.arrays}: {error}") from error
-    usable = _find_finite_rows(arrays)
+    usable = find_finite_rows([arrays["answers"], *arrays["members"], *arrays.get("memberVariances", ())])
     if not usable.any():
         raise DataError(f"data: output '{request.output.name}' is NaN in every row; fill in the missing values")
     if not usable.all():
         arrays = {name: x[:, usable] if name.startswith("member") else x[usable] for name, x in arrays.items()}
     return _Evaluation(request, arrays).report() | {"nanRows": int((~usable).sum())}
-
-
-def _find_finite_rows(arrays: Mapping[str, Array]) -> Array:
-    """Return a mask of the rows in which neither the ensemble nor a member has NaN or infinity."""
-    results = [arrays["answers"], *arrays["members"], *arrays.get("memberVariances", ())]
-    usable: Array = np.logical_and.reduce([np.isfinite(x).reshape(len(x), -1).all(axis=1) for x in results])
-    return usable
 
 
 class _Evaluation:
@@ -219,9 +213,7 @@ class _Evaluation:
         weights = dict(zip(self._names, self._members.weights, strict=True))
         costs = dict(zip(self._names, self._costs, strict=True))
         stages = default_stages(self._members.combination.rule, weights, costs)
-        ran, _ = simulate_exact_cascade(
-            self._members, [[self._names.index(name) for name in stage] for stage in stages]
-        )
+        ran, _ = simulate_cascade(self._members, [[self._names.index(name) for name in stage] for stage in stages])
         seconds = float(ran.mean(axis=1) @ np.array(self._costs))
         return {"membersPerRow": float(ran.sum(axis=0).mean()), "secondsPerRow": seconds}
 

@@ -34,12 +34,11 @@ class MemberOutputs:
     weights: tuple[float, ...]
     combination: Combination
 
-    def combined(self, chosen: Sequence[int]) -> Array:
-        """Return the predictions of an ensemble of the chosen members."""
-        weights = [self.weights[member] for member in chosen]
-        accumulator = make_accumulator(self.combination, weights, self.values.dtype)
+    def combine(self) -> Array:
+        """Return the predictions of the full ensemble."""
+        accumulator = make_accumulator(self.combination, self.weights, self.values.dtype)
         predictions = np.empty(self.values.shape[1:], self.values.dtype)
-        combine_at_once(accumulator, predictions, ALL_ROWS, [self.values[member] for member in chosen])
+        combine_at_once(accumulator, predictions, ALL_ROWS, list(self.values))
         return predictions
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from ensemble_runtime.combine.early_exit import StagedSum
 from ensemble_runtime.combine.rules.registry import make_accumulator
 from ensemble_runtime.config import Certainty, Combination, Predictions, Rule
-from ensemble_runtime.evaluation.cascade_search import simulate_exact_cascade
+from ensemble_runtime.evaluation.cascade_search import cascade_outputs, simulate_cascade
 from ensemble_runtime.evaluation.selection import MemberOutputs
 
 RULES = [Rule.MEAN, Rule.WEIGHTED_MEAN, Rule.SOFT_VOTE, Rule.HARD_VOTE, Rule.GEOMETRIC_MEAN]
@@ -30,8 +30,9 @@ def full_ensemble(combination: Combination, weights: list[float], values: np.nda
 def cascade(combination: Combination, weights: list[float], values: np.ndarray, first: int) -> tuple[Any, np.ndarray]:
     """Return the cascade's predictions, and which members ran on which rows."""
     stages = [range(first), *([member] for member in range(first, len(values)))]
-    ran, results = simulate_exact_cascade(MemberOutputs(values, tuple(weights), combination), stages)
-    return results, ran
+    members = MemberOutputs(values, tuple(weights), combination)
+    ran, last = simulate_cascade(members, stages)
+    return cascade_outputs(members, stages, last), ran
 
 
 @pytest.mark.parametrize("rule", RULES)

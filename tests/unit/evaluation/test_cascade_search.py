@@ -14,16 +14,26 @@ from scipy.stats import binom, binomtest, entropy
 from ensemble_runtime.config import Certainty, Combination, Rule
 from ensemble_runtime.evaluation.cascade_search import (
     CalibratedCascade,
+    CascadeSearch,
     MemberCost,
-    find_thresholds,
     loss_p_value,
     max_disagreements,
     rows_needed,
-    simulate_exact_cascade,
+    simulate_cascade,
 )
 from ensemble_runtime.evaluation.selection import MemberOutputs
 
 MEMBERS, CLASSES = 6, 4
+
+
+def find_thresholds(
+    outputs: MemberOutputs,
+    costs: list[MemberCost],
+    agreement: float,
+    eased: float | None = None,
+    truth: NDArray[np.int64] | None = None,
+) -> CalibratedCascade | None:
+    return CascadeSearch(outputs, costs, truth).find(agreement, eased, keep_accuracy=truth is not None)
 
 
 def labelled(
@@ -139,7 +149,7 @@ def test_calibrated_cascade_costs_no_more_than_exact_one() -> None:
         voting = members(values, Rule.HARD_VOTE)
         found = find_thresholds(voting, [MemberCost(price) for price in prices.tolist()], 0.995, truth=truth)
         assert found is not None
-        ran, _ = simulate_exact_cascade(voting, [[0, 1, 2, 3], [4, 5]])
+        ran, _ = simulate_cascade(voting, [[0, 1, 2, 3], [4, 5]])
         spent = sum(share * prices[list(stage)].sum() for share, stage in zip(found.reached, found.stages, strict=True))
         assert spent <= 1.02 * ran.mean(axis=1) @ prices
 
