@@ -22,7 +22,7 @@ from importlib import metadata
 from pathlib import Path
 
 from ensemble_runtime.storage.cache import ARTIFACT_FOLDER, trim_cache
-from ensemble_runtime.storage.external_data import external_data_files, external_data_folder, identify_content
+from ensemble_runtime.storage.external_data import identify_content, list_model_files
 
 logger = logging.getLogger(__name__)
 
@@ -101,8 +101,7 @@ class ArtifactCache:
     @cached_property
     def _digest(self) -> str:
         assert self._model is not None
-        paths = self._model, *(external_data_folder(self._model) / x for x in external_data_files(self._model))
-        return " ".join(_hash_file(path, identify_content(path)) for path in paths)
+        return " ".join(_hash_file(path, identify_content(path)) for path in list_model_files(self._model))
 
 
 @lru_cache(maxsize=256)

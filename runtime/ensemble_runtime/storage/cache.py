@@ -30,7 +30,12 @@ from ensemble_runtime.config import Member, ModelSource
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, ModelNotCachedError, ModelUnavailableError
 from ensemble_runtime.storage.download import Readable, describe_io_error, io_error_hint, open_remote, redact_uri
-from ensemble_runtime.storage.external_data import EXTERNAL_DATA_SUFFIX, external_data_files, external_data_folder
+from ensemble_runtime.storage.external_data import (
+    EXTERNAL_DATA_SUFFIX,
+    external_data_files,
+    file_stamp,
+    list_model_files,
+)
 from ensemble_runtime.storage.oci import Artifact
 
 _PARTIAL_PREFIX = "fetch-"
@@ -60,7 +65,7 @@ class FetchedModel:
     lease: BufferedReader | None = field(default=None, repr=False, compare=False)
     """Prevents eviction of a cached file while it stays open."""
     stamps: tuple[tuple[int, ...], ...] | None = field(default=None, repr=False, compare=False)
-    """The `_file_stamp` of each hashed file. None for cache entries, which never change."""
+    """The `file_stamp` of each hashed file. None for cache entries, which never change."""
     prepare: FetchedModel | None = None
     """The member's preprocessing model."""
 
@@ -132,8 +137,8 @@ def verified_path(model: FetchedModel) -> Path:
     if model.stamps is None:
         return model.path
     try:
-        files = [model.path, *(external_data_folder(model.path) / name for name in external_data_files(model.path))]
-        if tuple(_file_stamp(file.stat()) for file in files) == model.stamps:
+        files = list_model_files(model.path)
+        if tuple(file_stamp(file.stat()) for file in files) == model.stamps:
             return model.path
         hasher = hashlib.sha256()
         for path in files:
@@ -163,7 +168,7 @@ def is_available_locally(source: ModelSource, cache: Path) -> bool:
 
 
 def _hash_local(source: ModelSource, path: Path, progress: Progress | None, max_bytes: int) -> FetchedModel:
-    hashing = _Hasher(source.uri, progress, max_bytes)
+    hasher = _Hasher(source.uri, progress, max_bytes)
     stamps: list[tuple[int, ...]] = []
 
     def read(path: Path) -> None:
@@ -171,41 +176,33 @@ def _hash_local(source: ModelSource, path: Path, progress: Progress | None, max_
             status = os.fstat(file.fileno())
             if not stat.S_ISREG(status.st_mode):
                 raise ModelUnavailableError(f"model {source.uri}: {path} is not a regular file")
-            hashing.copy(file, None, status.st_size)
-            stamps.append(_file_stamp(status))
+            hasher.copy(file, None, status.st_size)
+            stamps.append(file_stamp(status))
 
     try:
         read(path)
-        for name in _list_external_data(source, path, hashing):
+        for name in _list_external_data(source, path, hasher):
             read(path.parent / name)
     except OSError as error:
+        hint = "check the path in the manifest"
+        if error.filename not in (None, str(path)):
+            hint = "the model stores external weights in this file; put it in the model's folder"
         raise ModelUnavailableError(
-            f"model {source.uri}: {error.strerror}: {error.filename or path}; {_missing_file_hint(path, error)}"
+            f"model {source.uri}: {error.strerror}: {error.filename or path}; {hint}"
         ) from error
-    _check_digest(source, hashing)
-    return FetchedModel(path, hashing.digest, hashing.size, stamps=tuple(stamps))
+    _check_digest(source, hasher)
+    return FetchedModel(path, hasher.digest, hasher.size, stamps=tuple(stamps))
 
 
-def _missing_file_hint(path: Path, error: OSError) -> str:
-    if error.filename in (None, str(path)):
-        return "check the path in the manifest"
-    return "the model stores external weights in this file; put it in the model's folder"
-
-
-def _list_external_data(source: ModelSource, path: Path, hashing: _Hasher) -> tuple[str, ...]:
+def _list_external_data(source: ModelSource, path: Path, hasher: _Hasher) -> tuple[str, ...]:
     """Return the names of the external data files of a model that has just been hashed."""
-    hashing.first = hashing.digest
+    hasher.first = hasher.digest
     if not format_info(source.format).has_external_data:
         return ()
     try:
         return external_data_files(path)
     except ModelInvalidError as error:
         raise ModelInvalidError(f"model {redact_uri(source.uri)}: {error}") from error
-
-
-def _file_stamp(status: os.stat_result) -> tuple[int, ...]:
-    """Return metadata that changes whenever a file is written or replaced."""
-    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 def _local_path(uri: urllib.parse.SplitResult) -> Path:
@@ -218,7 +215,7 @@ def _local_path(uri: urllib.parse.SplitResult) -> Path:
 
 def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | None, max_bytes: int) -> FetchedModel:
     """Download a model into the cache. Its name is known only after the last byte."""
-    hashing = _Hasher(redact_uri(source.uri), progress, max_bytes)
+    hasher = _Hasher(redact_uri(source.uri), progress, max_bytes)
     try:
         cache.mkdir(parents=True, exist_ok=True)
         with tempfile.NamedTemporaryFile(dir=cache, prefix=_PARTIAL_PREFIX, delete=False) as partial:
@@ -226,13 +223,13 @@ def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | No
             external = _external_data_path(path)
             try:
                 fcntl.flock(partial, fcntl.LOCK_SH)
-                _download(source.uri, partial, hashing)
-                for name in _list_external_data(source, path, hashing):
+                _download(source.uri, partial, hasher)
+                for name in _list_external_data(source, path, hasher):
                     (external / name).parent.mkdir(parents=True, exist_ok=True)
                     with (external / name).open("wb") as file:
-                        _download(_sibling_uri(source.uri, name), file, hashing)
-                _check_digest(source, hashing)
-                entry = _entry_path(cache, hashing.digest)
+                        _download(_sibling_uri(source.uri, name), file, hasher)
+                _check_digest(source, hasher)
+                entry = _entry_path(cache, hasher.digest)
                 entry.parent.mkdir(parents=True, exist_ok=True)
                 lease_file = _acquire_lease(path)
                 if external.is_dir():  # first, because an entry counts as complete once it has its name
@@ -245,14 +242,14 @@ def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | No
                 raise
     except OSError as error:
         raise ModelUnavailableError(
-            f"model {hashing.where}: {describe_io_error(error)}; {io_error_hint(error)}"
+            f"model {hasher.where}: {describe_io_error(error)}; {io_error_hint(error)}"
         ) from error
-    return FetchedModel(entry, hashing.digest, hashing.size, lease_file)
+    return FetchedModel(entry, hasher.digest, hasher.size, lease_file)
 
 
-def _download(uri: str, target: IO[bytes], hashing: _Hasher) -> None:
+def _download(uri: str, target: IO[bytes], hasher: _Hasher) -> None:
     with Artifact(uri).open_layer() if uri.startswith("oci://") else open_remote(uri) as (remote, total):
-        hashing.copy(remote, target, total)
+        hasher.copy(remote, target, total)
     target.flush()
     os.fsync(target.fileno())
 
@@ -285,41 +282,37 @@ class _Hasher:
 
     def copy(self, source: Readable, target: IO[bytes] | None, total: int | None) -> None:
         """Hash a file, and write it to `target` if there is one. `total` is its expected size in bytes."""
-        where, before = self.where, self.size
+        before = self.size
         if total is not None and before + total > self._max_bytes:
-            raise ModelUnavailableError(
-                f"model {where}: {before + total} bytes, at most {self._max_bytes} are accepted"
-            )
+            raise self._error(f"{before + total} bytes, at most {self._max_bytes} are accepted")
         while block := source.read(_BLOCK):
             self._hasher.update(block)
             self.size += len(block)
             if self.size > self._max_bytes:
-                raise ModelUnavailableError(f"model {where}: more than the {self._max_bytes} bytes that are accepted")
+                raise self._error(f"more than the {self._max_bytes} bytes that are accepted")
             if time.monotonic() > self._deadline:
-                hours = FETCH_SECONDS / 3600
-                raise ModelUnavailableError(
-                    f"model {where}: {self.size} bytes after {hours:.0f} hours; the download timed out"
-                )
+                raise self._error(f"{self.size} bytes after {FETCH_SECONDS / 3600:.0f} hours; the download timed out")
             if target is not None:
                 target.write(block)
             if self._progress is not None:
                 self._progress(self.size, None if total is None else before + total)
         if total is not None and self.size != before + total:
-            raise ModelUnavailableError(
-                f"model {where}: the download was truncated at {self.size - before} of {total} bytes; try again"
-            )
+            raise self._error(f"the download was truncated at {self.size - before} of {total} bytes; try again")
+
+    def _error(self, message: str) -> ModelUnavailableError:
+        return ModelUnavailableError(f"model {self.where}: {message}")
 
 
-def _check_digest(source: ModelSource, hashing: _Hasher) -> None:
-    if source.sha256 in (None, hashing.digest):
+def _check_digest(source: ModelSource, hasher: _Hasher) -> None:
+    if source.sha256 in (None, hasher.digest):
         return
-    if source.sha256 == hashing.first:
+    if source.sha256 == hasher.first:
         raise DigestMismatchError(
             f"model {redact_uri(source.uri)}: the manifest's digest covers only the graph, not its external weights; "
-            f"use sha256: {hashing.digest}"
+            f"use sha256: {hasher.digest}"
         )
     raise DigestMismatchError(
-        f"model {redact_uri(source.uri)}: its sha256 is {hashing.digest}, the manifest pins {source.sha256}; "
+        f"model {redact_uri(source.uri)}: its sha256 is {hasher.digest}, the manifest pins {source.sha256}; "
         "the file was changed or damaged, or the `sha256` in the manifest belongs to another file"
     )
 
@@ -333,21 +326,22 @@ def _open_verified(entry: Path, digest: str) -> FetchedModel | None:
     file = _acquire_lease(entry)
     if file is None:
         return None
-    hashing = _Hasher(str(entry), None, MAX_MODEL_BYTES)
+    hasher = _Hasher(str(entry), None, MAX_MODEL_BYTES)
     try:
-        hashing.copy(file, None, None)
+        hasher.copy(file, None, None)
         external = _external_data_path(entry)
         for name in external_data_files(entry) if external.is_dir() else ():
             with (external / name).open("rb") as other:
-                hashing.copy(other, None, None)
+                hasher.copy(other, None, None)
+        is_intact = hasher.digest == digest
     except (OSError, ModelInvalidError):
-        hashing.first = "damaged"
-    if hashing.first or hashing.digest != digest:
+        is_intact = False
+    if not is_intact:
         file.close()
         return None
     with contextlib.suppress(OSError):  # fails if another user owns the cache
         os.utime(entry)
-    return FetchedModel(entry, digest, hashing.size, file)
+    return FetchedModel(entry, digest, hasher.size, file)
 
 
 @contextlib.contextmanager
@@ -371,15 +365,12 @@ def _acquire_lease(path: Path) -> BufferedReader | None:
         file = path.open("rb")
     except FileNotFoundError:
         return None
-    try:
+    with contextlib.suppress(BlockingIOError):
         fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        file.close()
-        return None
-    if os.fstat(file.fileno()).st_nlink == 0:  # it was evicted between open and flock
-        file.close()
-        return None
-    return file
+        if os.fstat(file.fileno()).st_nlink:  # otherwise it was evicted between open and flock
+            return file
+    file.close()
+    return None
 
 
 def trim_cache(cache: Path, max_bytes: int) -> int:
@@ -392,27 +383,21 @@ def trim_cache(cache: Path, max_bytes: int) -> int:
         return 0
     with (cache / f"trim{_LOCK_SUFFIX}").open("ab") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # concurrent trims would evict too much
-        entries = sorted(_list_entries(cache), key=lambda entry: entry.used)
-        total = sum(entry.size for entry in entries)
-        for entry in entries:
+        entries = sorted(_list_entries(cache))
+        total = sum(size for _, _, size in entries)
+        for _, path, size in entries:
             if total <= max_bytes:
                 break
-            if try_evict(entry.path):
-                total -= entry.size
-                logger.info("evicted a model", extra={"path": str(entry.path), "bytes": entry.size})
+            if try_evict(path):
+                total -= size
+                logger.info("evicted a model", extra={"path": str(path), "bytes": size})
     if total > max_bytes:
         logger.warning("the models in use exceed the cache", extra={"bytes": total, "limit": max_bytes})
     return total
 
 
-@dataclass(frozen=True, slots=True)
-class _CacheEntry:
-    path: Path
-    size: int
-    used: float
-
-
-def _list_entries(cache: Path) -> Iterator[_CacheEntry]:
+def _list_entries(cache: Path) -> Iterator[tuple[float, Path, int]]:
+    """Yield the time of last use, the path and the size in bytes of each entry."""
     patterns = "sha256/??/*", f"{ARTIFACT_FOLDER}/sha256/??/*", f"{_PARTIAL_PREFIX}*"
     for path in [path for pattern in patterns for path in cache.glob(pattern)]:
         if path.suffix in (_LOCK_SUFFIX, EXTERNAL_DATA_SUFFIX):
@@ -422,7 +407,7 @@ def _list_entries(cache: Path) -> Iterator[_CacheEntry]:
             external = sum(file.stat().st_size for file in _external_data_path(path).rglob("*") if file.is_file())
         except FileNotFoundError:
             continue
-        yield _CacheEntry(path, status.st_size + external, status.st_mtime)
+        yield status.st_mtime, path, status.st_size + external
 
 
 def _external_data_path(path: Path) -> Path:
@@ -433,16 +418,12 @@ def _external_data_path(path: Path) -> Path:
 def try_evict(path: Path) -> bool:
     """Delete a cache entry unless a process has a lease on it; return whether it was deleted."""
     try:
-        file = path.open("rb+")  # NFS grants exclusive locks only on files opened for writing
-    except OSError:
-        return False
-    with file:
-        try:
+        with path.open("rb+") as file:  # NFS grants exclusive locks only on files opened for writing
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if not os.path.samestat(os.fstat(file.fileno()), path.stat()):  # the file was replaced
                 return False
             path.unlink()
             shutil.rmtree(_external_data_path(path), ignore_errors=True)
-        except OSError:
-            return False
+    except OSError:
+        return False
     return True

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import mmap
+import os
 from collections.abc import Hashable, Iterator
 from functools import lru_cache
 from pathlib import Path, PurePosixPath
@@ -38,6 +39,11 @@ def identify_content(path: Path) -> Hashable:
     status = path.stat()
     if status.st_size < _MIN_REMEMBERED_BYTES:  # it could be rewritten within one tick of the file system's clock
         return object()
+    return file_stamp(status)
+
+
+def file_stamp(status: os.stat_result) -> tuple[int, ...]:
+    """Return metadata that changes whenever a file is written or replaced."""
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
@@ -75,6 +81,11 @@ def external_data_files(path: Path) -> tuple[str, ...]:
     return tuple(names)
 
 
+def list_model_files(path: Path) -> list[Path]:
+    """Return a model's file, followed by its `external_data_files`."""
+    return [path, *(external_data_folder(path) / name for name in external_data_files(path))]
+
+
 def total_model_bytes(path: Path) -> int:
     """Return the size of a model including its external data.
 
@@ -82,9 +93,7 @@ def total_model_bytes(path: Path) -> int:
         ModelInvalidError: See `external_data_files`.
         OSError: A file is missing.
     """
-    return path.stat().st_size + sum(
-        (external_data_folder(path) / name).stat().st_size for name in external_data_files(path)
-    )
+    return sum(file.stat().st_size for file in list_model_files(path))
 
 
 def _locations(path: Path) -> Iterator[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from functools import cache
 from pathlib import Path
 
@@ -14,11 +13,9 @@ _INSTRUCTIONS = {
 }
 
 
-def list_accelerated_precisions(flags: Collection[str] | None = None) -> list[str]:
-    """Return the names of the precisions that a CPU with these flags accelerates; by default, this CPU."""
-    return [
-        name for name, needed in _INSTRUCTIONS.items() if needed & set(read_cpu_flags() if flags is None else flags)
-    ]
+def list_accelerated_precisions() -> list[str]:
+    """Return the names of the precisions that this CPU accelerates."""
+    return [name for name, needed in _INSTRUCTIONS.items() if needed.intersection(read_cpu_flags())]
 
 
 @cache

@@ -157,18 +157,13 @@ def detect_decimal_mark(cells: Iterable[Cell], source: str, *, points_may_group:
     for cell in cells:
         point, comma = "." in cell.text, "," in cell.text
         # Skip cells that contain only a mark that is already established.
-        if (
-            (point or comma)
-            and not (point and "." in certain and not comma)
-            and not (comma and "," in certain and not point)
-        ):
-            marks = [
-                mark for mark, pattern in _NUMBER_PATTERNS.items() if pattern.fullmatch(cell.text.replace(_MINUS, "-"))
-            ]
+        if (point and comma) or (point and "." not in certain) or (comma and "," not in certain):
+            text = cell.text.replace(_MINUS, "-")
+            marks = [mark for mark, pattern in _NUMBER_PATTERNS.items() if pattern.fullmatch(text)]
             if len(marks) == 1:
                 certain.setdefault(marks[0], cell)
             elif marks:
-                ambiguous.setdefault("," if "," in cell.text else ".", cell)
+                ambiguous.setdefault("," if comma else ".", cell)
     if len(certain) == 2:
         one, other = sorted(certain.values(), key=lambda cell: cell.line)
         raise DataError(

@@ -7,11 +7,11 @@ records.
 from __future__ import annotations
 
 import base64
-import binascii
 import gzip
 import json
 import zlib
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -43,7 +43,7 @@ def unpack(text: str) -> list[dict[str, Any]]:
         if not inflate.eof:
             raise ValueError(f"truncated, or larger than {_MAX_UNPACKED} bytes")
         records = [json.loads(line) for line in lines.splitlines()]
-    except (binascii.Error, zlib.error, ValueError) as error:
+    except (zlib.error, ValueError) as error:
         raise ValueError(f"no packed records: {error}") from error
     if not all(isinstance(record, dict) for record in records):
         raise ValueError("no packed records: expected JSON objects")
@@ -59,7 +59,5 @@ def format_reason(error: Exception) -> str:
 def write_message(message: str, path: Path | None) -> None:
     """Write a termination message. Errors are ignored, because the exit code and the logs also report the result."""
     if path is not None:
-        try:
+        with suppress(OSError):
             path.write_text(message)
-        except OSError:
-            return
