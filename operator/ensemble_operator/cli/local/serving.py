@@ -170,7 +170,7 @@ def _raise_terminated(*_: Any) -> None:
 
 def _count_ready_cells(url: str) -> int:
     try:
-        model = get_json(url, "/v2/models/stats")["model_stats"][0]
+        model = get_json(url, "/v2/models/stats", own=True)["model_stats"][0]
         return sum(cell["state"] == "Ready" for cell in model["cells"])
     except (ServerUnreachableError, ServerRefusedError, LookupError, TypeError):  # it may require an API key
         return 0
