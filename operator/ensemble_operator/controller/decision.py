@@ -286,6 +286,8 @@ class ClusterOverview:
     """Reasons why existing devices are not available."""
     pool_shapes: str = ""
     """The observed node shapes of the pools, serialized so that they survive a restart."""
+    needs_cycle: bool = False
+    """Whether the scheduler has work left, even if the cluster does not change."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -262,6 +262,7 @@ class Reconciler:
         self._done: dict[str, EnsembleSnapshot] = {}
         self._reconciled_at: dict[str, float] = {}
         self._due: dict[str, float] = {}
+        self._cycle_started = -math.inf
         self._stuck: dict[str, frozenset[str]] = {}
         """By ensemble, the UIDs of its pods that are still terminating after their deadline."""
         self._writer = ObjectWriter(kube, cache, self.trigger)
@@ -367,9 +368,8 @@ class Reconciler:
         self._dirty.clear()
 
     def _next_deadline(self) -> float:
-        """Return the earliest future progress deadline, or infinity."""
-        now = time.monotonic()
-        return min((due for due in self._due.values() if due > now), default=math.inf)
+        """Return the earliest deadline that the last cycle may not have handled, or infinity. It may have passed."""
+        return min((due for due in self._due.values() if due > self._cycle_started), default=math.inf)
 
     async def list_all(self) -> None:
         """List every resource into the cache. The first cycle waits for this, regardless of watch events.
@@ -390,7 +390,7 @@ class Reconciler:
         Raises:
             DecisionError: Scheduling failed.
         """
-        started = time.monotonic()
+        started = self._cycle_started = time.monotonic()
         self._backoff.advance(started)
         self._profiling.backoff.advance(started)
         await self._adopt_orphans()
@@ -426,7 +426,7 @@ class Reconciler:
             self._metrics.errors.labels("unexpected").inc()
             self._backoff.record_failure("measuring", repr(error), time.monotonic())
             logger.exception("unexpected error while profiling")
-        if self._is_first_cycle or budget.exhausted or any(decision.is_sizing for decision in decisions.values()):
+        if self._is_first_cycle or budget.exhausted or result.overview.needs_cycle:
             self.trigger()
         self._is_first_cycle = False
         self._prune()
@@ -677,6 +677,7 @@ class Reconciler:
         logger.warning("cannot profile: %s", error, extra={"pod": "/".join(pod_key)})
         if pod:
             self._profiling.record_failure(pod_key, str(error), time.monotonic())
+            self.trigger()  # the status reports the error only while it is in backoff
         else:
             self._backoff.record_failure(("profiling", *pod_key), str(error), time.monotonic())
 

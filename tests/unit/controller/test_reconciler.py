@@ -1,6 +1,7 @@
 """The reconciler with the real scheduler, against an in-memory API server."""
 
 import asyncio
+import math
 import time
 
 import pytest
@@ -190,3 +191,37 @@ def test_edit_that_first_appears_in_a_status_response_is_reconciled(monkeypatch)
         assert not await run_until_idle()
 
     asyncio.run(scenario())
+
+
+def test_deadline_that_passes_during_a_cycle_starts_another(monkeypatch):
+    monkeypatch.setattr(Reconciler, "trigger", lambda _: None)
+
+    async def scenario():
+        reconciler = await started(Cluster(ensemble(), node(), profile()))
+        await reconciler.cycle()
+        reconciler._due["digits"] = time.monotonic()
+        await asyncio.wait_for(reconciler._wait_for_work(math.inf), 3)
+        await reconciler.cycle()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(reconciler._wait_for_work(math.inf), 0.05)
+
+    asyncio.run(scenario())
+
+
+def test_rejected_profiling_pod_is_reported_without_another_event(monkeypatch):
+    triggers = []
+    monkeypatch.setattr(Reconciler, "trigger", lambda _: triggers.append(True))
+
+    async def scenario():
+        cluster = Cluster(node())
+        cluster.refuses = {("apply", "Pod"): 403, ("apply", "ConfigMap"): 403}
+        reconciler = await started(cluster)
+        await reconciler.cycle()
+        cluster.store(ensemble())
+        await reconciler.list_all()
+        while triggers:
+            triggers.clear()
+            await reconciler.cycle()
+        return cluster.objects["InferenceEnsemble", "digits"]["status"]["reason"]
+
+    assert asyncio.run(scenario()) == "ProfilingFailed"

@@ -172,7 +172,8 @@ def _compute_object_changes(
     stuck = frozenset(name for name, left in terminating.items() if left <= 0)
     running = [to_running_pod(name, pod, decision, stuck=name in stuck) for name, pod in existing.pods.items()]
     if decision.frozen:
-        return replace(release_held_budget(owner, existing), steps=_count_only(running), stuck=stuck)
+        due = min((left for left in terminating.values() if left > 0), default=None)
+        return replace(release_held_budget(owner, existing), steps=_count_only(running), stuck=stuck, due=due)
     plans = {} if decision.plan_only else decision.plans
     wanted = desired_pod_sets(ensemble, decision)
     running = _add_gpu_conflicts(running, plans, existing)

@@ -102,6 +102,7 @@ class _SchedulingCycle:
         self._cache, self._scaler, self._cluster = cache, scaler, cluster
         self._names = {"/".join(key) for key, record in cluster.state.ensembles.items() if not record.deleting}
         self._decisions: dict[ObjectKey, Decision] = {}
+        self._needs_cycle = False
         pods = {key: pod.own for key, pod in cluster.state.pods.items() if pod.own is not None}
         self._pods: dict[ObjectKey, AdoptedPod] = {
             key: adopted for key, pod in pods.items() if (adopted := cache.adopt(pod.uid, pod)) is not None
@@ -561,7 +562,11 @@ class _SchedulingCycle:
 
     def _finalize(self, demand: Demand, request: DeviceRequest, grant: Grant | None, *, frozen: bool) -> None:
         before = self._decisions[demand.key]
-        self._cache.set_waiting(demand.record.uid, waiting=grant is not None and grant.waiting is not None)
+        waiting = grant is not None and grant.waiting is not None
+        if waiting and not self._cache.is_waiting(demand.record.uid):
+            # The next cycle profiles it on the device types that only node pools have.
+            self._needs_cycle |= bool(self._offers.get(demand.spec, demand.constraints).ahead)
+        self._cache.set_waiting(demand.record.uid, waiting=waiting)
         if grant is None or frozen:
             blocked = "no capacity for the new revision; the current one keeps serving"
             self._decisions[demand.key] = replace(before, frozen=True, waiting=blocked)
@@ -653,6 +658,7 @@ class _SchedulingCycle:
             dict(tally),
             (*([self._cluster.static_error] if self._cluster.static_error else []), *notes),
             self._cache.pool_shapes,
+            self._needs_cycle or any(decision.is_sizing for decision in self._decisions.values()),
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -82,3 +83,10 @@ def test_single_node_replica_has_no_secret() -> None:
 
 def test_shard_service_stays_until_the_last_shard_is_deleted() -> None:
     assert services(decide_on("a", running(decide_on("b", {})))) == {"trio", "trio-shards"}
+
+
+def test_frozen_ensemble_is_due_when_its_terminating_pod_becomes_stuck() -> None:
+    ((name, pod),) = running(decide_on("a", {})).items()
+    pods = {name: replace(pod, deleting=True, deletion=(NOW.timestamp(), NOW.timestamp() + 30))}
+    made = compute_changes(RECORD, ENSEMBLE, Decision(frozen=True), ObservedObjects(pods, {}), SETTINGS, NOW)
+    assert made.due == 90

@@ -39,7 +39,7 @@ class Cluster:
             *self.bodies.values(), static_inventory=static, pool_shapes=self.pool_shapes, rejections=self.rejections
         )
         decisions = self.scheduler(state, time.monotonic() + 20)
-        self.pool_shapes = decisions.overview.pool_shapes
+        self.pool_shapes, self.needs_cycle = decisions.overview.pool_shapes, decisions.overview.needs_cycle
         found: Decision = decisions.ensembles["n", name]
         return found
 
@@ -232,6 +232,12 @@ def test_waiting_ensemble_is_profiled_on_a_planned_node() -> None:
     cluster.add(node("free"))
     assert planned_nodes(cluster.decide("second")) == {"free"}
     assert cluster.decide("second").missing == ()
+
+
+def test_ensemble_that_starts_to_wait_requests_the_cycle_that_profiles_it() -> None:
+    cluster = Cluster(node("full"), ensemble(replicas=2), profile(), pools=(pool("l4", L4),))
+    assert not cluster.decide().missing and cluster.needs_cycle
+    assert cluster.decide().missing and not cluster.needs_cycle
 
 
 def test_rollout_surges_onto_a_planned_node() -> None:
