@@ -14,7 +14,7 @@ def echo_failures():
 
 
 def report_pid():
-    return lambda state, deadline: Decisions(overview=ClusterOverview(notes=(str(os.getpid()),)))
+    return lambda state, deadline: Decisions(overview=ClusterOverview(pool_shapes=str(os.getpid())))
 
 
 def fail_on_request():
@@ -25,7 +25,7 @@ def fail_on_request():
             raise ValueError("requested")
         if state.pool_shapes == "exit":
             os._exit(3)
-        return Decisions(overview=ClusterOverview(notes=("alive",)))
+        return Decisions(overview=ClusterOverview(pool_shapes="alive"))
 
     return decide
 

@@ -29,12 +29,11 @@ from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import Decision, ObjectKey
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
-from ensemble_operator.controller.kube.resources import HPAS, PODS
+from ensemble_operator.controller.kube.resources import HPAS
 from ensemble_operator.controller.reconciler import Reconciler
 from ensemble_operator.controller.status.conditions import ScalingReport
 from ensemble_operator.controller.status.events import Event, format_now
 from ensemble_operator.controller.status.observer import is_serving, make_pod_url
-from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_operator.planner.scaling import (
     POLL_SECONDS,
@@ -87,11 +86,8 @@ def compute_sample(pods: Sequence[tuple[PodCounters, PodCounters]], spec: Ensemb
     target = (spec.objective.p99_ms or math.inf) / 1000
     rate = backlog = variance = requests = seconds = 0.0
     for before, after in pods:
-        served, spent, elapsed = (
-            after.requests - before.requests,
-            after.seconds - before.seconds,
-            after.time - before.time,
-        )
+        served, spent = after.requests - before.requests, after.seconds - before.seconds
+        elapsed = after.time - before.time
         rows = (after.rows - before.rows) / served if served else spec.objective.request_rows
         # Without a queue, requests were dropped for another reason, such as a client's concurrency limit.
         is_queueing = spent > served * target or (not served and after.pending > 0)
@@ -153,7 +149,7 @@ class Autoscaler:
     ) -> None:
         """Poll the pods in `cache` on `port`, and pass the results to the reconciler."""
         self._cache, self._reconciler, self._port, self._clock = cache, reconciler, port, clock
-        self._backoff = Backoff(POLL_SECONDS / 2, _MAX_BACKOFF_SECONDS)
+        self._backoff = Backoff[str](POLL_SECONDS / 2, _MAX_BACKOFF_SECONDS)
         self._counters: dict[str, PodCounters] = {}
         self._states: dict[str, _EnsembleState] = {}
         self._usage: dict[str, tuple[float, float]] = {}
@@ -174,8 +170,8 @@ class Autoscaler:
     async def step(self, session: aiohttp.ClientSession) -> None:
         """Poll each pod once, and update every ensemble."""
         heads: dict[tuple[str, str | None], list[ManagedPod]] = defaultdict(list)
-        for (namespace, _), found in self._cache.all(PODS).items():
-            if (pod := found.own) is not None and is_serving(pod) and pod.labels.get(labels.ROLE) == labels.HEAD:
+        for (namespace, _), pod in self._cache.list_managed_pods().items():
+            if is_serving(pod) and pod.is_head:
                 heads[namespace, pod.owner].append(pod)
         polled = [r for r, spec, _ in self._reconciler.list_ensembles() if _is_polled(spec)]
         pods = [pod for record in polled for pod in heads[record.namespace, record.uid]]

@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Hashable
 from dataclasses import dataclass
+from typing import Generic, TypeVar
 
 _RETENTION_SECONDS = 600.0
+K = TypeVar("K", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,35 +20,35 @@ class Failure:
     until: float
 
 
-class Backoff:
+class Backoff(Generic[K]):
     """Per-key exponential backoff. Callers pass the time, in seconds of a monotonic clock."""
 
     def __init__(self, initial: float = 1.0, maximum: float = 300.0) -> None:
         """Start with a delay of `initial` seconds and double it up to `maximum`."""
         self._initial, self._maximum = initial, maximum
-        self._failures: dict[Hashable, Failure] = {}
+        self._failures: dict[K, Failure] = {}
         self._handled_until = -math.inf
 
-    def record_failure(self, key: Hashable, message: str, now: float) -> None:
+    def record_failure(self, key: K, message: str, now: float) -> None:
         """Record a failure and start the next, longer delay."""
         count = self._failures[key].count + 1 if key in self._failures else 1
         delay = min(self._maximum, self._initial * 2.0 ** min(count - 1, 30))
         self._failures[key] = Failure(message, count, now + delay)
 
-    def reset(self, key: Hashable) -> None:
+    def reset(self, key: K) -> None:
         """Clear a key's failures after a success."""
         self._failures.pop(key, None)
 
-    def is_waiting(self, key: Hashable, now: float) -> bool:
+    def is_waiting(self, key: K, now: float) -> bool:
         """Return whether the key is in backoff."""
         failure = self._failures.get(key)
         return failure is not None and now < failure.until
 
-    def active_errors(self, now: float) -> dict[Hashable, str]:
+    def active_errors(self, now: float) -> dict[K, str]:
         """Return the last error of every key that is in backoff."""
         return {key: failure.message for key, failure in self._failures.items() if now < failure.until}
 
-    def last_error(self, key: Hashable) -> str | None:
+    def last_error(self, key: K) -> str | None:
         """Return the key's last error, or None if it has not failed."""
         return self._failures[key].message if key in self._failures else None
 

@@ -13,12 +13,7 @@ from pydantic import ValidationError
 from ensemble_operator.api.document import spell
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.faults import explain
-from ensemble_operator.controller.kube.records import (
-    EnsembleRecord,
-    PodRecord,
-    ProfileRecord,
-    SpecRevisionRecord,
-)
+from ensemble_operator.controller.kube.records import EnsembleRecord, PodRecord, ProfileRecord, SpecRevisionRecord
 from ensemble_operator.inventory.constraints import VolumeRecord
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import NodeRecord
@@ -282,8 +277,6 @@ class ClusterOverview:
 
     devices: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """Device count by type and by 'used' or 'free'."""
-    notes: tuple[str, ...] = ()
-    """Reasons why existing devices are not available."""
     pool_shapes: str = ""
     """The observed node shapes of the pools, serialized so that they survive a restart."""
     needs_cycle: bool = False
@@ -302,7 +295,6 @@ class EnsembleParser:
     """Parses and validates ensembles, and caches the result by UID until the spec changes."""
 
     def __init__(self) -> None:
-        """Start with an empty cache."""
         self._known: dict[str, tuple[str, InferenceEnsemble | str, tuple[str, ...]]] = {}
 
     def parse(self, record: EnsembleRecord, document: str | None = None) -> InferenceEnsemble | str:

@@ -9,7 +9,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -18,42 +18,18 @@ import kopf
 
 from ensemble_operator.api.crd import crds
 from ensemble_operator.controller.autoscaler import Autoscaler
+from ensemble_operator.controller.kube import resources
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import KubeClient, KubeError, connect, retry_until_available
 from ensemble_operator.controller.kube.leader_election import DEFAULT_LEASE_NAMESPACE, LeaderElection
-from ensemble_operator.controller.kube.resources import (
-    BUDGETS,
-    CLAIMS,
-    CONFIG_MAPS,
-    ENSEMBLES,
-    HPAS,
-    LIMIT_RANGES,
-    NODES,
-    PODS,
-    POLICIES,
-    PRIORITY_CLASSES,
-    PROFILES,
-    QUOTAS,
-    REVISIONS,
-    SERVICES,
-    SLICES,
-    TAINT_RULES,
-    TEMPLATES,
-    VOLUMES,
-    Resource,
-)
-from ensemble_operator.controller.kube.watch import (
-    build_registry,
-    kopf_settings,
-    restart_watches_on_error,
-)
+from ensemble_operator.controller.kube.resources import Resource
+from ensemble_operator.controller.kube.watch import build_registry, kopf_settings, restart_watches_on_error
 from ensemble_operator.controller.metrics import Heartbeat, Metrics, serve_health_and_metrics
 from ensemble_operator.controller.planning_process import PlanningProcess
 from ensemble_operator.controller.reconciler import Reconciler
 from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.controller.settings import Settings
-from ensemble_operator.controller.status.observer import PodObserver
-from ensemble_operator.controller.status.update_observer import UpdateObserver
+from ensemble_operator.controller.status.observer import PodObserver, UpdateObserver
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.logs import JsonFormatter
 
@@ -87,11 +63,17 @@ async def run(settings: Settings) -> None:
     # Process 1 of a container ignores signals that it does not handle, and a standby never starts kopf's handlers.
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, sys.exit)
     metrics, cache, heartbeat = Metrics(), ObjectCache(), Heartbeat(_LIVENESS_SECONDS)
-    reserve, claim = settings.gpu_reserve_mib * _MIB, settings.model_cache_claim
-    trust = settings.cross_namespace_preemption == "SpecPriority"
-    scheduler = partial(Scheduler, reserve, settings.dra_drivers, settings.platforms, claim)
-    scheduler = partial(scheduler, allow_custom_code=settings.allow_custom_code)
-    worker = PlanningProcess(partial(scheduler, trust_spec_priority=trust, gpu_images=tuple(settings.gpu_images)))
+    scheduler = partial(
+        Scheduler,
+        settings.gpu_reserve_mib * _MIB,
+        settings.dra_drivers,
+        settings.platforms,
+        settings.model_cache_claim,
+        trust_spec_priority=settings.cross_namespace_preemption == "SpecPriority",
+        allow_custom_code=settings.allow_custom_code,
+        gpu_images=tuple(settings.gpu_images),
+    )
+    worker = PlanningProcess(scheduler)
     async with (
         connect(partial(_record_request, metrics, heartbeat)) as kube,
         serve_health_and_metrics(
@@ -107,9 +89,9 @@ async def run(settings: Settings) -> None:
         metrics.leader.set(1)
         sources = await retry_until_available(partial(discover_resources, kube, settings, namespaces))
         scopes = {resource: _find_scope(resource, settings, namespaces) for resource in sources}
-        loop = Reconciler(settings, kube, cache, worker, metrics, sources, heartbeat.beat, elections, scopes)
-        on_event = partial(_handle_event, cache, loop, metrics)
-        restart_watches_on_error(loop.relist, scopes, on_event)
+        reconciler = Reconciler(settings, kube, cache, worker, metrics, sources, heartbeat.beat, elections, scopes)
+        on_event = partial(_handle_event, cache, reconciler, metrics)
+        restart_watches_on_error(reconciler.relist, scopes, on_event)
         try:
             worker.start()
             await _run_until_first_exit(
@@ -119,13 +101,13 @@ async def run(settings: Settings) -> None:
                     standalone=True,
                     clusterwide=True,  # `scopes` narrows each watch
                 ),
-                loop.run(),
-                PodObserver(cache, loop.update_stats, is_managed=loop.is_managed).run(),
-                UpdateObserver(loop.list_updating_pods, loop.update_reports).run(),
-                Autoscaler(cache, loop).run(),
+                reconciler.run(),
+                PodObserver(cache, reconciler.update_stats, is_managed=reconciler.is_managed).run(),
+                UpdateObserver(reconciler.list_updating_pods, reconciler.update_reports).run(),
+                Autoscaler(cache, reconciler).run(),
                 monitor_crds(kube, metrics),
                 _monitor_namespaces(kube, settings, namespaces),
-                *map(_await_task, renewals),
+                *renewals,
             )
         finally:
             worker.close()
@@ -138,11 +120,13 @@ async def _find_namespaces(kube: KubeClient, settings: Settings) -> tuple[str, .
     Raises:
         OperatorError: The CRDs are not installed, or none of the listed namespaces is accessible.
     """
-    if not await kube.is_served(ENSEMBLES):
+    if not await kube.is_served(resources.ENSEMBLES):
         raise OperatorError("the API server does not serve inferenceensembles.ensembles.dev/v1alpha1: install the CRDs")
     if settings.namespace or not settings.namespaces:
         return (settings.namespace,)
-    found = tuple([namespace for namespace in settings.namespaces if await kube.can_list(ENSEMBLES, namespace)])
+    found = tuple(
+        [namespace for namespace in settings.namespaces if await kube.can_list(resources.ENSEMBLES, namespace)]
+    )
     if not found:
         raise OperatorError(
             f"RBAC forbids listing ensembles in {', '.join(settings.namespaces)}; create the namespaces and upgrade "
@@ -184,27 +168,28 @@ def _find_scope(resource: Resource, settings: Settings, namespaces: tuple[str, .
     """Return the namespaces in which to read a resource. The inventory needs the pods and claims of all of them."""
     if settings.namespace:
         return namespaces
-    if namespaces == ("",) or not resource.namespaced or resource in (PODS, CLAIMS):
+    if namespaces == ("",) or not resource.namespaced or resource in (resources.PODS, resources.CLAIMS):
         return ("",)
-    has_inventory = resource is CONFIG_MAPS and settings.static_inventory and settings.static_namespace
+    has_inventory = resource is resources.CONFIG_MAPS and settings.static_inventory and settings.static_namespace
     return tuple(sorted({*namespaces, settings.static_namespace})) if has_inventory else namespaces
 
 
 async def discover_resources(kube: KubeClient, settings: Settings, namespaces: Sequence[str]) -> dict[Resource, str]:
     """Return the resources to watch, each with its label selector."""
-    sources = dict.fromkeys((PROFILES, PODS, ENSEMBLES), "")
-    sources |= dict.fromkeys((CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, REVISIONS), PART_OF_SELECTOR)
-    for resource in (LIMIT_RANGES, QUOTAS, HPAS):
+    sources = dict.fromkeys((resources.PROFILES, resources.PODS, resources.ENSEMBLES), "")
+    children = resources.CONFIG_MAPS, resources.SERVICES, resources.BUDGETS, resources.POLICIES, resources.REVISIONS
+    sources |= dict.fromkeys(children, PART_OF_SELECTOR)
+    for resource in (resources.LIMIT_RANGES, resources.QUOTAS, resources.HPAS):
         if await kube.can_list(resource, namespaces[0]):
             sources[resource] = ""
     if not settings.namespace:
-        sources[NODES] = ""
-        for resource in (VOLUMES, PRIORITY_CLASSES):
+        sources[resources.NODES] = ""
+        for resource in (resources.VOLUMES, resources.PRIORITY_CLASSES):
             if await kube.can_list(resource):
                 sources[resource] = ""
-        if await kube.is_served(SLICES):
-            sources |= {SLICES: "", CLAIMS: "", TEMPLATES: PART_OF_SELECTOR}
-            served = [version for version in TAINT_RULES if await kube.is_served(version)]
+        if await kube.is_served(resources.SLICES):
+            sources |= {resources.SLICES: "", resources.CLAIMS: "", resources.TEMPLATES: PART_OF_SELECTOR}
+            served = [version for version in resources.TAINT_RULES if await kube.is_served(version)]
             if not served:
                 logger.info("the API server serves no known version of DeviceTaintRule, so none is applied")
             elif await kube.can_list(served[0]):
@@ -213,13 +198,13 @@ async def discover_resources(kube: KubeClient, settings: Settings, namespaces: S
 
 
 def _handle_event(
-    cache: ObjectCache, loop: Reconciler, metrics: Metrics, resource: Resource, event: Mapping[str, Any]
+    cache: ObjectCache, reconciler: Reconciler, metrics: Metrics, resource: Resource, event: Mapping[str, Any]
 ) -> None:
     metrics.events.labels(resource.kind).inc()
     metrics.last_event.labels(resource.kind).set(time.time())
     update = cache.forget if event["type"] == "DELETED" else cache.observe
     if update(resource, event["object"]):
-        loop.trigger()
+        reconciler.trigger()
 
 
 def _record_request(metrics: Metrics, heartbeat: Heartbeat, verb: str, kind: str, status: int) -> None:
@@ -228,13 +213,9 @@ def _record_request(metrics: Metrics, heartbeat: Heartbeat, verb: str, kind: str
     heartbeat.beat()
 
 
-async def _await_task(task: asyncio.Task[None]) -> None:
-    await task
-
-
-async def _run_until_first_exit(*jobs: Coroutine[Any, Any, None]) -> None:
+async def _run_until_first_exit(*jobs: Awaitable[None]) -> None:
     """Run all jobs until one returns or fails, then cancel the others."""
-    tasks = [asyncio.create_task(job) for job in jobs]
+    tasks = [asyncio.ensure_future(job) for job in jobs]
     done, rest = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     for task in rest:
         task.cancel()
@@ -269,12 +250,11 @@ async def monitor_crds(kube: KubeClient, metrics: Metrics) -> None:
         else:
             metrics.outdated.set(len(missing))
             if missing and missing != logged:
+                more = len(missing) - _MAX_LOGGED_FIELDS
                 logger.warning(
                     "CRDs are older than the operator: the API server drops %s%s; apply the CRDs of this version",
                     ", ".join(missing[:_MAX_LOGGED_FIELDS]),
-                    f" and {len(missing) - _MAX_LOGGED_FIELDS} more fields"
-                    if len(missing) > _MAX_LOGGED_FIELDS
-                    else "",
+                    f" and {more} more fields" if more > 0 else "",
                 )
             logged = missing
         await asyncio.sleep(_CRD_CHECK_SECONDS)
@@ -286,7 +266,7 @@ async def find_missing_crd_fields(kube: KubeClient) -> tuple[str, ...]:
     Raises:
         KubeError: The schemas cannot be read.
     """
-    served = await kube.get_schemas(ENSEMBLES)
+    served = await kube.get_schemas(resources.ENSEMBLES)
     found: list[str] = []
     for crd in crds().values():
         kind = crd["spec"]["names"]["kind"]

@@ -7,6 +7,7 @@ from collections import Counter as Tally
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 
 from aiohttp import web
 from prometheus_client import (
@@ -23,6 +24,7 @@ from prometheus_client.registry import Collector
 
 from ensemble_operator.api.status import ConditionType
 
+_PREFIX = "ensembles_operator"
 _DURATION_BUCKETS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 
 
@@ -71,53 +73,23 @@ class Metrics:
         self.registry = CollectorRegistry()
         ProcessCollector(registry=self.registry)
 
-        def named(name: str) -> str:
-            return f"ensembles_operator_{name}"
-
-        self.cycles = Histogram(
-            named("reconcile_seconds"),
-            "Duration of a reconcile cycle.",
-            buckets=_DURATION_BUCKETS,
-            registry=self.registry,
-        )
-        self.errors = Counter(
-            named("reconcile_errors"), "Reconcile errors by failed step.", ["what"], registry=self.registry
-        )
-        self.planning = Histogram(
-            named("planning_seconds"),
-            "Duration of scheduling and planning in a cycle.",
-            buckets=_DURATION_BUCKETS,
-            registry=self.registry,
-        )
-        self.requests = Counter(
-            named("api_requests"), "Requests to the API server.", ["verb", "kind", "status"], registry=self.registry
-        )
-        self.events = Counter(named("watch_events"), "Watch events received.", ["kind"], registry=self.registry)
-        self.last_event = Gauge(
-            named("watch_last_event_timestamp_seconds"),
-            "Time of the last watch event.",
-            ["kind"],
-            registry=self.registry,
-        )
-        self.last_cycle = Gauge(
-            named("last_cycle_timestamp_seconds"), "End time of the last reconcile cycle.", registry=self.registry
-        )
-        self.outdated = Gauge(
-            named("crd_missing_fields"), "Fields that the installed CRDs lack.", registry=self.registry
-        )
-        self.leader = Gauge(named("leader"), "1 on the leader, 0 on a standby.", registry=self.registry)
-        self.orphans = Gauge(named("orphaned_pods"), "Pods whose ensemble does not exist.", registry=self.registry)
+        counter = partial(Counter, namespace=_PREFIX, registry=self.registry)
+        gauge = partial(Gauge, namespace=_PREFIX, registry=self.registry)
+        histogram = partial(Histogram, namespace=_PREFIX, registry=self.registry, buckets=_DURATION_BUCKETS)
+        self.cycles = histogram("reconcile_seconds", "Duration of a reconcile cycle.")
+        self.errors = counter("reconcile_errors", "Reconcile errors by failed step.", ["what"])
+        self.planning = histogram("planning_seconds", "Duration of scheduling and planning in a cycle.")
+        self.requests = counter("api_requests", "Requests to the API server.", ["verb", "kind", "status"])
+        self.events = counter("watch_events", "Watch events received.", ["kind"])
+        self.last_event = gauge("watch_last_event_timestamp_seconds", "Time of the last watch event.", ["kind"])
+        self.last_cycle = gauge("last_cycle_timestamp_seconds", "End time of the last reconcile cycle.")
+        self.outdated = gauge("crd_missing_fields", "Fields that the installed CRDs lack.")
+        self.leader = gauge("leader", "1 on the leader, 0 on a standby.")
+        self.orphans = gauge("orphaned_pods", "Pods whose ensemble does not exist.")
         self._collector = _EnsembleCollector()
         self.registry.register(self._collector)
-        self._devices = Gauge(
-            named("devices"),
-            "Devices available to ensembles, by type and state.",
-            ["type", "state"],
-            registry=self.registry,
-        )
-        self._ensembles = Gauge(
-            named("ensembles"), "Ensembles by condition.", ["condition", "status"], registry=self.registry
-        )
+        self._devices = gauge("devices", "Devices available to ensembles, by type and state.", ["type", "state"])
+        self._ensembles = gauge("ensembles", "Ensembles by condition.", ["condition", "status"])
 
     def request(self, verb: str, kind: str, status: int) -> None:
         """Count an API request. Status 0 means that there was no response."""
@@ -170,11 +142,7 @@ async def serve_health_and_metrics(
 ) -> AsyncIterator[tuple[int, int]]:
     """Serve /healthz and /metrics while the context is open, and yield the two ports.
 
-    Args:
-        liveness_port: Port of /healthz; 0 picks a free one.
-        metrics_port: Port of /metrics; 0 picks a free one. It may equal `liveness_port`.
-        check: Returns the reason why the operator is unhealthy, or None.
-        registry: The metrics to export.
+    The ports may be equal, and 0 picks a free one. `check` returns the reason why the operator is unhealthy, or None.
     """
 
     async def healthz(_: web.Request) -> web.Response:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import logging
 import multiprocessing
 import signal
 import time
@@ -31,7 +30,6 @@ Decide = Callable[[ClusterState, float], Decisions]
 _GRACE_SECONDS = 30.0
 _FULL_GC_INTERVAL = 100
 """Cycles between full garbage collections. One per cycle would cost a third of the scheduling time."""
-logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,13 +42,9 @@ class Delta(Generic[K, V]):
 
 def compute_delta(before: Mapping[K, V], now: Mapping[K, V]) -> Delta[K, V]:
     """Return the changes from `before` to `now`."""
-    changed = {key: value for key, value in now.items() if key not in before or not _is_unchanged(before[key], value)}
+    # Compare by identity first: most values are the same object, and `!=` would dominate the time.
+    changed = {k: v for k, v in now.items() if k not in before or (before[k] is not v and before[k] != v)}
     return Delta(changed, tuple(key for key in before if key not in now))
-
-
-def _is_unchanged(a: object, b: object) -> bool:
-    """Compare by identity first: most values are the same object, and `==` would dominate the time."""
-    return a is b or a == b
 
 
 def apply_delta(mapping: dict[K, V], delta: Delta[K, V]) -> None:
@@ -98,10 +92,6 @@ class PlanningProcess:
         self._connection: Connection | None = None
         self._state, self._decisions = ClusterState(), Decisions()
 
-    def start(self) -> None:
-        """Start the process ahead of its first use, so that it imports the solver while the cache is filled."""
-        self._ensure_started()
-
     async def decide(self, state: ClusterState, seconds: float) -> Decisions:
         """Return the decisions for a cluster state.
 
@@ -119,7 +109,7 @@ class PlanningProcess:
             raise DecisionError(f"the planning process ended: {error or type(error).__name__}") from None
 
     def _exchange(self, state: ClusterState, seconds: float) -> Decisions:
-        connection = self._ensure_started()
+        connection = self.start()
         connection.send((diff_fields(self._state, state), seconds))
         self._state = state
         if not connection.poll(seconds + _GRACE_SECONDS):
@@ -134,7 +124,8 @@ class PlanningProcess:
         self._decisions = patch_fields(self._decisions, response)
         return self._decisions
 
-    def _ensure_started(self) -> Connection:
+    def start(self) -> Connection:
+        """Start the process if necessary. Started early, it imports the solver while the cache is filled."""
         if self._connection is None:
             parent_end, child_end = multiprocessing.Pipe()
             context = multiprocessing.get_context("spawn")  # a fork would inherit the event loop's sockets

@@ -32,12 +32,8 @@ class Preemptor:
     def __init__(self, kube: KubeClient, cache: ObjectCache) -> None:
         """Send the requests through `kube`, and write their results through to `cache`."""
         self._kube, self._cache = kube, cache
-        self.backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
-
-    def failures(self, now: float) -> dict[tuple[str, str], str]:
-        """Return the errors that are in backoff, by the preemptor's UID and the victim ensemble or `ALL_VICTIMS`."""
-        self.backoff.advance(now)
-        return {key: error for key, error in self.backoff.active_errors(now).items() if isinstance(key, tuple)}
+        self.backoff = Backoff[tuple[str, str]](_INITIAL_BACKOFF, _MAX_BACKOFF)
+        """By the preemptor's UID and the victim ensemble or `ALL_VICTIMS`."""
 
     async def preempt(
         self, uid: str, ensemble: InferenceEnsemble, decision: Decision, settings: PodSettings, budget: DeletionBudget

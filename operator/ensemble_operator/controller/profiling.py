@@ -3,29 +3,23 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container, Iterable, Mapping
+import time
+from collections.abc import Awaitable, Container, Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Protocol
 
 from ensemble_operator.api.ensemble import MAX_BATCH_SIZES, InferenceEnsemble
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import Decision, MissingProfile, ObjectKey
 from ensemble_operator.controller.kube.cache import ObjectCache, namespace_pod_settings
 from ensemble_operator.controller.kube.client import KubeError
-from ensemble_operator.controller.kube.records import (
-    COMPONENT,
-    URI,
-    ChildRecord,
-    EnsembleRecord,
-    ManagedPod,
-    ProfileRecord,
-)
+from ensemble_operator.controller.kube.records import URI, EnsembleRecord, ManagedPod, ProfileRecord
 from ensemble_operator.controller.kube.resources import CONFIG_MAPS, NODES, PODS, PROFILES, TEMPLATES, Resource
 from ensemble_operator.controller.kube.writer import ObjectWriter
 from ensemble_operator.controller.rollout.strategy import DeletionBudget
 from ensemble_operator.controller.scheduler.profiles import model_profile_name
 from ensemble_operator.inventory.node import NodeRecord
 from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.profiling import RowSize, build_profiling_objects, parse_profiles, select_profiles
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.pairs import is_pair
@@ -35,15 +29,6 @@ from ensemble_operator.profiles.table import dump_manifest_point, get_key, merge
 logger = logging.getLogger(__name__)
 
 _INITIAL_BACKOFF, _MAX_BACKOFF = 30.0, 3600.0
-
-Object = dict[str, Any]
-
-
-class ErrorCallback(Protocol):
-    """Receives the API errors of profiling actions."""
-
-    def __call__(self, pod_key: ObjectKey, error: KubeError, *, pod: bool) -> None:
-        """Handle an error. `pod` is true if the pod or one of its dependencies could not be created."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,22 +63,52 @@ class ProfilingActions:
 
 
 class ProfilingManager:
-    """Decides which profiling pods to run. Its only state is the backoff of failed ones."""
+    """Runs the profiling pods. Its only state is the backoff after failures."""
 
     def __init__(self) -> None:
-        self.backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
+        self.backoff = Backoff[ObjectKey](_INITIAL_BACKOFF, _MAX_BACKOFF)
+        """For pods that failed or could not be created."""
+        self.write_backoff = Backoff[ObjectKey]()
+        """For pods whose result could not be stored, or that could not be deleted."""
 
-    def failures(self, now: float) -> dict[ObjectKey, str]:
-        """Return the last error of every profiling pod that is in backoff."""
+    def with_errors(self, decisions: Mapping[ObjectKey, Decision]) -> dict[ObjectKey, Decision]:
+        """Return the decisions with API errors attached to the missing profiles that they affect."""
+
+        def annotate(namespace: str, missing: MissingProfile) -> MissingProfile:
+            error = self.write_backoff.last_error((namespace, missing.pod))
+            return missing if error is None else replace(missing, problem=f"ApiError: {error}")
+
         return {
-            pod_key: last_error
-            for pod_key, last_error in self.backoff.active_errors(now).items()
-            if isinstance(pod_key, tuple)
+            key: replace(one, missing=tuple(annotate(key[0], m) for m in one.missing)) if one.missing else one
+            for key, one in decisions.items()
         }
 
-    def record_failure(self, pod_key: ObjectKey, message: str, now: float) -> None:
-        """Record that a pod could not be created."""
-        self.backoff.record_failure(pod_key, message, now)
+    async def execute(self, actions: ProfilingActions, writer: ObjectWriter, budget: DeletionBudget) -> int:
+        """Perform the writes that are not in backoff, continue after API errors, and return their number."""
+        failed: list[ObjectKey] = []
+
+        async def attempt(write: Awaitable[None], pod_key: ObjectKey, backoff: Backoff[ObjectKey]) -> None:
+            try:
+                await write
+            except KubeError as error:
+                logger.warning("cannot profile: %s", error, extra={"pod": "/".join(pod_key)})
+                backoff.record_failure(pod_key, str(error), time.monotonic())
+                failed.append(pod_key)
+
+        for pod_key, body in actions.store:
+            if not self.write_backoff.is_waiting(pod_key, time.monotonic()):
+                await attempt(writer.apply(body), pod_key, self.write_backoff)
+        unstored = set(failed)  # keep a pod until its result is stored
+        for body in actions.apply:
+            await attempt(writer.apply(body), (body["metadata"]["namespace"], body["metadata"]["name"]), self.backoff)
+        held = unstored | self.write_backoff.active_errors(time.monotonic()).keys()
+        wanted = [one for one in actions.delete if (one.namespace, one.name) not in held]
+        for one in wanted[: budget.take(len(wanted))]:
+            if one.lost:
+                logger.warning("deleting pod %s/%s because its node is unavailable", one.namespace, one.name)
+            deletion = writer.delete(one.resource, one.namespace, one.name, one.uid, immediately=one.lost)
+            await attempt(deletion, (one.namespace, one.name), self.write_backoff)
+        return len(failed)
 
     def next_actions(
         self,
@@ -107,21 +122,16 @@ class ProfilingManager:
 
         Args:
             waiting: The ensembles with missing profiles, in a stable order.
-            cache: The observed objects.
             settings: Installation-wide pod settings.
             now: Seconds of a monotonic clock.
             foreign_namespaces: Namespaces that another operator manages.
         """
         existing = {
-            pod_key: record.own
-            for pod_key, record in cache.all(PODS).items()
-            if record.own is not None
-            and record.own.labels.get(COMPONENT) == labels.PROFILER
-            and pod_key[0] not in foreign_namespaces
+            pod_key: pod
+            for pod_key, pod in cache.list_managed_pods().items()
+            if pod.labels.get(labels.COMPONENT) == labels.PROFILER and pod_key[0] not in foreign_namespaces
         }
-        wanted, apply = self._desired_pods(
-            waiting, existing, lambda namespace: namespace_pod_settings(namespace, settings, cache), now
-        )
+        wanted, apply = self._desired_pods(waiting, existing, cache, settings, now)
         nodes = {name: node for (_, name), node in cache.all(NODES).items()}
         store: list[tuple[ObjectKey, Object]] = []
         delete: list[ProfilingDeletion] = []
@@ -143,9 +153,9 @@ class ProfilingManager:
             delete.append(ProfilingDeletion(PODS, *pod_key, pod.uid))
         for resource in (CONFIG_MAPS, TEMPLATES):
             for pod_key, child in sorted(cache.all(resource).items()):
-                if pod_key[0] in foreign_namespaces:
+                if pod_key[0] in foreign_namespaces or pod_key in existing or pod_key in wanted:
                     continue
-                if _is_profiling_object(child) and pod_key not in existing and pod_key not in wanted:
+                if child.component == labels.PROFILER and not child.deleting:
                     seen = cache.get(resource, *pod_key)
                     delete += [ProfilingDeletion(resource, *pod_key, seen.uid)] if seen is not None else []
         return ProfilingActions(tuple(store), tuple(apply), tuple(delete))
@@ -154,7 +164,8 @@ class ProfilingManager:
         self,
         waiting: Iterable[ProfilingRequest],
         existing: Mapping[ObjectKey, ManagedPod],
-        settings: Callable[[str], PodSettings],
+        cache: ObjectCache,
+        settings: PodSettings,
         now: float,
     ) -> tuple[dict[ObjectKey, tuple[ProfilingRequest, MissingProfile]], list[Object]]:
         """Return the desired pods with their ensemble and profile, and the objects to create for absent ones."""
@@ -178,7 +189,7 @@ class ProfilingManager:
                         one.record.uid,
                         member,
                         missing.device,
-                        settings(one.record.namespace),
+                        namespace_pod_settings(one.record.namespace, settings, cache),
                         second=missing.second,
                         digest=digest,
                         known=missing.known,
@@ -205,11 +216,7 @@ class ProfilingManager:
         now: float,
     ) -> list[Object]:
         """Return the ModelProfiles from a finished pod, or record a failure if it produced none."""
-        message = (
-            pod.ended.message
-            if pod.ended is not None
-            else pod.problem or "the pod exited without a termination message"
-        )
+        message = pod.ended.message if pod.ended else pod.problem or "the pod exited without a termination message"
         try:
             profiles = parse_profiles(message)
         except ValueError:
@@ -231,25 +238,6 @@ class ProfilingManager:
         kept = [replace(profile, partition=partition) for profile in profiles]
         kept = [profile for profile in kept if profile.partition or not is_pair(profile.device_type)]
         return [_merge_with_stored(cache, pod_key[0], profile, rows, uri) for profile in kept]
-
-
-def with_api_errors(
-    decisions: Mapping[ObjectKey, Decision], last_error: Callable[[ObjectKey], str | None]
-) -> dict[ObjectKey, Decision]:
-    """Return the decisions with API errors attached to the missing profiles that they affect.
-
-    Args:
-        decisions: Decisions by ensemble.
-        last_error: Returns the last API error for a profiling pod, if any.
-    """
-    found = dict(decisions)
-    for key, decision in decisions.items():
-        missing = decision.missing
-        errors = {one.pod: reason for one in missing if (reason := last_error((key[0], one.pod))) is not None}
-        if errors:
-            annotated = (replace(m, problem=f"ApiError: {errors[m.pod]}") if m.pod in errors else m for m in missing)
-            found[key] = replace(decision, missing=tuple(annotated))
-    return found
 
 
 def _annotated_rows(pod: ManagedPod, profiles: Iterable[Profile]) -> RowSize | None:
@@ -282,42 +270,33 @@ def build_model_profile(namespace: str, profile: Profile, row_bytes: int | None,
     """Build a ModelProfile. It has no owner reference, so it outlives the ensemble that first needed it.
 
     Args:
-        namespace: Its namespace.
-        profile: The measurements.
         row_bytes: The row size used, if known.
         uri: The model's URI, if unpinned members should resolve their digest by it.
     """
-    split: Object = {}
-    if profile.partition is not None:
-        split["partition"] = profile.partition.model_dump(mode="json", by_alias=True, exclude_none=True)
     metadata: Object = {
         "name": model_profile_name(get_key(profile), row_bytes),
         "namespace": namespace,
         "labels": {"app.kubernetes.io/managed-by": labels.MANAGER, "app.kubernetes.io/part-of": "ensembles"},
+        **({"annotations": {URI: uri}} if uri else {}),
     }
-    return {
-        "apiVersion": PROFILES.api_version,
-        "kind": PROFILES.kind,
-        "metadata": metadata | ({"annotations": {URI: uri}} if uri else {}),
-        "spec": {
-            "model": {"sha256": profile.digest},
-            **({"architecture": profile.architecture} if profile.architecture else {}),
-            **({"engine": profile.engine} if profile.engine else {}),
-            "deviceType": profile.device_type,
-            "precision": profile.precision,
-            **({"rowBytes": row_bytes} if row_bytes else {}),
-            "points": [dump_manifest_point(point) for point in profile.points],
-        }
-        | split,
+    spec: Object = {
+        "model": {"sha256": profile.digest},
+        **({"architecture": profile.architecture} if profile.architecture else {}),
+        **({"engine": profile.engine} if profile.engine else {}),
+        "deviceType": profile.device_type,
+        "precision": profile.precision,
+        **({"rowBytes": row_bytes} if row_bytes else {}),
+        "points": [dump_manifest_point(point) for point in profile.points],
     }
+    if profile.partition is not None:
+        spec["partition"] = profile.partition.model_dump(mode="json", by_alias=True, exclude_none=True)
+    return PROFILES.build_object(metadata, spec=spec)
 
 
 def _is_lost(pod: ManagedPod, nodes: Mapping[str, NodeRecord]) -> bool:
     """Return whether a profiling pod cannot finish: its node is unavailable, or was cordoned before scheduling.
 
-    Args:
-        pod: A profiling pod.
-        nodes: All nodes. Empty without permission to read them, in which case no pod counts as lost.
+    `nodes` is empty without permission to read them, in which case no pod counts as lost.
     """
     if not nodes or pod.done:
         return False
@@ -330,52 +309,3 @@ def _is_lost(pod: ManagedPod, nodes: Mapping[str, NodeRecord]) -> bool:
     node_name = pod.node or next((device.node for device in held), "")
     node = nodes.get(node_name)
     return node is None or not node.ready or (node.cordoned and not pod.node)
-
-
-def _is_profiling_object(child: ChildRecord) -> bool:
-    return child.component == labels.PROFILER and not child.deleting
-
-
-async def apply_profiling_actions(
-    actions: ProfilingActions,
-    writer: ObjectWriter,
-    on_error: ErrorCallback,
-    in_backoff: Callable[[ObjectKey], bool],
-    budget: DeletionBudget | None = None,
-) -> None:
-    """Execute the actions, and continue after API errors.
-
-    Args:
-        actions: The writes to perform.
-        writer: Performs them.
-        on_error: Called for each API error.
-        in_backoff: Whether the writes for a profiling pod are in backoff.
-        budget: Limits the deletions. None allows no deletion.
-    """
-    unstored: set[ObjectKey] = set()
-    for pod_key, body in actions.store:
-        if in_backoff(pod_key):
-            continue
-        try:
-            await writer.apply(body)
-        except KubeError as error:
-            unstored.add(pod_key)  # keep the pod until its result is stored
-            on_error(pod_key, error, pod=False)
-    for body in actions.apply:
-        try:
-            await writer.apply(body)
-        except KubeError as error:
-            on_error((body["metadata"]["namespace"], body["metadata"]["name"]), error, pod=True)
-    if budget is None:
-        return
-    pod_keys = {(removed.namespace, removed.name) for removed in actions.delete}
-    held = unstored | {pod_key for pod_key in pod_keys if in_backoff(pod_key)}
-    wanted = [removed for removed in actions.delete if (removed.namespace, removed.name) not in held]
-    for removed in wanted[: budget.take(len(wanted))]:
-        if removed.lost:
-            logger.warning("deleting pod %s/%s because its node is unavailable", removed.namespace, removed.name)
-        at = removed.resource, removed.namespace, removed.name, removed.uid
-        try:
-            await writer.delete(*at, immediately=removed.lost)
-        except KubeError as error:
-            on_error((removed.namespace, removed.name), error, pod=False)

@@ -11,59 +11,26 @@ import logging
 import math
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.decision import (
-    ClusterState,
-    Decision,
-    EnsembleParser,
-    ObjectKey,
-)
+from ensemble_operator.controller.decision import ClusterState, Decision, EnsembleParser, ObjectKey
+from ensemble_operator.controller.kube import resources
 from ensemble_operator.controller.kube.cache import ObjectCache, namespace_pod_settings
 from ensemble_operator.controller.kube.client import FORBIDDEN, KubeClient, KubeError, retry_until_available
 from ensemble_operator.controller.kube.leader_election import LeaderElection
-from ensemble_operator.controller.kube.records import (
-    COMPONENT,
-    ChildRecord,
-    EnsembleRecord,
-    ManagedPod,
-    SpecRevisionRecord,
-)
-from ensemble_operator.controller.kube.resources import (
-    BUDGETS,
-    CLAIMS,
-    CONFIG_MAPS,
-    ENSEMBLES,
-    NODES,
-    PODS,
-    POLICIES,
-    PRIORITY_CLASSES,
-    PROFILES,
-    QUOTAS,
-    REVISIONS,
-    SERVICES,
-    SLICES,
-    TAINT_RULES,
-    TEMPLATES,
-    VOLUMES,
-    Resource,
-)
-from ensemble_operator.controller.kube.writer import ObjectWriter, ResourceKey
+from ensemble_operator.controller.kube.records import ChildRecord, EnsembleRecord, ManagedPod, SpecRevisionRecord
+from ensemble_operator.controller.kube.resources import CONFIG_MAPS, ENSEMBLES, PODS, REVISIONS, TEMPLATES, Resource
+from ensemble_operator.controller.kube.writer import ObjectWriter
 from ensemble_operator.controller.metrics import Metrics
 from ensemble_operator.controller.planning_process import DecisionError, PlanningProcess
 from ensemble_operator.controller.preemption import Preemptor
-from ensemble_operator.controller.profiling import (
-    ProfilingManager,
-    ProfilingRequest,
-    apply_profiling_actions,
-    with_api_errors,
-)
-from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, compute_changes
+from ensemble_operator.controller.profiling import ProfilingManager, ProfilingRequest
+from ensemble_operator.controller.rollout.diff import Changes, ChildKey, ObservedObjects, compute_changes
 from ensemble_operator.controller.rollout.in_place import PodReport
 from ensemble_operator.controller.rollout.strategy import DeletionBudget, select_removals
 from ensemble_operator.controller.scheduler.rejections import NodeRejections
@@ -77,7 +44,7 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Owner
 from ensemble_operator.manifests.settings import USER, PodSettings
 
-_OWNED_RESOURCES = (CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, TEMPLATES)
+_OWNED_RESOURCES = (CONFIG_MAPS, resources.SERVICES, resources.BUDGETS, resources.POLICIES, TEMPLATES)
 """The child resources other than pods, which are checked for drift."""
 _POOL_STORE_KEY = "learnt.json"
 logger = logging.getLogger(__name__)
@@ -119,97 +86,9 @@ class EnsembleSnapshot:
     decision: Decision
     existing: ObservedObjects
     observed: RuntimeStats
-    contested: str | None = None
+    contested: str | None
     """Names a second operator that would manage the ensemble."""
-    scaling: ScalingReport = _NO_SCALING
-
-
-def take_snapshots(
-    cache: ObjectCache,
-    decisions: Mapping[ObjectKey, Decision],
-    scheduled: ClusterState,
-    is_edited: Callable[[ResourceKey, ChildRecord], bool],
-    observed: Mapping[str, RuntimeStats],
-    contested: str | None,
-    scaling: Mapping[str, ScalingReport],
-    reports: Mapping[str, PodReport],
-) -> list[EnsembleSnapshot]:
-    """Return one snapshot per ensemble, sorted by name. Ensembles edited since scheduling wait for the next cycle.
-
-    Args:
-        cache: The observed objects.
-        decisions: Decisions by ensemble.
-        scheduled: The state that the decisions are based on.
-        is_edited: Whether an object was edited since it was applied.
-        observed: Runtime statistics by ensemble UID.
-        contested: Names a second operator for these ensembles.
-        scaling: The autoscaler's reports by ensemble UID.
-        reports: The states of in-place updates by pod UID.
-    """
-    # A pod that disappeared during scheduling still counts: the decision could not use its devices yet.
-    terminating = {key: pod for key, pod in scheduled.pods.items() if pod.own is not None and pod.own.deleting}
-    pods: dict[tuple[str, str], dict[str, ManagedPod]] = defaultdict(dict)
-    for (namespace, name), record in (terminating | cache.all(PODS)).items():
-        if record.own is not None and record.own.labels.get(COMPONENT) == labels.SERVING and record.own.owner:
-            pods[namespace, record.own.owner][name] = record.own
-    nominations = (decision.nomination for decision in decisions.values() if decision.nomination is not None)
-    victims = {victim.ensemble for nomination in nominations for victim in nomination.victims}
-    children: dict[str, dict[tuple[Resource, str], ChildRecord]] = defaultdict(dict)
-    edited: dict[str, set[tuple[Resource, str]]] = defaultdict(set)
-    for resource in _OWNED_RESOURCES:
-        for (namespace, name), child in cache.all(resource).items():
-            if child.owner is None or child.component != labels.SERVING:
-                continue
-            children[child.owner][resource, name] = child
-            if is_edited((resource, namespace, name), child):
-                edited[child.owner].add((resource, name))
-    spec_revisions: dict[str, list[SpecRevisionRecord]] = defaultdict(list)
-    for _, spec_revision in sorted(cache.all(REVISIONS).items()):
-        spec_revisions[spec_revision.owner].append(spec_revision)
-    snapshots = []
-    for key, record in sorted(cache.all(ENSEMBLES).items()):
-        decision = decisions.get(key)
-        fresh = record == scheduled.ensembles.get(key)
-        if decision is not None and fresh and not record.deleting:
-            uid = record.uid
-            if victims and "/".join(key) in victims:  # a budget that waits for a drain must not block a preemption
-                decision = replace(decision, replaceable=False)
-            own = pods.get((record.namespace, uid), {}), children.get(uid, {}), frozenset(edited.get(uid, ()))
-            states = {name: reports[pod.uid] for name, pod in own[0].items() if pod.uid in reports}
-            existing = ObservedObjects(*own, tuple(spec_revisions.get(uid, ())), states)
-            stats, report = observed.get(uid, RuntimeStats()), scaling.get(uid, _NO_SCALING)
-            snapshots.append(EnsembleSnapshot(record, decision, existing, stats, contested, report))
-    return snapshots
-
-
-class PoolStore:
-    """Persists the node shapes of pools in a ConfigMap, because a pool scaled to zero has no node to inspect."""
-
-    def __init__(self, settings: Settings, cache: ObjectCache, writer: ObjectWriter) -> None:
-        """Derive the ConfigMap's name from that of the static inventory."""
-        self._namespace = settings.static_namespace or settings.namespace
-        self._name = f"{settings.static_inventory}-learnt"
-        self._cache, self._writer = cache, writer
-        self._tried = ""
-
-    @property
-    def stored(self) -> str:
-        """The stored shapes, or an empty string."""
-        return _config_map_data(self._cache, self._namespace, self._name).get(_POOL_STORE_KEY, "")
-
-    async def store(self, pool_shapes: str) -> None:
-        """Store the shapes if they changed. A failed write is not retried until they change again."""
-        if not pool_shapes or not self._namespace or pool_shapes in (self.stored, self._tried):
-            return
-        self._tried = pool_shapes
-        metadata_labels = {"app.kubernetes.io/part-of": "ensembles"}
-        metadata = {"name": self._name, "namespace": self._namespace, "labels": metadata_labels}
-        try:
-            await self._writer.apply(
-                {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {_POOL_STORE_KEY: pool_shapes}}
-            )
-        except KubeError as error:
-            logger.warning("cannot store the node shapes of the pools: %s", error)
+    scaling: ScalingReport
 
 
 class Reconciler:
@@ -230,11 +109,8 @@ class Reconciler:
         """Wire up the reconciler.
 
         Args:
-            settings: The operator's settings.
-            kube: The API client.
             cache: The observed objects, filled by the watches.
             worker: Runs the scheduler.
-            metrics: The operator's metrics.
             sources: The resources to list, each with its label selector.
             beat: Heartbeat callback.
             elections: The leader election of each scope.
@@ -266,10 +142,13 @@ class Reconciler:
         self._stuck: dict[str, frozenset[str]] = {}
         """By ensemble, the UIDs of its pods that are still terminating after their deadline."""
         self._writer = ObjectWriter(kube, cache, self.trigger)
-        self._pool_store = PoolStore(settings, cache, self._writer)
+        self._inventory_namespace = settings.static_namespace or settings.namespace
+        self._pool_store = f"{settings.static_inventory}-learnt"
+        """The ConfigMap that persists the node shapes of pools, since a pool scaled to zero has no node to inspect."""
+        self._tried_shapes = ""
         self.reporter = StatusReporter(kube, cache, self.trigger)
         self._parsed, self._profiling = EnsembleParser(), ProfilingManager()
-        self._backoff, self._rejections = Backoff(), NodeRejections(settings.node_patience_seconds)
+        self._backoff, self._rejections = Backoff[Hashable](), NodeRejections(settings.node_patience_seconds)
         self._observed: dict[str, RuntimeStats] = {}
         self._scaling: Mapping[str, ScalingReport] = {}
         self._updating: dict[str, list[tuple[ManagedPod, float]]] = {}
@@ -278,8 +157,13 @@ class Reconciler:
         self._snapshots: dict[str, EnsembleSnapshot] = {}
         self._preemptor = Preemptor(kube, cache)
         self._claims = SharedClaims(kube, cache, self._pod_settings)
-        backoffs = self._backoff, self._profiling.backoff, self._preemptor.backoff, self._claims.backoff
-        self._timers = (*backoffs, self._rejections)
+        self._backoffs: tuple[Backoff[Any], ...] = (
+            self._backoff,
+            self._profiling.backoff,
+            self._profiling.write_backoff,
+            self._preemptor.backoff,
+            self._claims.backoff,
+        )
 
     def trigger(self) -> None:
         """Request a reconcile cycle."""
@@ -334,13 +218,11 @@ class Reconciler:
             try:
                 await self.cycle()
             except DecisionError as error:
-                self._metrics.errors.labels("decision").inc()
                 logger.error("scheduling failed: %s", error)
-                self._backoff.record_failure("decision", str(error), time.monotonic())
+                self._record_failure("decision", "decision", error)
             except KubeError as error:
-                self._metrics.errors.labels("api").inc()
                 logger.warning("reconcile cycle aborted: %s", error)
-                self._backoff.record_failure("cycle", str(error), time.monotonic())
+                self._record_failure("api", "cycle", error)
             self._beat()
             await self._wait_for_work(listed + self._settings.resync_seconds)
             if self._stale or time.monotonic() >= listed + self._settings.resync_seconds:
@@ -351,10 +233,16 @@ class Reconciler:
                     self._metrics.errors.labels("resync").inc()
                     logger.warning("resync failed: %s", error)
 
+    def _record_failure(self, step: str, key: Hashable, error: Exception) -> None:
+        """Count the error of a step, and start the backoff of `key`."""
+        self._metrics.errors.labels(step).inc()
+        self._backoff.record_failure(key, str(error), time.monotonic())
+
     async def _wait_for_work(self, resync: float) -> None:
         """Sleep until a trigger, the end of a backoff, a progress deadline or the next resync."""
         while True:
-            until = min(resync, self._next_deadline(), *(timer.next_due() for timer in self._timers))
+            backoffs = (backoff.next_due() for backoff in self._backoffs)
+            until = min(resync, self._next_deadline(), self._rejections.next_due(), *backoffs)
             timeout = max(0.0, min(until - time.monotonic(), 5.0))
             try:
                 await asyncio.wait_for(self._dirty.wait(), timeout)
@@ -391,26 +279,14 @@ class Reconciler:
             DecisionError: Scheduling failed.
         """
         started = self._cycle_started = time.monotonic()
-        self._backoff.advance(started)
-        self._profiling.backoff.advance(started)
+        for backoff in self._backoffs:
+            backoff.advance(started)
         await self._adopt_orphans()
         state = self._collect_state(started)
         with self._metrics.planning.time():
             result = await self._worker.decide(state, self._settings.plan_seconds)
         self._beat()
-        decisions = with_api_errors(result.ensembles, lambda pod_key: self._backoff.last_error(("profiling", *pod_key)))
-        decisions = self._claims.with_errors(decisions)
-        contested = next(filter(None, (election.contested for election in self._elections)), None)
-        snapshots = take_snapshots(
-            self._cache,
-            decisions,
-            state,
-            self._writer.is_edited,
-            self._observed,
-            contested,
-            self._scaling,
-            self._reports,
-        )
+        snapshots = self._take_snapshots(self._claims.with_errors(self._profiling.with_errors(result.ensembles)), state)
         self._snapshots |= {snapshot.record.uid: snapshot for snapshot in snapshots}
         budget = DeletionBudget(0 if self._is_first_cycle else self._settings.max_pod_changes)
         waiting = [snapshot for snapshot in snapshots if self._needs_reconcile(snapshot)]
@@ -423,14 +299,13 @@ class Reconciler:
         try:
             await self._run_profiling(snapshots, budget)
         except Exception as error:  # a profiling failure must not affect serving ensembles
-            self._metrics.errors.labels("unexpected").inc()
-            self._backoff.record_failure("measuring", repr(error), time.monotonic())
+            self._record_failure("unexpected", "profiling", error)
             logger.exception("unexpected error while profiling")
         if self._is_first_cycle or budget.exhausted or result.overview.needs_cycle:
             self.trigger()
         self._is_first_cycle = False
         self._prune()
-        await self._pool_store.store(result.overview.pool_shapes)
+        await self._store_pool_shapes(result.overview.pool_shapes)
         self._metrics.show_devices(result.overview.devices)
         self._metrics.show_ensembles(self.reporter.states.values())
         self._metrics.cycles.observe(time.monotonic() - started)
@@ -477,8 +352,7 @@ class Reconciler:
                         resource, name, seen.uid, Owner(key[1], namespace, body["metadata"]["uid"])
                     )
         except KubeError as error:
-            self._metrics.errors.labels("ensemble").inc()
-            self._backoff.record_failure(("adoption", *key), str(error), time.monotonic())
+            self._record_failure("ensemble", ("adoption", *key), error)
             logger.warning("cannot adopt an object: %s", error, extra=fields)
 
     def _collect_state(self, now: float) -> ClusterState:
@@ -489,35 +363,90 @@ class Reconciler:
         owned = (pod.own for key, pod in pods.items() if pod.own is not None and (key[0], pod.own.owner) in owners)
         return ClusterState(
             ensembles=ensembles,
-            profiles=records(PROFILES),
+            profiles=records(resources.PROFILES),
             revisions=records(REVISIONS),
-            nodes=records(NODES),
+            nodes=records(resources.NODES),
             pods=pods,
-            volumes=records(VOLUMES),
-            quotas=records(QUOTAS),
-            slices=records(SLICES),
-            taint_rules={key: rule for version in TAINT_RULES for key, rule in records(version).items()},
-            priority_classes=records(PRIORITY_CLASSES),
-            preemption_failures=self._preemptor.failures(now),
-            claims=records(CLAIMS),
+            volumes=records(resources.VOLUMES),
+            quotas=records(resources.QUOTAS),
+            slices=records(resources.SLICES),
+            taint_rules={key: rule for version in resources.TAINT_RULES for key, rule in records(version).items()},
+            priority_classes=records(resources.PRIORITY_CLASSES),
+            preemption_failures=self._preemptor.backoff.active_errors(now),
+            claims=records(resources.CLAIMS),
             static_inventory=self._read_static_inventory(),
-            profiling_failures=self._profiling.failures(now),
+            profiling_failures=self._profiling.backoff.active_errors(now),
             rejections=self._rejections.update(owned, now),
             stuck_pods=frozenset().union(*self._stuck.values()),
             reached={uid: stats.reached for uid, stats in self._observed.items() if stats.reached},
             scale_targets={uid: one.target for uid, one in self._scaling.items() if one.target is not None},
             traffic={uid: one.rate for uid, one in self._scaling.items() if one.rate is not None},
-            pool_shapes=self._pool_store.stored,
+            pool_shapes=self._read_pool_shapes(),
         )
 
     def _read_static_inventory(self) -> dict[ObjectKey, Mapping[str, str]]:
         settings = self._settings
         if not settings.static_inventory:
             return {}
-        key = (settings.static_namespace or settings.namespace, settings.static_inventory)
-        data = _config_map_data(self._cache, *key)
+        key = self._inventory_namespace, settings.static_inventory
+        data = self._read_config_map(*key)
         # A namespaced operator cannot read nodes, so it would never see a scale-up finish. It ignores pools.
         return {key: {NODES_KEY: data.get(NODES_KEY, "")} if settings.namespace else data}
+
+    def _read_config_map(self, namespace: str, name: str) -> Mapping[str, str]:
+        cached = self._cache.get(CONFIG_MAPS, namespace, name)
+        return cached.record.data if cached is not None and isinstance(cached.record, ChildRecord) else {}
+
+    def _read_pool_shapes(self) -> str:
+        return self._read_config_map(self._inventory_namespace, self._pool_store).get(_POOL_STORE_KEY, "")
+
+    async def _store_pool_shapes(self, shapes: str) -> None:
+        """Store the node shapes of the pools if they changed. A failed write is not retried until they change again."""
+        if not shapes or not self._inventory_namespace or shapes in (self._read_pool_shapes(), self._tried_shapes):
+            return
+        self._tried_shapes = shapes
+        part_of = {"app.kubernetes.io/part-of": "ensembles"}
+        metadata = {"name": self._pool_store, "namespace": self._inventory_namespace, "labels": part_of}
+        try:
+            await self._writer.apply(CONFIG_MAPS.build_object(metadata, data={_POOL_STORE_KEY: shapes}))
+        except KubeError as error:
+            logger.warning("cannot store the node shapes of the pools: %s", error)
+
+    def _take_snapshots(self, decisions: Mapping[ObjectKey, Decision], state: ClusterState) -> list[EnsembleSnapshot]:
+        """Return one snapshot per ensemble, sorted by name. Those edited since `state` wait for the next cycle."""
+        # A pod that disappeared during scheduling still counts: the decision could not use its devices yet.
+        terminating = {key: pod.own for key, pod in state.pods.items() if pod.own is not None and pod.own.deleting}
+        pods: dict[tuple[str, str], dict[str, ManagedPod]] = defaultdict(dict)
+        for (namespace, name), pod in (terminating | self._cache.list_managed_pods()).items():
+            if pod.labels.get(labels.COMPONENT) == labels.SERVING and pod.owner:
+                pods[namespace, pod.owner][name] = pod
+        nominations = (decision.nomination for decision in decisions.values() if decision.nomination is not None)
+        victims = {victim.ensemble for nomination in nominations for victim in nomination.victims}
+        children: dict[str, dict[ChildKey, ChildRecord]] = defaultdict(dict)
+        edited: dict[str, set[ChildKey]] = defaultdict(set)
+        for resource in _OWNED_RESOURCES:
+            for (namespace, name), child in self._cache.all(resource).items():
+                if child.owner is None or child.component != labels.SERVING:
+                    continue
+                children[child.owner][resource, name] = child
+                if self._writer.is_edited((resource, namespace, name), child):
+                    edited[child.owner].add((resource, name))
+        history: dict[str, list[SpecRevisionRecord]] = defaultdict(list)
+        for _, spec_revision in sorted(self._cache.all(REVISIONS).items()):
+            history[spec_revision.owner].append(spec_revision)
+        contested = next(filter(None, (election.contested for election in self._elections)), None)
+        snapshots = []
+        for key, record in sorted(self._cache.all(ENSEMBLES).items()):
+            if (decision := decisions.get(key)) is None or record != state.ensembles.get(key) or record.deleting:
+                continue
+            if victims and "/".join(key) in victims:  # a budget that waits for a drain must not block a preemption
+                decision = replace(decision, replaceable=False)
+            uid, own = record.uid, pods[record.namespace, record.uid]
+            reports = {name: self._reports[pod.uid] for name, pod in own.items() if pod.uid in self._reports}
+            existing = ObservedObjects(own, children[uid], frozenset(edited[uid]), tuple(history[uid]), reports)
+            stats, scaling = self._observed.get(uid, RuntimeStats()), self._scaling.get(uid, _NO_SCALING)
+            snapshots.append(EnsembleSnapshot(record, decision, existing, stats, contested, scaling))
+        return snapshots
 
     def _needs_reconcile(self, snapshot: EnsembleSnapshot) -> bool:
         """Return whether the snapshot changed or a progress deadline passed, and the ensemble is not in backoff."""
@@ -538,43 +467,41 @@ class Reconciler:
         try:
             await self._reconcile(snapshot, budget)
         except Exception as error:
-            self._metrics.errors.labels("unexpected").inc()
-            self._backoff.record_failure(snapshot.record.uid, repr(error), time.monotonic())
-            logger.exception(
-                "unexpected error while reconciling", extra=_log_fields(snapshot.record, snapshot.decision)
-            )
+            self._record_failure("unexpected", snapshot.record.uid, error)
+            logger.exception("unexpected error while reconciling", extra=_log_fields(snapshot))
 
     async def _reconcile(self, snapshot: EnsembleSnapshot, budget: DeletionBudget) -> None:
         """Advance one ensemble by one rollout step, and write its status."""
         record, uid = snapshot.record, snapshot.record.uid
         ensemble = self._effective_ensemble(record, snapshot.decision) if snapshot.decision.spec_error is None else None
         settings = namespace_pod_settings(record.namespace, self._pod_settings, self._cache)
-        now = compute_changes(record, ensemble, snapshot.decision, snapshot.existing, settings, datetime.now(UTC))
+        changes = compute_changes(record, ensemble, snapshot.decision, snapshot.existing, settings, datetime.now(UTC))
         deadline = ensemble.spec.rollout.progress_timeout_seconds if ensemble else 0
-        self._updating[uid] = [(snapshot.existing.pods[name], deadline) for name in now.update.polled]
-        self._due[uid] = time.monotonic() + now.due if now.due is not None else math.inf
-        stuck = frozenset(snapshot.existing.pods[name].uid for name in now.stuck)
+        self._updating[uid] = [(snapshot.existing.pods[name], deadline) for name in changes.update.polled]
+        self._due[uid] = time.monotonic() + changes.due if changes.due is not None else math.inf
+        stuck = frozenset(snapshot.existing.pods[name].uid for name in changes.stuck)
         if stuck != self._stuck.get(uid, frozenset()):
             self._stuck[uid] = stuck
             self.trigger()
-        if now.unready is not None:
-            node = snapshot.existing.pods[now.unready.name].node
-            self._rejections.avoid_node(uid, node, now.progress.late or "", time.monotonic())
+        if changes.unready is not None:
+            node = snapshot.existing.pods[changes.unready.name].node
+            self._rejections.avoid_node(uid, node, changes.progress.late or "", time.monotonic())
         # unproven revisions are rolled back instead
-        if now.progress.late is not None and now.steps.ready_replicas and now.proven:
-            self._rejections.block_surge(uid, now.progress.late, time.monotonic())
+        if changes.progress.late is not None and changes.steps.ready_replicas and changes.proven:
+            self._rejections.block_surge(uid, changes.progress.late, time.monotonic())
             self.trigger()
         problem: str | None = None
         complete = written = True
         try:
-            complete = await self._apply_changes(snapshot, now, budget)
+            complete = await self._apply_changes(snapshot, changes, budget)
         except KubeError as error:
             problem = str(error)
-            if (error.status == FORBIDDEN and _QUOTA_ERROR in problem) or (now.evacuating and not error.is_transient):
+            if (error.status == FORBIDDEN and _QUOTA_ERROR in problem) or (
+                changes.evacuating and not error.is_transient
+            ):
                 self._rejections.block_surge(uid, problem, time.monotonic())
-            self._metrics.errors.labels("ensemble").inc()
-            self._backoff.record_failure(uid, problem, time.monotonic())
-            logger.warning("cannot apply changes: %s", problem, extra=_log_fields(record, snapshot.decision))
+            self._record_failure("ensemble", uid, error)
+            logger.warning("cannot apply changes: %s", problem, extra=_log_fields(snapshot))
         try:
             await self.reporter.report(
                 StatusInput(
@@ -582,7 +509,7 @@ class Reconciler:
                     ensemble,
                     snapshot.decision,
                     snapshot.existing,
-                    now,
+                    changes,
                     problem,
                     snapshot.observed,
                     snapshot.contested,
@@ -591,9 +518,8 @@ class Reconciler:
                 )
             )
         except KubeError as error:
-            self._metrics.errors.labels("status").inc()
-            self._backoff.record_failure(uid, str(error), time.monotonic())
-            logger.warning("cannot write the status: %s", error, extra=_log_fields(record, snapshot.decision))
+            self._record_failure("status", uid, error)
+            logger.warning("cannot write the status: %s", error, extra=_log_fields(snapshot))
             written = False
         self._done.pop(uid, None)
         if problem is None and written:
@@ -601,35 +527,34 @@ class Reconciler:
             if complete:
                 self._done[uid] = snapshot
 
-    async def _apply_changes(self, snapshot: EnsembleSnapshot, now: Changes, budget: DeletionBudget) -> bool:
+    async def _apply_changes(self, snapshot: EnsembleSnapshot, changes: Changes, budget: DeletionBudget) -> bool:
         """Apply and delete objects, and return whether everything was done in this cycle."""
         record, complete = snapshot.record, True
-        await _run_all(self._writer.apply(body) for body in now.apply if body["kind"] != "Pod")
+        await _run_all(self._writer.apply(body) for body in changes.apply if body["kind"] != "Pod")
         await _run_all(
             self._writer.annotate_pod(record.namespace, name, snapshot.existing.pods[name].uid, annotations)
-            for name, annotations in now.update.annotations.items()
+            for name, annotations in changes.update.annotations.items()
         )
-        pods = {body["metadata"]["name"]: body for body in now.apply if body["kind"] == "Pod"}
+        pods = {body["metadata"]["name"]: body for body in changes.apply if body["kind"] == "Pod"}
         for name in [name for name in pods if self._backoff.is_waiting(("pod", record.uid, name), time.monotonic())]:
             del pods[name]
             complete = False
         for name in pods:
-            logger.info("creating pod %s", name, extra=_log_fields(record, snapshot.decision))
+            logger.info("creating pod %s", name, extra=_log_fields(snapshot))
         await _run_all(map(self._writer.apply, pods.values()))
         if self._is_first_cycle:
-            return complete and not (now.remove or now.delete)
-        granted = budget.take(len(now.remove))
-        for removal in select_removals(granted, now.remove):
+            return complete and not (changes.remove or changes.delete)
+        granted = budget.take(len(changes.remove))
+        for removal in select_removals(granted, changes.remove):
             pod = removal.pod
             if pod.ended:
                 self._backoff.record_failure(("pod", record.uid, pod.name), "ended", time.monotonic())
-            logger.info("deleting pod %s: %s", pod.name, removal.reason, extra=_log_fields(record, snapshot.decision))
+            logger.info("deleting pod %s: %s", pod.name, removal.reason, extra=_log_fields(snapshot))
             await self._writer.delete(PODS, record.namespace, pod.name, pod.uid)
-        for deletion in now.delete:
-            seen = self._cache.get(deletion.resource, record.namespace, deletion.name)
-            if seen is not None:
-                await self._writer.delete(deletion.resource, record.namespace, deletion.name, seen.uid)
-        return complete and granted == len(now.remove)
+        for resource, name in changes.delete:
+            if (seen := self._cache.get(resource, record.namespace, name)) is not None:
+                await self._writer.delete(resource, record.namespace, name, seen.uid)
+        return complete and granted == len(changes.remove)
 
     async def _run_preemptions(self, snapshots: list[EnsembleSnapshot], budget: DeletionBudget) -> None:
         """Remove the nominated victims. This follows the other writes, so that no victim is recreated in this cycle."""
@@ -644,42 +569,22 @@ class Reconciler:
     async def _run_profiling(self, snapshots: list[EnsembleSnapshot], budget: DeletionBudget) -> None:
         """Start profiling pods, and collect the results of finished ones."""
         waiting = []
-        for record, decision in (
-            (s.record, s.decision) for s in snapshots if s.decision.missing or s.decision.background
-        ):
-            ensemble, candidate = self._effective_ensemble(record, decision), decision.candidate
-            waiting.append(
-                ProfilingRequest(record, ensemble, replace(decision, background=()) if candidate else decision)
-            )
-            if candidate is not None:
+        for snapshot in snapshots:
+            record, decision = snapshot.record, snapshot.decision
+            if not (decision.missing or decision.background):
+                continue
+            ensemble = self._effective_ensemble(record, decision)
+            if (candidate := decision.candidate) is not None:  # the background profiles are the candidate's
+                waiting.append(ProfilingRequest(record, ensemble, replace(decision, background=())))
                 ensemble = ensemble.model_copy(update={"spec": candidate.spec})
-                waiting.append(
-                    ProfilingRequest(record, ensemble, replace(decision, digests=candidate.digests, missing=()))
-                )
+                decision = replace(decision, digests=candidate.digests, missing=())
+            waiting.append(ProfilingRequest(record, ensemble, decision))
         namespaces = {key[0] for resource in (PODS, CONFIG_MAPS, TEMPLATES) for key in self._cache.all(resource)}
         foreign_namespaces, now = {name for name in namespaces if not self.is_managed(name)}, time.monotonic()
         actions = self._profiling.next_actions(waiting, self._cache, self._pod_settings, now, foreign_namespaces)
-        await apply_profiling_actions(
-            actions,
-            self._writer,
-            self._record_profiling_error,
-            self._is_profiling_in_backoff,
-            None if self._is_first_cycle else budget,
-        )
-
-    def _is_profiling_in_backoff(self, pod_key: ObjectKey) -> bool:
-        """Return whether the writes for a profiling pod are in backoff."""
-        return self._backoff.is_waiting(("profiling", *pod_key), time.monotonic())
-
-    def _record_profiling_error(self, pod_key: ObjectKey, error: KubeError, *, pod: bool) -> None:
-        """Record an API error of a profiling action. A failed pod creation gets the longer backoff."""
-        self._metrics.errors.labels("profiling").inc()
-        logger.warning("cannot profile: %s", error, extra={"pod": "/".join(pod_key)})
-        if pod:
-            self._profiling.record_failure(pod_key, str(error), time.monotonic())
-            self.trigger()  # the status reports the error only while it is in backoff
-        else:
-            self._backoff.record_failure(("profiling", *pod_key), str(error), time.monotonic())
+        if errors := await self._profiling.execute(actions, self._writer, budget):
+            self._metrics.errors.labels("profiling").inc(errors)
+            self.trigger()  # the status reports a rejected pod only while it is in backoff
 
     def _effective_ensemble(self, record: EnsembleRecord, decision: Decision) -> InferenceEnsemble:
         """Return the ensemble to apply: the desired one, or the last good one during a rollback."""
@@ -702,12 +607,7 @@ class Reconciler:
         self._writer.retain({(r, *key) for r in _OWNED_RESOURCES for key in self._cache.all(r)})
 
 
-def _log_fields(record: EnsembleRecord, decision: Decision) -> dict[str, str]:
+def _log_fields(snapshot: EnsembleSnapshot) -> dict[str, str]:
     """Return the structured log fields of an ensemble."""
-    hashes = sorted({plan.digest for plan in decision.plans.values()})
-    return {"ensemble": f"{record.namespace}/{record.name}", "plan": ",".join(hashes)}
-
-
-def _config_map_data(cache: ObjectCache, namespace: str, name: str) -> Mapping[str, str]:
-    cached = cache.get(CONFIG_MAPS, namespace, name)
-    return cached.record.data if cached is not None and isinstance(cached.record, ChildRecord) else {}
+    hashes = sorted({plan.digest for plan in snapshot.decision.plans.values()})
+    return {"ensemble": f"{snapshot.record.namespace}/{snapshot.record.name}", "plan": ",".join(hashes)}

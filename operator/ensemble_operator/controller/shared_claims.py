@@ -16,7 +16,7 @@ from dataclasses import replace
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import Decision, ObjectKey
 from ensemble_operator.controller.kube.cache import ObjectCache
-from ensemble_operator.controller.kube.client import MANAGER, KubeClient, KubeError
+from ensemble_operator.controller.kube.client import KubeClient, KubeError
 from ensemble_operator.controller.kube.resources import CLAIMS, ENSEMBLES, PODS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
@@ -32,7 +32,7 @@ class SharedClaims:
     def __init__(self, kube: KubeClient, cache: ObjectCache, settings: PodSettings) -> None:
         """Send the requests through `kube`, and write their results through to `cache`."""
         self._kube, self._cache, self._settings = kube, cache, settings
-        self.backoff = Backoff()
+        self.backoff = Backoff[ObjectKey]()
         self._errors: dict[ObjectKey, str] = {}
         """By ensemble, the reason why the claim of one of its pods cannot be created."""
 
@@ -43,7 +43,6 @@ class SharedClaims:
 
     async def sync(self, is_managed: Callable[[str], bool]) -> bool:
         """Give every pod with a share its claim, and return whether a cached claim or the errors changed."""
-        self.backoff.advance(time.monotonic())
         claims, errors, changed = self._cache.all(CLAIMS), dict[ObjectKey, str](), False
         for key, pods in self._list_users(is_managed).items():
             claim, uids = claims.get(key), {uid for uid, _ in pods.values()}
@@ -83,7 +82,7 @@ class SharedClaims:
                 # The spec is immutable, and a changed setting would render another one.
                 del body["spec"]
                 body["metadata"]["uid"] = seen.uid
-            result = await self._kube.apply(body, manager=MANAGER + ("-owners" if exists else ""))
+            result = await self._kube.apply(body, manager=labels.MANAGER + ("-owners" if exists else ""))
         except KubeError as error:
             logger.warning("cannot apply the ResourceClaim %s: %s", "/".join(key), error)
             self.backoff.record_failure(key, str(error), time.monotonic())

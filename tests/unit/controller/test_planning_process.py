@@ -71,7 +71,7 @@ def test_child_process_sees_the_full_state(deciders):
 def test_close_kills_the_child_process(deciders):
     async def scenario():
         worker = PlanningProcess(deciders.report_pid)
-        pid = int((await worker.decide(ClusterState(), 10)).overview.notes[0])
+        pid = int((await worker.decide(ClusterState(), 10)).overview.pool_shapes)
         assert pid != os.getpid()
         worker.close()
         with pytest.raises(ProcessLookupError):
@@ -87,7 +87,7 @@ def test_next_call_succeeds_after_an_error_or_exit(deciders):
             try:
                 with pytest.raises(DecisionError):
                     await worker.decide(ClusterState(pool_shapes=failure), 10)
-                assert (await worker.decide(ClusterState(), 10)).overview.notes == ("alive",)
+                assert (await worker.decide(ClusterState(), 10)).overview.pool_shapes == "alive"
             finally:
                 worker.close()
 

@@ -60,7 +60,7 @@ def test_unschedulable_pod_is_deleted_and_backs_off(waiting):
     reason = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/1 nodes"}
     cache.observe(PODS, pod(phase="Pending", conditions=[reason]))
     assert [removed.name for removed in profiling.next_actions([waiting], cache, IMAGES, 0.0).delete] == [POD]
-    assert ("n", POD) in profiling.failures(1.0)
+    assert ("n", POD) in profiling.backoff.active_errors(1.0)
     assert not profiling.next_actions([waiting], ObjectCache(), IMAGES, 1.0).apply
     assert profiling.next_actions([waiting], ObjectCache(), IMAGES, 3600.0).apply
 

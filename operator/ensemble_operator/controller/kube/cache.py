@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from ensemble_operator.controller.kube.records import find_orphaned_from, parse_record
-from ensemble_operator.controller.kube.resources import ADOPTABLE, LIMIT_RANGES, NODES, QUOTAS, SLICES, Resource
+from ensemble_operator.controller.kube.records import Body, ManagedPod, find_orphaned_from, parse_record
+from ensemble_operator.controller.kube.resources import ADOPTABLE, LIMIT_RANGES, NODES, PODS, QUOTAS, SLICES, Resource
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_platforms import read_gpu_platform
 from ensemble_operator.inventory.node import NodeRecord
@@ -18,9 +18,8 @@ from ensemble_runtime.config.gpu_support import GpuPlatform
 
 _MAX_DELETED_UIDS = 50_000
 
-Key = tuple[Resource, str, str]
+ResourceKey = tuple[Resource, str, str]
 """Resource, namespace (empty if cluster-scoped) and name."""
-Body = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +43,7 @@ class ObjectCache:
         self._parse = parse
         self._objects: dict[Resource, dict[tuple[str, str], CachedObject]] = {}
         self._deleted: OrderedDict[str, None] = OrderedDict()
-        self.orphans: dict[Key, str] = {}
+        self.orphans: dict[ResourceKey, str] = {}
         """The operator's objects that have no owner, each with the name of the ensemble that it was created for."""
 
     def observe(self, resource: Resource, body: Body) -> bool:
@@ -83,13 +82,9 @@ class ObjectCache:
         return before.record is not None
 
     def replace(self, resource: Resource, bodies: Iterable[Body], version: int, namespace: str = "") -> bool:
-        """Replace the objects of a resource with a full list, and return whether any record changed.
+        """Replace the objects of a namespace, or of all, with a full list, and return whether any record changed.
 
-        Args:
-            resource: The listed resource.
-            bodies: All its objects.
-            version: Resource version of the list. Newer cached objects are kept.
-            namespace: The listed namespace, or empty for all.
+        Cached objects that are newer than the list's resource `version` are kept.
         """
         changed, present = False, set()
         for body in bodies:
@@ -104,6 +99,10 @@ class ObjectCache:
     def all(self, resource: Resource) -> dict[tuple[str, str], Any]:
         """Return the records of a resource by namespace and name."""
         return {key: seen.record for key, seen in self._objects.get(resource, {}).items() if seen.record is not None}
+
+    def list_managed_pods(self) -> dict[tuple[str, str], ManagedPod]:
+        """Return the operator's own pods by namespace and name."""
+        return {key: pod.own for key, pod in self.all(PODS).items() if pod.own is not None}
 
     def get(self, resource: Resource, namespace: str, name: str) -> CachedObject | None:
         """Return one cached object, or None."""

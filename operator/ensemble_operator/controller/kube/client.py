@@ -7,8 +7,8 @@ import json
 import logging
 import os
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar
 from urllib.parse import urlencode
@@ -18,9 +18,8 @@ from kubernetes.aio.client import ApiClient, Configuration
 from kubernetes.aio.config import load_incluster_config, load_kube_config
 
 from ensemble_operator.controller.kube.resources import BY_KIND, LEASES, PODS, Resource
+from ensemble_operator.manifests.labels import MANAGER
 from ensemble_runtime.errors import EnsembleError
-
-MANAGER = "ensemble-operator"
 
 _IN_CLUSTER = "KUBERNETES_SERVICE_HOST"
 _PAGE_SIZE = 500
@@ -29,15 +28,12 @@ _MAX_ATTEMPTS = 6
 _INITIAL_BACKOFF = 0.1
 _MAX_BACKOFF = 5.0
 _MAX_RETRY_AFTER = 30.0
-FORBIDDEN = 403
-_NOT_FOUND, _CONFLICT, _GONE, _TOO_MANY = 404, 409, 410, 429
+FORBIDDEN, _NOT_FOUND, CONFLICT, GONE, _TOO_MANY = 403, 404, 409, 410, 429
 
 logger = logging.getLogger(__name__)
 
 _Result = TypeVar("_Result")
 Body = dict[str, Any]
-
-_APPLY = {"fieldManager": MANAGER, "force": "true"}
 
 
 class KubeError(EnsembleError):
@@ -51,7 +47,17 @@ class KubeError(EnsembleError):
     @property
     def is_transient(self) -> bool:
         """Whether a retry may succeed: the server is unreachable or overloaded, or a list has expired."""
-        return self.status in (0, _GONE, _TOO_MANY) or self.status >= 500
+        return self.status in (0, GONE, _TOO_MANY) or self.status >= 500
+
+
+@contextmanager
+def suppress_status(*statuses: int) -> Iterator[None]:
+    """Suppress a `KubeError` with one of these HTTP statuses."""
+    try:
+        yield
+    except KubeError as error:
+        if error.status not in statuses:
+            raise
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +70,10 @@ class Listing:
 
 
 class KubeClient:
-    """Client of the API server. Every request has a timeout and is retried on transient errors."""
+    """Client of the API server.
+
+    Every request has a timeout, is retried on transient errors, and raises `KubeError` if it fails.
+    """
 
     def __init__(self, client: ApiClient, observe: Callable[[str, str, int], None] = lambda *_: None) -> None:
         """Wrap `client`. `observe` receives verb, kind and HTTP status (0 without a response) of every attempt."""
@@ -74,23 +83,11 @@ class KubeClient:
         """Checked before each write attempt, except for Leases."""
 
     async def list(self, resource: Resource, *, namespace: str = "", selector: str = "") -> Listing:
-        """List all objects of a resource, with pagination.
-
-        Args:
-            resource: The resource to list.
-            namespace: The namespace, or empty for all.
-            selector: A label selector.
-
-        Raises:
-            KubeError: The request failed.
-        """
+        """List the objects that match a label selector, with pagination. An empty namespace selects all."""
         while True:
-            try:
+            with suppress_status(GONE):
                 return await self._list_pages(resource, namespace, selector)
-            except KubeError as error:
-                if error.status != _GONE:
-                    raise
-                logger.info("a paginated list expired and is restarted", extra={"kind": resource.kind})
+            logger.info("a paginated list expired and is restarted", extra={"kind": resource.kind})
 
     async def _list_pages(self, resource: Resource, namespace: str, selector: str) -> Listing:
         items: list[Body] = []
@@ -104,66 +101,37 @@ class KubeClient:
             query["continue"] = token
 
     async def find_by_name(self, resource: Resource, namespace: str, name: str) -> Body | None:
-        """Return the object with this name, or None. Needs only the `list` permission.
+        """Return the object with this name, or None. Needs only the `list` permission."""
+        return next(iter(await self.list_by_name(resource, name, namespace)), None)
 
-        Raises:
-            KubeError: The request failed.
-        """
+    async def list_by_name(self, resource: Resource, name: str, namespace: str = "") -> tuple[Body, ...]:
+        """Return the objects with this name, by default in all namespaces."""
         query = {"fieldSelector": f"metadata.name={name}"}
         page = await self._request("list", "GET", resource, resource.path(namespace), query)
-        items = page.get("items") or ()
-        return items[0] if items else None
-
-    async def find_in_all_namespaces(self, resource: Resource, name: str) -> tuple[Body, ...]:
-        """Return the objects with this name in all namespaces.
-
-        Raises:
-            KubeError: The request failed.
-        """
-        page = await self._request("list", "GET", resource, resource.path(), {"fieldSelector": f"metadata.name={name}"})
         return tuple(page.get("items") or ())
 
     async def is_served(self, resource: Resource) -> bool:
         """Return whether the API server serves the resource at this version."""
-        prefix = resource.path().rsplit("/", 1)[0]
-        try:
-            found = await self._request("discover", "GET", resource, prefix)
-        except KubeError as error:
-            if error.status == _NOT_FOUND:
-                return False
-            raise
-        return any(entry["name"] == resource.plural for entry in found.get("resources", ()))
+        with suppress_status(_NOT_FOUND):
+            found = await self._request("discover", "GET", resource, resource.root)
+            return any(entry["name"] == resource.plural for entry in found.get("resources", ()))
+        return False
 
     async def can_list(self, resource: Resource, namespace: str = "") -> bool:
         """Return whether RBAC allows listing the resource. The roles of an older chart may not."""
-        try:
+        with suppress_status(FORBIDDEN):
             await self._request("list", "GET", resource, resource.path(namespace), {"limit": "1"})
-        except KubeError as error:
-            if error.status == FORBIDDEN:
-                logger.warning("RBAC forbids listing %s, so they are ignored", resource.path(namespace))
-                return False
-            raise
-        return True
+            return True
+        logger.warning("RBAC forbids listing %s, so they are ignored", resource.path(namespace))
+        return False
 
     async def get_schemas(self, resource: Resource) -> dict[str, Body]:
-        """Return the OpenAPI schemas of the resource's group and version by kind; empty until they are published.
-
-        Raises:
-            KubeError: The request failed.
-        """
-        try:
-            prefix = resource.path().rsplit("/", 1)[0]
-            document = await self._request("discover", "GET", resource, f"/openapi/v3{prefix}")
-        except KubeError as error:
-            if error.status == _NOT_FOUND:
-                return {}
-            raise
-        found = document.get("components", {}).get("schemas", {})
-        return {name.rsplit(".", 1)[-1]: schema for name, schema in found.items()}
-
-    async def get(self, resource: Resource, namespace: str, name: str) -> Body | None:
-        """Return one object, or None if it does not exist."""
-        return await self._request_or_none("get", "GET", resource, resource.path(namespace, name))
+        """Return the OpenAPI schemas of the resource's group and version by kind; empty until they are published."""
+        with suppress_status(_NOT_FOUND):
+            document = await self._request("discover", "GET", resource, f"/openapi/v3{resource.root}")
+            found = document.get("components", {}).get("schemas", {})
+            return {name.rsplit(".", 1)[-1]: schema for name, schema in found.items()}
+        return {}
 
     async def apply(self, body: Body, *, manager: str = MANAGER, force: bool = True, dry_run: bool = False) -> Body:
         """Create or update an object with server-side apply, and return the result.
@@ -173,36 +141,27 @@ class KubeClient:
             manager: The field manager.
             force: Whether to take over fields that another manager owns.
             dry_run: Whether to run validation and admission only.
-
-        Raises:
-            KubeError: The request failed.
         """
         resource, meta = BY_KIND[body["kind"]], body["metadata"]
         path = resource.path(meta.get("namespace", ""), meta["name"])
         query = {"fieldManager": manager, "force": str(force).lower()} | ({"dryRun": "All"} if dry_run else {})
         return await self._request("apply", "PATCH", resource, path, query, body)
 
-    async def create(self, body: Body) -> Body | None:
-        """Create an object. Return None if the name is already taken."""
-        resource, meta = BY_KIND[body["kind"]], body["metadata"]
-        path = resource.path(meta.get("namespace", ""))
-        try:
-            return await self._request("create", "POST", resource, path, {"fieldManager": MANAGER}, body)
-        except KubeError as error:
-            if error.status == _CONFLICT:
-                return None
-            raise
+    async def create(self, body: Body) -> None:
+        """Create an object, unless its name is already taken."""
+        resource = BY_KIND[body["kind"]]
+        path = resource.path(body["metadata"].get("namespace", ""))
+        with suppress_status(CONFLICT):
+            await self._request("create", "POST", resource, path, {"fieldManager": MANAGER}, body)
 
     async def apply_status(self, body: Body) -> Body | None:
         """Apply an object's status. Return None if the object was deleted or recreated."""
         resource, meta = BY_KIND[body["kind"]], body["metadata"]
         path = resource.path(meta["namespace"], meta["name"], "status")
-        try:
-            return await self._request_or_none("status", "PATCH", resource, path, _APPLY, body)
-        except KubeError as error:
-            if error.status == _CONFLICT:  # the UID does not match
-                return None
-            raise
+        query = {"fieldManager": MANAGER, "force": "true"}
+        with suppress_status(_NOT_FOUND, CONFLICT):  # in a conflict, the UID does not match
+            return await self._request("status", "PATCH", resource, path, query, body)
+        return None
 
     async def delete(
         self, resource: Resource, namespace: str, name: str, uid: str, *, immediately: bool = False
@@ -221,14 +180,9 @@ class KubeClient:
             "propagationPolicy": "Background",
             **({"gracePeriodSeconds": 0} if immediately else {}),
         }
-        try:
-            return await self._request_or_none(
-                "delete", "DELETE", resource, resource.path(namespace, name), {}, options
-            )
-        except KubeError as error:
-            if error.status == _CONFLICT:
-                return None
-            raise
+        with suppress_status(_NOT_FOUND, CONFLICT):
+            return await self._request("delete", "DELETE", resource, resource.path(namespace, name), {}, options)
+        return None
 
     async def evict(self, namespace: str, name: str, uid: str, *, dry_run: bool = False) -> None:
         """Evict the pod with this UID, if it exists.
@@ -238,27 +192,8 @@ class KubeClient:
         """
         options = {"preconditions": {"uid": uid}, **({"dryRun": ["All"]} if dry_run else {})}
         body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}, "deleteOptions": options}
-        try:
-            await self._request_or_none("evict", "POST", PODS, PODS.path(namespace, name, "eviction"), {}, body)
-        except KubeError as error:
-            if error.status != _CONFLICT:
-                raise
-
-    async def _request_or_none(
-        self,
-        verb: str,
-        method: str,
-        resource: Resource,
-        path: str,
-        query: Mapping[str, str] | None = None,
-        body: Body | None = None,
-    ) -> Body | None:
-        try:
-            return await self._request(verb, method, resource, path, query, body)
-        except KubeError as error:
-            if error.status == _NOT_FOUND:
-                return None
-            raise
+        with suppress_status(_NOT_FOUND, CONFLICT):
+            await self._request("evict", "POST", PODS, PODS.path(namespace, name, "eviction"), {}, body)
 
     async def _request(
         self,
@@ -307,11 +242,7 @@ class KubeClient:
 
 
 async def retry_until_available(request: Callable[[], Awaitable[_Result]], seconds: float = 5.0) -> _Result:
-    """Retry a request for as long as the API server is unreachable or overloaded.
-
-    Args:
-        request: Sends the request, with its own bounded retries.
-        seconds: Delay between calls.
+    """Call `request` every `seconds` for as long as the API server is unreachable or overloaded.
 
     Raises:
         KubeError: The error is not transient.
@@ -331,7 +262,7 @@ def _should_retry(status: int, method: str, body: Body | None) -> bool:
     if (body or {}).get("kind") == "Eviction":  # 429 and 500 are the verdicts of disruption budgets
         return status == 0
     is_patch_race = method == "PATCH" and "uid" not in (body or {}).get("metadata", {})
-    return status in (0, _TOO_MANY) or status >= 500 or (status == _CONFLICT and is_patch_race)
+    return status in (0, _TOO_MANY) or status >= 500 or (status == CONFLICT and is_patch_race)
 
 
 def _parse_retry_after(text: str | None) -> float:

@@ -11,11 +11,10 @@ import logging
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from ensemble_operator.controller.kube.client import FORBIDDEN, KubeClient, KubeError
+from ensemble_operator.controller.kube.client import CONFLICT, FORBIDDEN, KubeClient, KubeError, suppress_status
 from ensemble_operator.controller.kube.resources import LEASES
 from ensemble_runtime.errors import EnsembleError
 
@@ -45,35 +44,22 @@ class LeadershipLostError(EnsembleError):
     """Another operator acquired the Lease."""
 
 
-@dataclass(frozen=True, slots=True)
-class Renewal:
-    """The last value of a key, and when it changed."""
-
-    text: str
-    since: float
-
-
 class RenewalTracker:
     """Detects whether periodically renewed values still change, by a monotonic clock."""
 
     def __init__(self) -> None:
-        self._last: dict[str, Renewal] = {}
+        self._last: dict[str, tuple[str, float]] = {}
+        """The last value of each key, and when it changed."""
 
     def is_fresh(self, key: str, text: str, now: float, seconds: float, *, trust_first: bool = True) -> bool:
         """Record a key's value, and return whether it changed within the last `seconds`.
 
-        Args:
-            key: Identifies the value.
-            text: The current value.
-            now: Seconds of a monotonic clock.
-            seconds: How long a change stays valid.
-            trust_first: Whether the first value of a key counts as a change.
+        The first value of a key counts as a change only with `trust_first`.
         """
-        before = self._last.get(key)
-        if before is None or before.text != text:
-            since = now if before is not None or trust_first else -math.inf
-            before = self._last[key] = Renewal(text, since)
-        return now < before.since + seconds
+        last, since = self._last.get(key, (text, now if trust_first else -math.inf))
+        since = since if text == last else now
+        self._last[key] = text, since
+        return now < since + seconds
 
 
 class LeaderElection:
@@ -91,7 +77,6 @@ class LeaderElection:
         """Prepare the election without sending a request.
 
         Args:
-            kube: The API client.
             identity: The pod's name, so that a restarted container keeps its Lease.
             namespace: The scope, or empty for the whole cluster.
             lease_namespace: Namespace of the cluster-wide Lease.
@@ -208,22 +193,16 @@ class LeaderElection:
         if lease is None:
             return ""
         spec = lease.get("spec") or {}
-        holder, duration = (
-            str(spec.get("holderIdentity") or ""),
-            float(spec.get("leaseDurationSeconds") or _LEASE_SECONDS),
-        )
+        holder = str(spec.get("holderIdentity") or "")
+        duration = float(spec.get("leaseDurationSeconds") or _LEASE_SECONDS)
         text = f"{holder} {spec.get('renewTime')}"
         return holder if self._renewals.is_fresh(lease["metadata"]["uid"], text, time.monotonic(), duration) else ""
 
     async def _try_acquire(self, current: Mapping[str, Any] | None) -> None:
         """Acquire or renew the Lease, unless another operator wrote it first."""
         requested_at = time.monotonic()
-        try:
+        with suppress_status(CONFLICT):
             await self._write(current, self._identity)
-        except KubeError as error:
-            if error.status != 409:
-                raise
-        else:
             self._expires_at = requested_at + _LEASE_SECONDS
 
     async def _write(self, current: Mapping[str, Any] | None, holder: str) -> None:
@@ -234,14 +213,14 @@ class LeaderElection:
             metadata |= {key: current["metadata"][key] for key in ("uid", "resourceVersion")}
         renewed = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         spec = {"holderIdentity": holder, "leaseDurationSeconds": _LEASE_SECONDS, "renewTime": renewed}
-        body = {"apiVersion": LEASES.api_version, "kind": LEASES.kind, "metadata": metadata, "spec": spec}
+        body = LEASES.build_object(metadata, spec=spec)
         await self._kube.apply(body, manager=self._identity, force=current is not None)
 
     async def _find_other_operators(self) -> None:
         """In a cluster-wide operator, find the namespaces that have their own operator."""
         if self._name != CLUSTER_LEASE:
             return
-        leases = await self._kube.find_in_all_namespaces(LEASES, NAMESPACE_LEASE)
+        leases = await self._kube.list_by_name(LEASES, NAMESPACE_LEASE)
         others = [lease for lease in leases if self._get_holder(lease) not in ("", self._identity)]
         foreign_namespaces = frozenset(lease["metadata"]["namespace"] for lease in others)
         if foreign_namespaces != self.foreign_namespaces:
@@ -259,9 +238,8 @@ class LeaderElection:
         for lease in leases:
             metadata = {key: lease["metadata"][key] for key in ("name", "namespace", "uid")}
             metadata["annotations"] = {STANDBY_ANNOTATION: f"{self._identity} {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"}
-            body = {"apiVersion": LEASES.api_version, "kind": LEASES.kind, "metadata": metadata}
             try:
-                await self._kube.apply(body, manager="ensemble-operator-waits")
+                await self._kube.apply(LEASES.build_object(metadata), manager="ensemble-operator-waits")
             except KubeError as error:
                 logger.info("cannot announce this standby operator: %s", error)
 

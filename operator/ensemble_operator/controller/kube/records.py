@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 from collections import Counter
@@ -15,24 +14,10 @@ from pydantic import ValidationError
 
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.api.status import COMMAND_ANNOTATION
-from ensemble_operator.controller.kube.resources import (
-    CHILDREN,
-    CLAIMS,
-    ENSEMBLES,
-    HPAS,
-    LIMIT_RANGES,
-    NODES,
-    PODS,
-    PRIORITY_CLASSES,
-    PROFILES,
-    QUOTAS,
-    REVISIONS,
-    SLICES,
-    TAINT_RULES,
-    VOLUMES,
-    Resource,
-)
+from ensemble_operator.controller.kube import resources
+from ensemble_operator.controller.kube.resources import ENSEMBLES, Resource
 from ensemble_operator.inventory.constraints import parse_volume
+from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import parse_node
 from ensemble_operator.inventory.pools import get_pool_name
 from ensemble_operator.inventory.slices import parse_slice, parse_taint_rule
@@ -45,7 +30,8 @@ from ensemble_operator.inventory.usage import (
     parse_priority_class,
 )
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.labels import MANAGER
+from ensemble_operator.manifests.labels import COMPONENT, MANAGER
+from ensemble_operator.manifests.objects import hash_json
 from ensemble_operator.manifests.resource_limits import parse_limit_range, parse_quota
 from ensemble_operator.manifests.revision import (
     FAILURE_ANNOTATION,
@@ -61,7 +47,6 @@ from ensemble_runtime.errors import ModelEvictedError
 
 DIGEST = "ensembles.dev/digest"
 """Annotation of a child object: the hash of the manifest that was applied."""
-COMPONENT = "app.kubernetes.io/component"
 URI = "ensembles.dev/uri"
 """Annotation of a ModelProfile: the URI of the profiled file. It resolves the digest of unpinned members."""
 logger = logging.getLogger(__name__)
@@ -106,7 +91,7 @@ def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevis
     try:
         text = json.loads(annotations.get(FAILURE_ANNOTATION, "null"))  # a later release may add keys
         failure = RolloutFailure(text["asked"], text["message"]) if text else None
-        content = json.dumps(data["spec"], sort_keys=True, separators=(",", ":"))
+        content = to_canonical_json(data["spec"])
         digests = {str(member): str(value) for member, value in data["digests"].items()}
         groups = json.loads(annotations.get(ON_GPUS_ANNOTATION, "{}")).items()
         accelerated = {
@@ -115,21 +100,19 @@ def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevis
         state = RolloutState.model_validate_json(annotations.get(STATE_ANNOTATION, "{}"), extra="ignore")
     except (LookupError, TypeError, ValueError, AttributeError):
         return None
-    ordinal, served = int(body.get("revision", 0)), annotations.get(SERVED_ANNOTATION) == "true"
-    created, revision = meta["creationTimestamp"], meta["labels"].get(labels.REVISION, "")
     return SpecRevisionRecord(
-        owner,
-        meta["name"],
-        spec_revision,
-        ordinal,
-        created,
-        content,
-        digests,
-        served,
-        failure,
-        accelerated,
-        revision,
-        state,
+        owner=owner,
+        name=meta["name"],
+        spec_revision=spec_revision,
+        ordinal=int(body.get("revision", 0)),
+        created=meta["creationTimestamp"],
+        content=content,
+        digests=digests,
+        served=annotations.get(SERVED_ANNOTATION) == "true",
+        failure=failure,
+        accelerated=accelerated,
+        revision=meta["labels"].get(labels.REVISION, ""),
+        state=state,
     )
 
 
@@ -152,9 +135,7 @@ class EnsembleRecord:
 
     def manifest(self) -> dict[str, Any]:
         """Return the manifest for `InferenceEnsemble` to validate."""
-        metadata = {"name": self.name, "namespace": self.namespace}
-        spec = json.loads(self.document)
-        return {"apiVersion": ENSEMBLES.api_version, "kind": ENSEMBLES.kind, "metadata": metadata, "spec": spec}
+        return ENSEMBLES.build_object({"name": self.name, "namespace": self.namespace}, spec=json.loads(self.document))
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,6 +193,31 @@ class ManagedPod:
     tls: bool = False
     """Whether the runtime container serves HTTPS."""
 
+    @property
+    def replica(self) -> int:
+        return int(self.labels.get(labels.COPY, 0))
+
+    @property
+    def revision(self) -> str:
+        return self.labels.get(labels.REVISION, "")
+
+    @property
+    def is_head(self) -> bool:
+        return self.labels.get(labels.ROLE) == labels.HEAD
+
+    @property
+    def is_available(self) -> bool:
+        """Whether it is ready and not terminating."""
+        return self.ready and not self.deleting
+
+    @property
+    def devices(self) -> tuple[Device, ...]:
+        """The devices in its annotation, or none if that is malformed."""
+        try:
+            return labels.parse_devices(self.annotations, self.node)
+        except ValueError:
+            return ()
+
 
 @dataclass(frozen=True, slots=True)
 class PodRecord:
@@ -261,7 +267,7 @@ def to_canonical_json(value: object) -> str:
 def content_hash(body: Body) -> str:
     """Hash a child's content and labels, ignoring its status and other metadata."""
     content = {key: value for key, value in body.items() if key not in ("metadata", "status")}
-    return hashlib.sha256(to_canonical_json([content, body["metadata"].get("labels")]).encode()).hexdigest()[:16]
+    return hash_json([content, body["metadata"].get("labels")], 16)
 
 
 def _parse_ensemble(body: Body) -> EnsembleRecord:
@@ -442,10 +448,6 @@ def _is_foreign_manager(entry: Body) -> bool:
     return entry.get("manager") != MANAGER and not entry.get("subresource") and bool(content)
 
 
-def _parse_revision(body: Body) -> SpecRevisionRecord | None:
-    return parse_spec_revision(body, _owner_uid(body["metadata"]))
-
-
 def _parse_hpa(body: Body) -> str | None:
     """Return the name of the ensemble that a HorizontalPodAutoscaler scales, if any."""
     target = body["spec"]["scaleTargetRef"]
@@ -453,20 +455,20 @@ def _parse_hpa(body: Body) -> str | None:
 
 
 _PARSERS: dict[Resource, Callable[[Body], object | None]] = {
-    **dict.fromkeys(CHILDREN, _parse_child),
-    ENSEMBLES: _parse_ensemble,
-    PROFILES: _parse_profile,
-    NODES: parse_node,
-    PODS: _parse_pod,
-    REVISIONS: _parse_revision,
-    SLICES: parse_slice,
-    VOLUMES: parse_volume,
-    CLAIMS: parse_claim_usage,
-    **dict.fromkeys(TAINT_RULES, parse_taint_rule),
-    PRIORITY_CLASSES: parse_priority_class,
-    LIMIT_RANGES: parse_limit_range,
-    QUOTAS: parse_quota,
-    HPAS: _parse_hpa,
+    **dict.fromkeys(resources.CHILDREN, _parse_child),
+    resources.ENSEMBLES: _parse_ensemble,
+    resources.PROFILES: _parse_profile,
+    resources.NODES: parse_node,
+    resources.PODS: _parse_pod,
+    resources.REVISIONS: lambda body: parse_spec_revision(body, _owner_uid(body["metadata"])),
+    resources.SLICES: parse_slice,
+    resources.VOLUMES: parse_volume,
+    resources.CLAIMS: parse_claim_usage,
+    **dict.fromkeys(resources.TAINT_RULES, parse_taint_rule),
+    resources.PRIORITY_CLASSES: parse_priority_class,
+    resources.LIMIT_RANGES: parse_limit_range,
+    resources.QUOTAS: parse_quota,
+    resources.HPAS: _parse_hpa,
 }
 
 
@@ -492,11 +494,4 @@ def is_gated(pod: ManagedPod) -> bool:
 
 def awaited_pool(pod: ManagedPod) -> str | None:
     """Return the node pool that must scale up for the pod, or None if the pod targets an existing node."""
-    if pod.node:
-        return None
-    try:
-        return next(
-            (get_pool_name(device.node) for device in labels.parse_devices(pod.annotations) if device.awaits), None
-        )
-    except ValueError:
-        return None
+    return None if pod.node else next((get_pool_name(device.node) for device in pod.devices if device.awaits), None)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,11 +22,19 @@ class Resource:
         """The value of `apiVersion`."""
         return f"{self.group}/{self.version}" if self.group else self.version
 
+    @property
+    def root(self) -> str:
+        """The URL path of the group and version."""
+        return f"/apis/{self.api_version}" if self.group else f"/api/{self.version}"
+
+    def build_object(self, metadata: Mapping[str, Any], **fields: Any) -> dict[str, Any]:
+        """Return an object of this kind with further top-level `fields`."""
+        return {"apiVersion": self.api_version, "kind": self.kind, "metadata": metadata, **fields}
+
     def path(self, namespace: str = "", name: str = "", sub: str = "") -> str:
         """Return the URL path of a collection, object or subresource. An empty namespace selects all."""
-        root = f"/apis/{self.group}/{self.version}" if self.group else f"/api/{self.version}"
         parts = [f"namespaces/{namespace}"] if namespace and self.namespaced else []
-        return "/".join([root, *parts, self.plural, *filter(None, (name, sub))])
+        return "/".join([self.root, *parts, self.plural, *filter(None, (name, sub))])
 
 
 ENSEMBLES = Resource("ensembles.dev", "v1alpha1", "inferenceensembles", "InferenceEnsemble")

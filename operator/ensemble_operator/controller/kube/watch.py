@@ -21,12 +21,12 @@ from typing import Any
 import kopf
 from kopf._cogs.clients import errors, watching
 
+from ensemble_operator.controller.kube.client import GONE
 from ensemble_operator.controller.kube.resources import Resource
 
 EventHandler = Callable[[Resource, Mapping[str, Any]], None]
 """Receives a resource and one of its raw watch events."""
 
-_GONE = 410
 _RETRY_DELAYS = (0.2, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0, 10.0, 10.0, 15.0, 30.0)
 
 logger = logging.getLogger(__name__)
@@ -101,7 +101,7 @@ def restart_watches_on_error(
                     continue
                 yield event
         except (watching.WatchingError, errors.APIError) as error:
-            if isinstance(error, errors.APIError) and error.status != _GONE:
+            if isinstance(error, errors.APIError) and error.status != GONE:
                 raise
             logger.warning("restarting the watch of %s: %s", resource, error)
             await asyncio.sleep(next(delays[resource]))

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from http import HTTPStatus
 from typing import Any
 
-from ensemble_operator.controller.kube.cache import ObjectCache
-from ensemble_operator.controller.kube.client import MANAGER, KubeClient, KubeError
+from ensemble_operator.controller.kube.cache import ObjectCache, ResourceKey
+from ensemble_operator.controller.kube.client import CONFLICT, KubeClient, KubeError, suppress_status
 from ensemble_operator.controller.kube.records import ChildRecord, content_hash
 from ensemble_operator.controller.kube.resources import BUDGETS, BY_KIND, PODS, POLICIES, SECRETS, SERVICES, Resource
 from ensemble_operator.inventory.usage import MANAGED_BY
@@ -18,12 +17,9 @@ from ensemble_operator.manifests.services import AWAITS_REPLACEMENT
 _USER_NAMED_RESOURCES = (SERVICES, BUDGETS, POLICIES)
 """Resources that are named after the ensemble, so that their name may collide with a user's object."""
 
-ResourceKey = tuple[Resource, str, str]
-"""Resource, namespace and name."""
-
 
 class ObjectWriter:
-    """Writes objects and tracks their applied content to detect drift."""
+    """Writes objects and tracks their applied content to detect drift. A failed write raises `KubeError`."""
 
     def __init__(self, kube: KubeClient, cache: ObjectCache, on_change: Callable[[], None]) -> None:
         """Write through `kube`. After each write, update `cache` and call `on_change`."""
@@ -53,46 +49,29 @@ class ObjectWriter:
         self._on_change()
 
     async def adopt(self, resource: Resource, name: str, uid: str, owner: Owner) -> None:
-        """Make an ensemble the owner of the object with this UID, and change nothing else.
-
-        Raises:
-            KubeError: The request failed.
-        """
+        """Make an ensemble the owner of the object with this UID, and change nothing else."""
         metadata = owner.metadata(name, {}) | {"uid": uid}
         del metadata["labels"]
-        body = {"apiVersion": resource.api_version, "kind": resource.kind, "metadata": metadata}
+        body = resource.build_object(metadata)
         # An apply by the usual field manager would remove all fields that this body omits.
-        self._cache.observe(resource, await self._kube.apply(body, manager=f"{MANAGER}-adoption"))
+        self._cache.observe(resource, await self._kube.apply(body, manager=f"{labels.MANAGER}-adoption"))
 
     async def annotate_pod(self, namespace: str, name: str, uid: str, annotations: Mapping[str, str]) -> None:
-        """Set annotations of the pod with this UID, if it still exists.
-
-        Raises:
-            KubeError: The request failed.
-        """
+        """Set annotations of the pod with this UID, if it still exists."""
         metadata = {"name": name, "namespace": namespace, "uid": uid, "annotations": dict(annotations)}
-        body = {"apiVersion": PODS.api_version, "kind": PODS.kind, "metadata": metadata}
-        try:
-            self._cache.observe(PODS, await self._kube.apply(body, manager=f"{MANAGER}-update"))
-        except KubeError as error:
-            if error.status != HTTPStatus.CONFLICT:
-                raise
+        with suppress_status(CONFLICT):
+            result = await self._kube.apply(PODS.build_object(metadata), manager=f"{labels.MANAGER}-update")
+            self._cache.observe(PODS, result)
         self._on_change()
 
     async def delete(
         self, resource: Resource, namespace: str, name: str, uid: str, *, immediately: bool = False
     ) -> None:
-        """Delete an object. A pod stays in the cache while it terminates, unless `immediately` is set.
-
-        Raises:
-            KubeError: The request failed.
-        """
-        response = await self._kube.delete(resource, namespace, name, uid, immediately=immediately)
-        metadata = response.get("metadata", {}) if response is not None else {}
-        if (
-            "deletionTimestamp" in metadata and "resourceVersion" in metadata
-        ):  # a removed object has no resource version
-            self._cache.observe(resource, response or {})
+        """Delete an object. A pod stays in the cache while it terminates, unless `immediately` is set."""
+        response = await self._kube.delete(resource, namespace, name, uid, immediately=immediately) or {}
+        # A removed object has no resource version.
+        if {"deletionTimestamp", "resourceVersion"} <= response.get("metadata", {}).keys():
+            self._cache.observe(resource, response)
         else:
             self._cache.drop(resource, namespace, name, uid)
         self._on_change()
@@ -121,7 +100,7 @@ class ObjectWriter:
         found = await self._kube.list(BUDGETS, namespace=namespace, selector=f"{MANAGED_BY}!={labels.MANAGER}")
         if not found.items:
             return False
-        pods = [pod.own.labels for (home, _), pod in self._cache.all(PODS).items() if home == namespace and pod.own]
+        pods = [pod.labels for (home, _), pod in self._cache.list_managed_pods().items() if home == namespace]
         own = [marks.items() for marks in pods if marks.get(labels.ENSEMBLE) == ensemble]
         return any(
             budget["metadata"]["name"] == ensemble
@@ -140,5 +119,5 @@ class ObjectWriter:
             raise KubeError(
                 f"{body['kind']} {meta['namespace']}/{meta['name']} already exists and is not owned by this ensemble; "
                 "delete or rename it, or rename the ensemble",
-                409,
+                CONFLICT,
             )

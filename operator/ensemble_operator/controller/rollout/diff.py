@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Any
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.rollout import Strategy
@@ -45,7 +44,7 @@ from ensemble_operator.controller.rollout.strategy import (
 )
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.exposure import build_token_secret, with_default_ports
-from ensemble_operator.manifests.objects import Owner, hash_json, make_config_map_name, make_pod_name
+from ensemble_operator.manifests.objects import Object, Owner, hash_json, make_config_map_name, make_pod_name
 from ensemble_operator.manifests.replica import build_replica_objects, spans_nodes
 from ensemble_operator.manifests.resources import split_plan_by_pod
 from ensemble_operator.manifests.revision import hash_replica, hash_spec_revision
@@ -60,10 +59,9 @@ from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import Serving, Tls
 from ensemble_runtime.errors import EnsembleError
 
-Object = dict[str, Any]
 ChildKey = tuple[Resource, str]
 """Resource and name."""
-_SAFE_TO_EVICT = "cluster-autoscaler.kubernetes.io/safe-to-evict"
+SAFE_TO_EVICT = "cluster-autoscaler.kubernetes.io/safe-to-evict"
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,15 +80,6 @@ class ObservedObjects:
 
 
 @dataclass(frozen=True, slots=True)
-class Deletion:
-    """An object to delete, and the reason."""
-
-    resource: Resource
-    name: str
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
 class Changes:
     """The writes for one ensemble in one cycle."""
 
@@ -98,7 +87,7 @@ class Changes:
     """Objects to apply, in order. Pods come last, because they depend on the others."""
     remove: tuple[PodRemoval, ...] = ()
     """Pods to delete."""
-    delete: tuple[Deletion, ...] = ()
+    delete: tuple[ChildKey, ...] = ()
     """Other objects to delete."""
     steps: RolloutStep = field(default_factory=RolloutStep)
     progress: Progress = field(default_factory=Progress)
@@ -130,13 +119,7 @@ def compute_changes(
 ) -> Changes:
     """Return the next changes that move an ensemble's objects towards the decision.
 
-    Args:
-        record: The ensemble's record.
-        ensemble: The ensemble with its effective spec, or None if the spec is invalid.
-        decision: The scheduler's result.
-        existing: The observed child objects.
-        settings: Installation-wide pod settings.
-        now: The current time.
+    `ensemble` has the effective spec, and is None if the spec is invalid.
     """
     if ensemble is None:
         changes = release_held_budget(Owner(record.name, record.namespace, record.uid), existing)
@@ -150,11 +133,16 @@ def compute_changes(
     return replace(
         changes,
         apply=(*history.write, *changes.apply),
-        delete=(*changes.delete, *(Deletion(REVISIONS, e.name, "no rollback needs it") for e in history.delete)),
-        due=min((left for left in (changes.due, update.due) if left and left > 0), default=None),
+        delete=(*changes.delete, *((REVISIONS, e.name) for e in history.delete)),
+        due=_earliest(changes.due, update.due),
         update=update,
         history=history,
     )
+
+
+def _earliest(*seconds: float | None) -> float | None:
+    """Return the shortest of the delays that have not ended, or None."""
+    return min((left for left in seconds if left and left > 0), default=None)
 
 
 def _compute_object_changes(
@@ -172,14 +160,17 @@ def _compute_object_changes(
     stuck = frozenset(name for name, left in terminating.items() if left <= 0)
     running = [to_running_pod(name, pod, decision, stuck=name in stuck) for name, pod in existing.pods.items()]
     if decision.frozen:
-        due = min((left for left in terminating.values() if left > 0), default=None)
+        due = _earliest(*terminating.values())
         return replace(release_held_budget(owner, existing), steps=_count_only(running), stuck=stuck, due=due)
     plans = {} if decision.plan_only else decision.plans
     wanted = desired_pod_sets(ensemble, decision)
     running = _add_gpu_conflicts(running, plans, existing)
-    strategy, limits = _effective_strategy(ensemble, decision), _resolve_limits(ensemble, existing)
+    strategy, limits = rollout.strategy, _resolve_limits(ensemble, existing)
+    if decision.rollback and strategy is Strategy.ON_DELETE:  # a rollback does not wait for the user
+        strategy = Strategy.ROLLING_UPDATE
     step = next_rollout_step(wanted, running, strategy, decision.stranded, decision.taken, limits)
-    present = _find_current_record(ensemble, decision, existing)
+    spec_revision = hash_spec_revision(ensemble.spec, decision.digests) if decision.revision is not None else None
+    present = next((e for e in existing.spec_revisions if e.spec_revision == spec_revision), None)
     proven = present is not None and present.served
     progress = check_progress(wanted, existing.pods, present.created if present else None, timeout, now)
     unready = _find_pod_to_replace(progress, running, existing) if proven else None
@@ -207,15 +198,11 @@ def _compute_object_changes(
     token = [build_token_secret(owner)] if step.create and spans_nodes(plans.values()) else []
     needed = {(o["kind"], o["metadata"]["name"]) for o in (*objects, *shared, *shard_objects)}
     return Changes(
-        apply=tuple(
-            sorted(
-                (
-                    *(o for o in map(with_digest, (*shared, *shard_objects)) if _needs_apply(o, existing)),
-                    *token,
-                    *(with_digest(o) if o["kind"] != "Pod" else o for o in objects),
-                ),
-                key=lambda o: bool(o["kind"] == "Pod"),
-            )
+        apply=(
+            *(o for o in map(with_digest, (*shared, *shard_objects)) if _needs_apply(o, existing)),
+            *token,
+            *(with_digest(o) for o in objects if o["kind"] != "Pod"),
+            *(o for o in objects if o["kind"] == "Pod"),
         ),
         remove=(*step.delete, *([PodRemoval(unready, "it stayed unready past the deadline")] if unready else ())),
         delete=tuple(_find_unused_objects(ensemble.metadata.name, existing, needed, keep_service=decision.suspended)),
@@ -227,7 +214,7 @@ def _compute_object_changes(
         stuck=stuck,
         unready=unready,
         evacuating=bool(evacuated),
-        due=min((left for left in (progress.due, patience, *terminating.values()) if left and left > 0), default=None),
+        due=_earliest(progress.due, patience, *terminating.values()),
     )
 
 
@@ -241,8 +228,7 @@ def _add_gpu_conflicts(
     for pod in running:
         blocked = set()
         if wanted and pod.devices - planned:
-            own = labels.parse_devices(existing.pods[pod.name].annotations, existing.pods[pod.name].node)
-            tenants = {device.gpu_slot: device.tenant for device in own}
+            tenants = {device.gpu_slot: device.tenant for device in existing.pods[pod.name].devices}
             blocked = {(d.node, d.name) for d in wanted if tenants.get(d.gpu_slot, d.tenant) != d.tenant}
         found.append(replace(pod, devices=pod.devices | blocked) if blocked else pod)
     return found
@@ -253,17 +239,17 @@ def release_held_budget(owner: Owner, existing: ObservedObjects) -> Changes:
     budget = existing.children.get((BUDGETS, owner.name))
     if budget is None or not budget.awaits_replacement:
         return Changes()
-    ready = [pod for pod in existing.pods.values() if pod.ready and not pod.deleting]
+    ready = [pod for pod in existing.pods.values() if pod.is_available]
     usual = build_disruption_budget(owner, len({pod.labels.get(labels.COPY) for pod in ready}), len(ready))
     if usual is None:
-        return Changes(delete=(Deletion(BUDGETS, owner.name, "no replacement is possible"),))
+        return Changes(delete=((BUDGETS, owner.name),))
     return Changes(apply=(with_digest(usual),))
 
 
 def _resolve_limits(ensemble: InferenceEnsemble, existing: ObservedObjects) -> RolloutLimits:
     """Return the rollout's limits. Revisions are never mixed if TLS changes, since a client speaks one protocol."""
     rollout, replicas, tls = ensemble.spec.rollout, ensemble.spec.replicas, ensemble.spec.serving.tls is not None
-    changes_tls = any(pod.tls != tls for pod in existing.pods.values() if pod.labels.get(labels.ROLE) == labels.HEAD)
+    changes_tls = any(pod.tls != tls for pod in existing.pods.values() if pod.is_head)
     mix = False if changes_tls else rollout.mix_revisions
     return RolloutLimits(rollout.surge_limit(replicas), rollout.unavailable_limit(replicas), mix)
 
@@ -293,11 +279,11 @@ def _find_evacuated_pods(
     now: datetime,
 ) -> tuple[frozenset[str], float | None]:
     """Return the serving pods of replicas on draining nodes whose replacement is starting, and the time it has left."""
-    draining = {pod.replica for pod in running if pod.draining and pod.ready and not pod.deleting}
+    draining = {pod.replica for pod in running if pod.draining and pod.is_available}
     evacuated: set[str] = set()
     seconds: list[float] = []
     for pod_set in (one for one in wanted if one.replica in draining):
-        own = {pod.name for pod in running if pod.replica == pod_set.replica and pod.ready and not pod.deleting}
+        own = {pod.name for pod in running if pod.replica == pod_set.replica and pod.is_available}
         started = [existing.pods[name].created for name in pod_set.pods if name in existing.pods]
         age = max(((now - datetime.fromisoformat(created)).total_seconds() for created in started), default=0.0)
         if own - {*pod_set.pods} and (started or pod_set.pods[0] in step.create) and age < timeout:
@@ -309,25 +295,11 @@ def _find_evacuated_pods(
 def _find_served_ports(serving: Serving, decision: Decision, step: RolloutStep, existing: ObservedObjects) -> Serving:
     """Return the settings for the Service's ports: those of the old pods, for as long as it selects any."""
     for _, pod in sorted(existing.pods.items(), key=lambda item: (item[1].created, item[0])):
-        revision, is_head = pod.labels.get(labels.REVISION), pod.labels.get(labels.ROLE) == labels.HEAD
-        if is_head and pod.ready and revision != decision.revision and (step.mixed or revision == step.serving):
+        is_selected = step.mixed or pod.revision == step.serving
+        if pod.is_head and pod.ready and pod.revision != decision.revision and is_selected:
             ports = {"grpc_port": pod.ports.get("grpc"), "page_port": pod.ports.get("page")}
             return serving.model_copy(update={**ports, "tls": Tls.model_construct() if pod.tls else None})
     return serving
-
-
-def _effective_strategy(ensemble: InferenceEnsemble, decision: Decision) -> Strategy:
-    """Return the spec's strategy, except that a rollback does not wait for OnDelete."""
-    strategy = ensemble.spec.rollout.strategy
-    return Strategy.ROLLING_UPDATE if decision.rollback and strategy is Strategy.ON_DELETE else strategy
-
-
-def _find_current_record(
-    ensemble: InferenceEnsemble, decision: Decision, existing: ObservedObjects
-) -> SpecRevisionRecord | None:
-    """Return the history record of the spec revision being rolled out."""
-    present = hash_spec_revision(ensemble.spec, decision.digests) if decision.revision is not None else None
-    return next((e for e in existing.spec_revisions if e.spec_revision == present), None)
 
 
 def desired_pod_sets(ensemble: InferenceEnsemble, decision: Decision) -> tuple[DesiredPodSet, ...]:
@@ -347,20 +319,15 @@ def desired_pod_sets(ensemble: InferenceEnsemble, decision: Decision) -> tuple[D
 
 def to_running_pod(name: str, pod: ManagedPod, decision: Decision, *, stuck: bool) -> RunningPod:
     """Convert a pod record for the rollout strategy."""
-    try:
-        devices = frozenset(
-            (d.node, d.name) for d in labels.parse_devices(pod.annotations, pod.node) if d.source != "manifest"
-        )
-    except ValueError:
-        devices = frozenset()
+    devices = frozenset((d.node, d.name) for d in pod.devices if d.source != "manifest")
     return RunningPod(
         name=name,
         uid=pod.uid,
-        replica=int(pod.labels.get(labels.COPY, 0)),
-        revision=pod.labels.get(labels.REVISION, ""),
+        replica=pod.replica,
+        revision=pod.revision,
         plan=pod.labels.get(labels.PLAN, ""),
         devices=devices,
-        head=pod.labels.get(labels.ROLE) == labels.HEAD,
+        head=pod.is_head,
         ready=pod.ready,
         deleting=pod.deleting,
         ended=pod.phase in ("Failed", "Succeeded") or pod.model_evicted,
@@ -381,7 +348,7 @@ def with_digest(body: Object) -> Object:
 
 def _count_only(running: Iterable[RunningPod]) -> RolloutStep:
     """Return a step that changes nothing and only counts ready replicas."""
-    ready = [pod for pod in running if pod.head and pod.ready and not pod.deleting]
+    ready = [pod for pod in running if pod.head and pod.is_available]
     return RolloutStep(serving=ready[0].revision if ready else None, ready_replicas=len({pod.replica for pod in ready}))
 
 
@@ -400,7 +367,7 @@ def _build_budget(
     """
     names = {name for pod_set in wanted for name in pod_set.pods}
     held = len(names | evacuated) if evacuated else 0
-    may_evict = ensemble.spec.placement.annotations.get(_SAFE_TO_EVICT) == "true"
+    may_evict = ensemble.spec.placement.annotations.get(SAFE_TO_EVICT) == "true"
     is_pending = ensemble.spec.rollout.strategy is Strategy.ON_DELETE and any(pod.name not in names for pod in running)
     is_draining = any(pod.draining and not pod.deleting for pod in running)
     if not held and running and decision.replaceable and not (may_evict or is_pending or is_draining):
@@ -433,16 +400,17 @@ def _is_config_missing(pod_set: DesiredPodSet, name: str, existing: ObservedObje
 
 def _find_unused_objects(
     name: str, existing: ObservedObjects, needed: set[tuple[str, str]], *, keep_service: bool
-) -> Iterable[Deletion]:
-    """Yield deletions for unused objects. A suspended ensemble keeps its Service, and with it its address."""
+) -> Iterable[ChildKey]:
+    """Yield the unused objects. A suspended ensemble keeps its Service, and with it its address."""
     hashes = {pod.labels.get(labels.CONFIG, "") for pod in existing.pods.values()}
     configs = {make_config_map_name(name, hash_) for hash_ in hashes if hash_}
     for (resource, child), record in sorted(existing.children.items(), key=lambda item: (item[0][0].kind, item[0][1])):
         if record.deleting or (resource.kind, child) in needed:
             continue
-        if resource is CONFIG_MAPS and child not in configs:
-            yield Deletion(resource, child, "no pod reads it")
-        elif resource is TEMPLATES and child not in existing.pods:
-            yield Deletion(resource, child, "its pod is gone")
-        elif resource in (BUDGETS, POLICIES) or (resource is SERVICES and not keep_service):
-            yield Deletion(resource, child, "the ensemble does not need it")
+        if (
+            (resource is CONFIG_MAPS and child not in configs)
+            or (resource is TEMPLATES and child not in existing.pods)
+            or (resource is SERVICES and not keep_service)
+            or resource in (BUDGETS, POLICIES)
+        ):
+            yield resource, child

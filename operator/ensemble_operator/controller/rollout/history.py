@@ -50,11 +50,8 @@ def check_progress(
     scheduled.
 
     Args:
-        wanted: The desired pod sets.
-        pods: The observed pods by name.
         began: Creation time of the current spec revision's record, or None if it does not exist yet.
         timeout: The progress deadline in seconds.
-        now: The current time.
     """
     wanted = tuple(wanted)
     names = [name for pod_set in wanted for name in pod_set.pods]
@@ -143,15 +140,7 @@ def update_history(
     spec_revisions: Iterable[SpecRevisionRecord],
     progress: Progress,
 ) -> HistoryUpdate:
-    """Return the changes to an ensemble's revision history.
-
-    Args:
-        owner: The ensemble.
-        spec: The effective spec.
-        decision: The scheduler's result.
-        spec_revisions: The stored history.
-        progress: The rollout progress of the current spec revision.
-    """
+    """Return the changes to the stored history, given the effective spec and the progress of its rollout."""
     written = sorted(spec_revisions, key=lambda e: (-e.ordinal, e.spec_revision))
     if decision.suspended:  # suspending clears failures, so that resuming retries them
         return HistoryUpdate(delete=tuple(e for e in written if not e.served))

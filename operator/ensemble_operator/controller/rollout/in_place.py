@@ -85,14 +85,7 @@ def next_update_step(
 ) -> UpdateStep:
     """Return the next step of an ensemble's in-place update.
 
-    Args:
-        record: The ensemble's record.
-        ensemble: The ensemble with its effective spec, or None if the spec is invalid.
-        decision: The scheduler's result.
-        pods: Its pods by name.
-        reports: The pods' reports by name.
-        history: Its stored spec revisions.
-        now: The current time.
+    `ensemble` has the effective spec, and is None if the spec is invalid. `pods` and `reports` are keyed by pod name.
     """
     if ensemble is None or not decision.version or decision.plan_only:
         return UpdateStep(annotations=_withdraw_candidates(pods))
@@ -120,7 +113,7 @@ def _render(ensemble: InferenceEnsemble, digests: Mapping[str, str], plans: Mapp
 
 
 def _locate(pod: ManagedPod) -> tuple[int, int]:
-    return int(pod.labels.get(labels.COPY, 0)), int(pod.labels.get(labels.SHARD, 0))
+    return pod.replica, int(pod.labels.get(labels.SHARD, 0))
 
 
 @dataclass
@@ -141,14 +134,13 @@ class _UpdateBuilder:
         return {
             name: pod
             for name, pod in sorted(self.all_pods.items())
-            if pod.labels.get(labels.REVISION) == self.decision.revision
-            if labels.UPDATE in pod.annotations and not pod.deleting
+            if pod.revision == self.decision.revision and labels.UPDATE in pod.annotations and not pod.deleting
         }
 
     @cached_property
     def ready(self) -> dict[str, PodReport]:
         """The report of each ready head among them. Shards combine nothing, and only their head can reach them."""
-        heads = (name for name, pod in self.pods.items() if pod.ready and pod.labels.get(labels.ROLE) == labels.HEAD)
+        heads = (name for name, pod in self.pods.items() if pod.ready and pod.is_head)
         return {name: self.reports.get(name, PodReport()) for name in heads}
 
     @cached_property

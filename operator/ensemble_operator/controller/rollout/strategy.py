@@ -59,6 +59,10 @@ class RunningPod:
     stuck: bool = False
     """Whether it is still terminating after its deadline."""
 
+    @property
+    def is_available(self) -> bool:
+        return self.ready and not self.deleting
+
 
 @dataclass(frozen=True, slots=True)
 class RolloutLimits:
@@ -274,16 +278,12 @@ def select_removals(budget: int, removals: Sequence[PodRemoval]) -> tuple[PodRem
     return tuple(sorted(removals, key=lambda r: (r.pod.ready, r.pod.name))[:budget])
 
 
-def _is_ready(pod: RunningPod) -> bool:
-    return pod.ready and not pod.deleting
-
-
 def _is_serving(pods: Iterable[RunningPod]) -> bool:
-    return any(pod.head and _is_ready(pod) for pod in pods)
+    return any(pod.head and pod.is_available for pod in pods)
 
 
 def _is_set_ready(pod_set: DesiredPodSet, pods: Iterable[RunningPod]) -> bool:
-    return set(pod_set.pods) <= {pod.name for pod in pods if _is_ready(pod) and _is_in_set(pod, pod_set)}
+    return set(pod_set.pods) <= {pod.name for pod in pods if pod.is_available and _is_in_set(pod, pod_set)}
 
 
 def _is_in_set(pod: RunningPod, pod_set: DesiredPodSet) -> bool:

@@ -9,14 +9,12 @@ only, and surge there. A replica that lost devices and finds no others is strand
 
 from __future__ import annotations
 
-import dataclasses
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ensemble_operator.controller.decision import Nomination, Victim
-from ensemble_operator.controller.scheduler.consolidation import MAX_SOURCES, MAX_UTILIZATION, find_fuller_node
 from ensemble_operator.controller.scheduler.ledger import (
     ALL_VICTIMS,
     DeviceRequest,
@@ -35,6 +33,7 @@ from ensemble_operator.controller.scheduler.placement import (
     compute_booked_bytes,
     doubling_sizes,
     find_extra_devices,
+    find_fuller_node,
     find_memory_shortfall,
     fit_host_memory,
     place_replica,
@@ -66,6 +65,10 @@ from ensemble_runtime.errors import EnsembleError
 
 _MIN_GAIN = 1.1
 """Minimum improvement factor for moving a running replica, since its pods must restart."""
+_MAX_UTILIZATION = 0.5
+"""Consolidation does not empty nodes above this utilization. Cluster Autoscaler's default threshold is the same."""
+_MAX_SOURCES = 32
+"""The number of nodes that one cycle tries to empty, which keeps its cost linear in the number of nodes."""
 
 _NO_CPU_FALLBACK = "; it ran on GPUs, and falls back to CPU only if spec.devices.kinds includes CPU"
 _NOT_SHARED = "a replica has its own devices: it is too large or too busy for a share, or no shareable GPU has capacity"
@@ -100,11 +103,6 @@ class Allocation:
     left: Ledger
     """Devices that are neither used nor reserved."""
 
-    @property
-    def free(self) -> tuple[Device, ...]:
-        """The free GPUs."""
-        return self.left.free_gpus()
-
 
 def allocate(
     requests: Iterable[DeviceRequest], inventory: Inventory | Ledger, solve: Solve, busy: Iterable[Device] = ()
@@ -114,7 +112,6 @@ def allocate(
     Args:
         requests: One per ensemble. Suspended and deleted ensembles are absent and hold nothing.
         inventory: All devices, including those of the operator's pods, or a ledger of them, which is not modified.
-        solve: The planner.
         busy: Devices of the operator's other pods, such as profiling or terminating ones.
     """
     capacity = Ledger(inventory) if isinstance(inventory, Inventory) else inventory
@@ -314,12 +311,27 @@ class _Allocator:
             if (placed := place_share(request, ledger, siblings, running, self._solve)) is not None:
                 return placed
             for max_devices in doubling_sizes(request.max_devices):
-                modest = dataclasses.replace(request, max_devices=max_devices)
+                modest = replace(request, max_devices=max_devices)
                 with suppress(EnsembleError):
                     placed = place_replica(modest, ledger, siblings, running, solve, scale_up=scale_up)
                     if can_sustain(request, placed, self._solve, GROWTH):
                         return placed
         return place_replica(request, ledger, siblings, running, solve, scale_up=scale_up)
+
+    def _try_place(
+        self,
+        request: DeviceRequest,
+        siblings: Mapping[str, int],
+        solve: Solve | None = None,
+        *,
+        ledger: Ledger | None = None,
+        scale_up: bool = True,
+    ) -> ReplicaPlacement | None:
+        """Call `_place` for a replica without running cells, and return None if it does not fit."""
+        try:
+            return self._place(request, siblings, {}, solve, ledger=ledger, scale_up=scale_up)
+        except EnsembleError:
+            return None
 
     def _limit_to_quota(self, request: DeviceRequest) -> DeviceRequest:
         """Return the request with the quota that the namespace's allocated replicas leave.
@@ -335,7 +347,7 @@ class _Allocator:
         enough = request.max_devices * constraints.cores_per_device * MILLIS + request.pod_millis + request.overhead[0]
         if millis is not None and (millis := max(0, millis - self._millis_spent[namespace])) >= enough:
             millis = None
-        return dataclasses.replace(request, constraints=dataclasses.replace(constraints, gpus=gpus, millis=millis))
+        return replace(request, constraints=replace(constraints, gpus=gpus, millis=millis))
 
     def _replan_stuck(self, state: _EnsembleState, index: int, held: Replica) -> ReplicaPlacement | None:
         """Replan a replica whose pod a node rejects: on other nodes, or with fewer resources of that node.
@@ -344,7 +356,7 @@ class _Allocator:
         """
         request = restrict_to_gpus(state.request, index)
         self._release(request, held.devices)
-        for one in (request, dataclasses.replace(request, avoid=frozenset())):
+        for one in (request, replace(request, avoid=frozenset())):
             try:
                 placed = self._place(one, state.siblings, held.running)
             except EnsembleError:
@@ -405,10 +417,7 @@ class _Allocator:
             placed = plan(request, held, self._solve)
             if placed is not None and self._can_run(request, index, held, placed):
                 return placed
-        try:
-            return self._place(restrict_to_gpus(request, index), state.siblings, {})
-        except EnsembleError:
-            return None
+        return self._try_place(restrict_to_gpus(request, index), state.siblings)
 
     def _plan_surge(
         self, state: _EnsembleState, index: int, held: Replica, kept: ReplicaPlacement
@@ -419,11 +428,8 @@ class _Allocator:
             return None
         if 0 < request.max_surge < request.replicas:  # `_surge` keeps within the limit
             return None
-        try:
-            placed = self._place(restrict_to_gpus(request, index), state.siblings, {})
-        except EnsembleError:
-            return None
-        return placed if placed.score >= kept.score / _MIN_GAIN else None
+        placed = self._try_place(restrict_to_gpus(request, index), state.siblings)
+        return placed if placed is not None and placed.score >= kept.score / _MIN_GAIN else None
 
     def _can_run(self, request: DeviceRequest, index: int, held: Replica, placed: ReplicaPlacement) -> bool:
         """Return whether the placement needs no new pod on an unschedulable node."""
@@ -445,9 +451,7 @@ class _Allocator:
             return self._place(request, state.siblings, held.running, solve)
         except EnsembleError:
             if request.avoid:
-                return self._find_placement(
-                    state, dataclasses.replace(request, avoid=frozenset()), index, held, lower_ranks
-                )
+                return self._find_placement(state, replace(request, avoid=frozenset()), index, held, lower_ranks)
             placed = self._preempt(state, request, index, lower_ranks)
             if placed is None:
                 raise
@@ -464,14 +468,7 @@ class _Allocator:
         order = self._list_candidates(request, lower_ranks)
 
         def attempt(victims: list[_Victim]) -> ReplicaPlacement | None:
-            ledger = self._free.clone()
-            for other, number in victims:
-                ledger.release(other.get_devices(number))
-                _book_pod_overhead(ledger, other.request, other.get_devices(number), -1)
-            try:
-                return self._place(request, state.siblings, {}, ledger=ledger)
-            except EnsembleError:
-                return None
+            return self._try_place(request, state.siblings, ledger=self._free_without(victims))
 
         if not order or (placed := attempt(order)) is None:
             return None
@@ -514,6 +511,14 @@ class _Allocator:
         state.nomination = Nomination(index, placed.plan, tuple(pods))
         raise _PreemptionPendingError(f"waiting for {len(pods)} preempted pod(s) to terminate")
 
+    def _free_without(self, victims: Iterable[_Victim]) -> Ledger:
+        """Return a copy of the ledger in which these replicas have released their devices."""
+        ledger = self._free.clone()
+        for other, index in victims:
+            ledger.release(other.get_devices(index))
+            _book_pod_overhead(ledger, other.request, other.get_devices(index), -1)
+        return ledger
+
     def _list_candidates(self, request: DeviceRequest, lower_ranks: list[_EnsembleState]) -> list[_Victim]:
         """Return the replicas that may be preempted: those without pods, the gated, then the lowest and youngest."""
         if ALL_VICTIMS in request.spared:
@@ -536,17 +541,11 @@ class _Allocator:
 
     def _reserve(self, request: DeviceRequest, lower_ranks: list[_EnsembleState]) -> None:
         """Reserve free devices for an ensemble that would fit if lower ranks released theirs."""
-        if not any(other.held for other in lower_ranks):
-            return  # no lower rank holds devices
-        ledger = self._free.clone()
-        for other in lower_ranks:
-            for replica in other.held.values():
-                ledger.release(replica.devices)
-                _book_pod_overhead(ledger, other.request, replica.devices, -1)
+        if not (holders := [(other, index) for other in lower_ranks for index in other.held]):
+            return
+        ledger = self._free_without(holders)
         for max_devices in doubling_sizes(request.max_devices):
-            try:
-                wanted = self._place(dataclasses.replace(request, max_devices=max_devices), {}, {}, ledger=ledger)
-            except EnsembleError:
+            if (wanted := self._try_place(replace(request, max_devices=max_devices), {}, ledger=ledger)) is None:
                 continue
             missing = Counter(map(device_class, wanted.devices))
             for node in sorted(self._free.nodes, key=lambda name: (name not in wanted.nodes, name)):
@@ -573,17 +572,12 @@ class _Allocator:
             if len(surging) >= request.max_surge:
                 return
             before = state.placed[index]
-            elsewhere = dataclasses.replace(restrict_to_gpus(request, index), avoid=request.avoid | self._draining)
+            elsewhere = replace(restrict_to_gpus(request, index), avoid=request.avoid | self._draining)
             solve = warm_started(Replica(before.devices, before.running), self._solve)
-            siblings = state.siblings - Counter(before.nodes)
-            try:
-                placed = self._place(elsewhere, siblings, {}, solve)
-            except EnsembleError:
+            if (placed := self._try_place(elsewhere, state.siblings - Counter(before.nodes), solve)) is None:
                 return
             if index in draining or placed.score >= before.score / _MIN_GAIN:
-                self._start(request, placed)
-                state.placed[index] = placed
-                state.kept.discard(index)
+                self._move(state, index, placed)
                 surging.add(index)
 
     def _is_replaceable(self, state: _EnsembleState) -> bool:
@@ -617,14 +611,9 @@ class _Allocator:
             placed = state.placed[index]
             if not request.ratios_drifted and not can_improve(self._limit_to_quota(request), self._free, placed):
                 continue
-            try:
-                better = self._place(restrict_to_gpus(request, index), state.siblings, {}, scale_up=False)
-            except EnsembleError:
-                continue
-            if better.score >= _MIN_GAIN * placed.score:
-                self._start(request, better)
-                state.placed[index] = better
-                state.kept.discard(index)
+            better = self._try_place(restrict_to_gpus(request, index), state.siblings, scale_up=False)
+            if better is not None and better.score >= _MIN_GAIN * placed.score:
+                self._move(state, index, better)
                 self._busy_nodes |= placed.nodes
                 return
 
@@ -643,9 +632,7 @@ class _Allocator:
                 continue
             outgrown = has_outgrown(request, self._free, placed, self._solve)
             if request.replans and (moved := self._find_move(state, index, outgrown=outgrown)) is not None:
-                self._start(request, moved)
-                state.placed[index] = moved
-                state.kept.discard(index)
+                self._move(state, index, moved)
                 self._busy_nodes |= placed.nodes
                 return
             if outgrown:
@@ -662,15 +649,17 @@ class _Allocator:
                 return None
             limited = self._limit_to_quota(request)
             return place_share(limited, self._free, siblings, {}, self._solve, join_only=bool(shares))
-        try:
-            better = self._place(restrict_to_gpus(request, index), siblings, {})
-        except EnsembleError:
+        if (better := self._try_place(restrict_to_gpus(request, index), siblings)) is None:
             return None
         gain = _MIN_GAIN if alone else 1 / _MIN_GAIN  # leaving neighbours behind is a gain in itself
         return better if get_share(better.devices) or better.plan.rate >= gain * placed.plan.rate else None
 
     def _consolidate(self, states: list[_EnsembleState]) -> None:
-        """Move all replicas off one half-empty node, if they fit on fuller ones. They surge, as in `_improve`."""
+        """Move all replicas off one half-empty node, so that an autoscaler can remove it. They surge, as in `_improve`.
+
+        Pods are pinned to their nodes, so no autoscaler can move them itself. A replica moves only to a fuller node,
+        which guarantees that consolidation ends.
+        """
         if not any(state.request.movable for state in states):
             return
         replicas: dict[str, list[_Victim]] = defaultdict(list)
@@ -686,8 +675,10 @@ class _Allocator:
         nodes = [n for n in replicas.keys() - self._busy_nodes - self._draining if self._free.nodes[n].pool is None]
         usage = {node: self._free.get_utilization(node) for node in nodes}
         fullest = sorted(nodes, key=lambda node: (-usage[node], node))
-        sources = [(i, node) for i, node in enumerate(fullest) if usage[node] <= MAX_UTILIZATION and node not in pinned]
-        for position, source in sources[::-1][:MAX_SOURCES]:
+        sources = [
+            (i, node) for i, node in enumerate(fullest) if usage[node] <= _MAX_UTILIZATION and node not in pinned
+        ]
+        for position, source in sources[::-1][:_MAX_SOURCES]:
             if self._move_all(replicas[source], fullest[:position]):
                 return
 
@@ -722,6 +713,12 @@ class _Allocator:
             state.placed[index] = placed
             self._take(request, placed.devices)
         self._free, self._gpus_spent, self._millis_spent = before
+
+    def _move(self, state: _EnsembleState, index: int, placed: ReplicaPlacement) -> None:
+        """Start a replica on other devices, while it keeps its current ones."""
+        self._start(state.request, placed)
+        state.placed[index] = placed
+        state.kept.discard(index)
 
     def _start(self, request: DeviceRequest, placed: ReplicaPlacement) -> None:
         """Allocate everything that the new pods of a placement need."""

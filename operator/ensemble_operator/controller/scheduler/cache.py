@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import time
 from collections import defaultdict
-from collections.abc import Collection, Container, Hashable, Iterable, Mapping, Sequence
-from types import MappingProxyType
-from typing import Any, NamedTuple
+from collections.abc import Collection, Container, Hashable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from ensemble_operator.api.ensemble import EnsembleMetadata, EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.objective import Goal
@@ -17,12 +16,12 @@ from ensemble_operator.controller.decision import ClusterIndex, EnsembleParser
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, ProfileRecord, SpecRevisionRecord
 from ensemble_operator.controller.scheduler.allocation import Grant
 from ensemble_operator.controller.scheduler.demand import AdoptedPod, Demand, adopt_pod, choose_replica_indices
-from ensemble_operator.controller.scheduler.ledger import Replica, ReplicaPlacement
+from ensemble_operator.controller.scheduler.ledger import Replica, ReplicaPlacement, index_cells
 from ensemble_operator.controller.scheduler.profiles import profiles_without_fusion_costs
-from ensemble_operator.inventory.builder import LINUX, build_inventory
+from ensemble_operator.inventory.builder import build_inventory
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import list_gpu_resources
-from ensemble_operator.inventory.node import Inventory, NodeRecord
+from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.inventory.pools import (
     NodeShapes,
     add_pool_gpu_labels,
@@ -36,7 +35,6 @@ from ensemble_operator.inventory.pools import (
     reserve_new_nodes,
 )
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
-from ensemble_operator.inventory.static import StaticPool
 from ensemble_operator.inventory.usage import collect_broken_devices, collect_held_devices
 from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
 from ensemble_operator.manifests.profiling import RowSize, is_measured, select_profiles
@@ -50,7 +48,6 @@ from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.planner.staging import with_loads
 from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.gpu_support import CudaBuild
 from ensemble_runtime.errors import EnsembleError
 
 _MAX_CACHED_PLANS = 20_000
@@ -90,10 +87,10 @@ class CachingSolver:
         assert paired is not None, "the available pairs do not depend on names"
         if problem.open_stages is not None:
             loads = [member.load for member in found.problem.members]
-            paired = dataclasses.replace(with_loads(paired, loads), open_stages=problem.open_stages)
+            paired = replace(with_loads(paired, loads), open_stages=problem.open_stages)
         if found.problem.folded:
             paired = with_folds(paired, [[members[name] for name in fold] for fold in found.problem.folded])
-        plan = dataclasses.replace(
+        plan = replace(
             found,
             problem=paired,
             bottleneck=places[found.bottleneck],
@@ -143,10 +140,10 @@ def _canonicalize(problem: Problem) -> Problem:
     )
     names = {m.name: _member_name(i) for i, m in enumerate(problem.members)}
     places = {(d.node, d.name): (p.node, p.name) for d, p in zip(problem.devices, devices, strict=True)}
-    return dataclasses.replace(
+    return replace(
         problem,
         devices=devices,
-        members=tuple(dataclasses.replace(m, name=names[m.name]) for m in problem.members),
+        members=tuple(replace(m, name=names[m.name]) for m in problem.members),
         folds=tuple(Fold(tuple(names[name] for name in fold.members), fold.profiles) for fold in problem.folds),
         interference={
             (kind, names[a], names[b]): factor
@@ -197,36 +194,98 @@ class ProfileTables(NamedTuple):
     """The subset that lacks fusion costs."""
 
 
+@dataclass
+class EnsembleMemory:
+    """The last allocation of one ensemble, and its memoized inputs."""
+
+    spec_revision: str = ""
+    """The spec revision that `replicas` were allocated for."""
+    replicas: dict[int, Replica] = field(default_factory=dict)
+    is_waiting: bool = False
+    """Whether it was waiting for capacity."""
+    replica_indices: frozenset[int] | None = None
+    """The desired replicas, or None until they are recovered from the pods."""
+    gpu_members: dict[int, frozenset[str]] | None = None
+    """By replica, the members that last ran on GPUs, or None until they are recovered from the history."""
+    preemptor: str | None = None
+    """The ensemble that preempted it, or an empty string. None until it is recovered from the status."""
+    hashes: tuple[object, tuple[str, str]] | None = None
+    """The inputs and the result of `get_hashes`."""
+    problem: tuple[object, Problem] | None = None
+    """The inputs and the result of `get_problem`."""
+    host_memory: dict[Hashable, dict[str, int]] = field(default_factory=dict)
+    """The results of `get_host_memory` for that problem."""
+
+    def get_replica_indices(self, replicas: int, pods: Collection[AdoptedPod]) -> frozenset[int]:
+        """Return the indices of the desired replicas."""
+        known = self.replica_indices
+        if known is None or len(known) != replicas:
+            known = known if known is not None else frozenset(pod.replica for pod in pods if pod.serving)
+            known = self.replica_indices = choose_replica_indices(replicas, known, pods)
+        return known
+
+    def store_grant(self, spec_revision: str, grant: Grant) -> None:
+        """Store a grant for the next cycle, reusing unchanged replicas."""
+        replicas = dict(grant.stranded)
+        for index, plan in grant.plans.items():
+            before = self.replicas.get(index)
+            is_unchanged = before is not None and before.plan is plan
+            replicas[index] = (
+                before if before and is_unchanged else Replica(plan.devices, index_cells(plan.cells), plan)
+            )
+        self.store_replicas(spec_revision, replicas)
+
+    def store_replicas(self, spec_revision: str, replicas: dict[int, Replica]) -> None:
+        """Store the replicas for the next cycle."""
+        if replicas.keys() != self.replicas.keys() or any(replicas[i] is not self.replicas[i] for i in replicas):
+            self.update_gpu_members(replicas)
+        self.spec_revision, self.replicas = spec_revision, replicas
+
+    def update_gpu_members(
+        self, replicas: Mapping[int, Replica], history: Iterable[SpecRevisionRecord] = ()
+    ) -> Mapping[int, frozenset[str]]:
+        """Update `gpu_members` for these replicas, and return it.
+
+        After a restart it starts from the `history`, because there may be neither a pod nor a GPU to recover it from.
+        """
+        if (known := self.gpu_members) is None:
+            latest = max(history, key=lambda e: (e.ordinal, e.spec_revision), default=None)
+            known = dict(latest.accelerated) if latest is not None else {}
+        now = {index: members for index, replica in replicas.items() if (members := _gpu_members(replica))}
+        self.gpu_members = {index: known[index] for index in known.keys() - replicas.keys()} | now
+        return self.gpu_members
+
+    def update_preemptor(self, record: EnsembleRecord, grant: Grant, present: Container[str]) -> str | None:
+        """Return the ensemble that preempted this one, while this one waits and the other is in `present`.
+
+        Pods do not record it, so after a restart it is read from the status. It does not influence planning.
+        """
+        known = json.loads(record.status).get("preemptedBy", "") if self.preemptor is None else self.preemptor
+        self.preemptor = grant.preempted_by or (known if grant.waiting is not None and known in present else "")
+        return self.preemptor or None
+
+    def release(self) -> None:
+        """Drop the allocation."""
+        self.spec_revision, self.replicas, self.preemptor = "", {}, ""
+        self.gpu_members = self.replica_indices = None
+
+
 class SchedulerCache:
     """Results of earlier cycles, each valid while its inputs are unchanged."""
 
     def __init__(
-        self,
-        gpu_reserve_bytes: int,
-        dra_drivers: Mapping[str, DriverSchema],
-        platforms: Collection[str] = LINUX,
-        cache_claim: str = "",
-        gpu_images: tuple[CudaBuild, ...] = (),
+        self, gpu_reserve_bytes: int, dra_drivers: Mapping[str, DriverSchema], platforms: Collection[str]
     ) -> None:
         """Create an empty cache. See `Scheduler` for the arguments."""
-        self._platforms, self.cache_claim, self.gpu_images = platforms, cache_claim, gpu_images
-        self._reserve = gpu_reserve_bytes
-        self._drivers = {**DRIVERS, **dra_drivers}
-        self._solver = CachingSolver()
-        self._waiting: set[str] = set()
+        self._reserve, self._drivers, self._platforms = gpu_reserve_bytes, {**DRIVERS, **dra_drivers}, platforms
+        self.solve = CachingSolver()
+        self.ensembles: dict[str, EnsembleMemory] = defaultdict(EnsembleMemory)
+        """By UID."""
         self._shapes: NodeShapes | None = None
         self._parsed, self._restored = EnsembleParser(), EnsembleParser()
         self._adopted: dict[str, tuple[ManagedPod, AdoptedPod | None]] = {}
-        self._granted: dict[str, tuple[str, dict[int, Replica]]] = {}
-        self._accelerated: dict[str, dict[int, frozenset[str]]] = {}
-        """By ensemble and replica, the members that last ran on GPUs."""
         self._injected: dict[str, tuple[int, int]] = {}
         """Injected resource requests by namespace."""
-        self._preemptors: dict[str, str | None] = {}
-        self._replica_indices: dict[str, frozenset[int]] = {}
-        self._hashes: dict[str, tuple[object, tuple[str, str]]] = {}
-        self._problems: dict[str, tuple[object, Problem]] = {}
-        self._host_memory: dict[str, tuple[object, dict[Hashable, dict[str, int]]]] = {}
         self._tables: dict[str, tuple[tuple[ProfileRecord, ...], dict[RowSize, ProfileTables]]] = {}
 
     def parse_spec(self, record: EnsembleRecord) -> EnsembleSpec | str:
@@ -260,19 +319,19 @@ class SchedulerCache:
     def get_problem(self, demand: Demand, devices: tuple[Device, ...], table: ProfileTable) -> Problem:
         """Return the planning problem for these device types. Unchanged inputs return the same object."""
         inputs = (demand.record.document, tuple(demand.digests.items()), devices, table, demand.reached)
-        known = self._problems.get(demand.record.uid)
-        if known is None or known[0] != inputs:
+        memory = self.ensembles[demand.record.uid]
+        if memory.problem is None or memory.problem[0] != inputs:
             spec = with_stage_ratios(demand.spec, demand.reached)
-            problem = build_problem(spec, demand.digests, devices, table, pairs=True, folds=True)
-            known = self._problems[demand.record.uid] = (inputs, problem)
-        return known[1]
+            memory.problem = inputs, build_problem(spec, demand.digests, devices, table, pairs=True, folds=True)
+            memory.host_memory.clear()
+        return memory.problem[1]
 
     def get_host_memory(self, demand: Demand, placed: ReplicaPlacement) -> Mapping[str, int]:
         """Return the bytes that a placement's GPU pods request, by node."""
         record, key = demand.record, (demand.spec_revision, frozenset(placed.running.items()))
-        problem, known = self._host_memory.get(record.uid, (None, {}))
-        if problem is not self._problems[record.uid] or len(known) > _MAX_CACHED_PLACEMENTS:
-            _, known = self._host_memory[record.uid] = self._problems[record.uid], {}
+        known = self.ensembles[record.uid].host_memory
+        if len(known) > _MAX_CACHED_PLACEMENTS:
+            known.clear()
         if key not in known:
             metadata = EnsembleMetadata.model_construct(name=record.name, namespace=record.namespace)
             ensemble = InferenceEnsemble.model_construct(
@@ -286,96 +345,10 @@ class SchedulerCache:
 
     def get_hashes(self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]) -> tuple[str, str]:
         """Return the pod revision and the spec revision of a spec."""
-        inputs = (record.document, tuple(digests.items()))
-        known = self._hashes.get(record.uid)
-        if known is None or known[0] != inputs:
-            hashes = hash_pod_revision(spec, digests), hash_spec_revision(spec, digests)
-            known = self._hashes[record.uid] = (inputs, hashes)
-        return known[1]
-
-    def set_waiting(self, uid: str, *, waiting: bool) -> None:
-        """Record whether an ensemble is waiting for capacity."""
-        (self._waiting.add if waiting else self._waiting.discard)(uid)
-
-    def is_waiting(self, uid: str) -> bool:
-        """Return whether an ensemble was waiting for capacity in its last allocation."""
-        return uid in self._waiting
-
-    def get_replica_indices(self, uid: str, replicas: int, pods: Collection[AdoptedPod]) -> frozenset[int]:
-        """Return the indices of the desired replicas. After a restart they are recovered from the pods."""
-        known = self._replica_indices.get(uid)
-        if known is None or len(known) != replicas:
-            known = known if known is not None else frozenset(pod.replica for pod in pods if pod.serving)
-            known = self._replica_indices[uid] = choose_replica_indices(replicas, known, pods)
-        return known
-
-    def store_replica_indices(self, uid: str, indices: frozenset[int]) -> None:
-        """Store the replicas of an autoscaled ensemble, from which it continues if autoscaling is turned off."""
-        self._replica_indices[uid] = indices
-
-    def get_granted(self, uid: str) -> tuple[str, dict[int, Replica]] | None:
-        """Return the spec revision and the replicas of the last allocation."""
-        return self._granted.get(uid)
-
-    def store_grant(self, uid: str, spec_revision: str, grant: Grant) -> None:
-        """Store an ensemble's grant for the next cycle, reusing unchanged replicas."""
-        _, known = self._granted.get(uid, ("", {}))
-        replicas = dict(grant.stranded)
-        for index, plan in grant.plans.items():
-            before = known.get(index)
-            replicas[index] = before if before is not None and before.plan is plan else _to_replica(plan)
-        self.store_replicas(uid, spec_revision, replicas)
-
-    def store_replicas(self, uid: str, spec_revision: str, replicas: dict[int, Replica]) -> None:
-        """Store an ensemble's replicas for the next cycle."""
-        _, known = self._granted.get(uid, ("", {}))
-        if replicas.keys() != known.keys() or any(replicas[index] is not known[index] for index in replicas):
-            self._update_gpu_members(uid, replicas)
-        self._granted[uid] = (spec_revision, replicas)
-
-    def get_gpu_members(
-        self,
-        uid: str,
-        held: Mapping[int, Replica] = MappingProxyType({}),
-        spec_revisions: Iterable[SpecRevisionRecord] = (),
-    ) -> Mapping[int, frozenset[str]]:
-        """Return, by replica, the members that last ran on GPUs.
-
-        Args:
-            uid: The ensemble's UID.
-            held: The devices of its replicas.
-            spec_revisions: Its history. After a restart there may be neither a pod nor a GPU to recover this from.
-        """
-        if uid not in self._accelerated:
-            latest = max(spec_revisions, key=lambda e: (e.ordinal, e.spec_revision), default=None)
-            self._accelerated[uid] = dict(latest.accelerated) if latest is not None else {}
-        self._update_gpu_members(uid, held)
-        return self._accelerated[uid]
-
-    def _update_gpu_members(self, uid: str, replicas: Mapping[int, Replica]) -> None:
-        """Update the GPU members of the replicas that have devices."""
-        known = self._accelerated.get(uid, {})
-        now = {index: members for index, replica in replicas.items() if (members := _gpu_members(replica))}
-        self._accelerated[uid] = {index: known[index] for index in known.keys() - replicas.keys()} | now
-
-    def release(self, uid: str) -> None:
-        """Drop an ensemble's allocation."""
-        self._granted.pop(uid, None)
-        self._accelerated.pop(uid, None)
-        self._preemptors[uid] = None
-        self._replica_indices.pop(uid, None)
-
-    def get_preemptor(self, record: EnsembleRecord, grant: Grant, present: Container[str]) -> str | None:
-        """Return the ensemble that preempted this one, while this one waits and the other is in `present`.
-
-        Pods do not record it, so after a restart it is read from the status. It does not influence planning.
-        """
-        if record.uid not in self._preemptors:
-            self._preemptors[record.uid] = json.loads(record.status).get("preemptedBy")
-        known = self._preemptors[record.uid]
-        still = known if grant.waiting is not None and known in present else None
-        self._preemptors[record.uid] = preemptor = grant.preempted_by or still
-        return preemptor
+        memory, inputs = self.ensembles[record.uid], (record.document, tuple(digests.items()))
+        if memory.hashes is None or memory.hashes[0] != inputs:
+            memory.hashes = inputs, (hash_pod_revision(spec, digests), hash_spec_revision(spec, digests))
+        return memory.hashes[1]
 
     def get_injected(self, namespace: str, pods: Iterable[AdoptedPod]) -> tuple[int, int]:
         """Return the millicores and bytes that admission injects into pods of a namespace.
@@ -387,21 +360,10 @@ class SchedulerCache:
             self._injected[namespace] = max(millis for millis, _ in found), max(size for _, size in found)
         return self._injected.get(namespace, (0, 0))
 
-    def set_deadline(self, moment: float) -> None:
-        """Set this cycle's planning deadline, on the monotonic clock."""
-        self._solver.deadline = moment
-
-    def solve(self, problem: Problem) -> Plan:
-        """Solve a problem through the plan cache."""
-        return self._solver(problem)
-
     def build_inventory(self, cluster: ClusterIndex, pods: Iterable[AdoptedPod], top_priority: int | None) -> Inventory:
         """Build the cluster's inventory, including planned nodes.
 
-        Args:
-            cluster: The observed objects.
-            pods: The operator's pods.
-            top_priority: The highest priority with which any ensemble's pods preempt other pods.
+        `top_priority` is the highest priority with which any ensemble's pods preempt other pods.
         """
         broken = collect_broken_devices(cluster.usages)
         kept: dict[str, list[Device]] = defaultdict(list)
@@ -418,7 +380,9 @@ class SchedulerCache:
                     kept[device.node].append(device)
         configured = cluster.static.pools if cluster.static else ()
         nodes = add_pool_gpu_labels(cluster.nodes, configured)
-        pools = self._resolve_pools(configured, nodes, cluster)
+        before = parse_node_shapes(cluster.state.pool_shapes) if self._shapes is None else self._shapes
+        self._shapes = observe_node_shapes(configured, nodes, cluster.usages, before)
+        pools = apply_node_shapes(configured, self._shapes)  # those whose node shape is configured or was observed
         inventory = build_inventory(
             nodes,
             (*cluster.usages, *reserve_new_nodes(pools, nodes, cluster.usages)),
@@ -438,14 +402,6 @@ class SchedulerCache:
             (*add_pool_prices(inventory.nodes, pools), *list_planned_nodes(pools, nodes, cluster.usages, self._reserve))
         )
 
-    def _resolve_pools(
-        self, configured: tuple[StaticPool, ...], nodes: Sequence[NodeRecord], cluster: ClusterIndex
-    ) -> tuple[StaticPool, ...]:
-        """Return the node pools whose node shape is configured or was observed."""
-        before = parse_node_shapes(cluster.state.pool_shapes) if self._shapes is None else self._shapes
-        self._shapes = observe_node_shapes(configured, nodes, cluster.usages, before)
-        return apply_node_shapes(configured, self._shapes)
-
     @property
     def pool_shapes(self) -> str:
         """The serialized node shapes of the pools, or an empty string."""
@@ -453,28 +409,12 @@ class SchedulerCache:
 
     def retain(self, uids: set[str], pods: set[str]) -> None:
         """Drop the entries of all other ensembles and pods."""
-        of_ensembles: tuple[dict[str, Any], ...] = (
-            self._granted,
-            self._accelerated,
-            self._preemptors,
-            self._replica_indices,
-            self._hashes,
-            self._problems,
-            self._host_memory,
-        )
-        for table in of_ensembles:
-            for uid in table.keys() - uids:
-                del table[uid]
-        self._waiting &= uids
+        for uid in self.ensembles.keys() - uids:
+            del self.ensembles[uid]
         self._parsed.retain(uids)
         self._restored.retain(uids)
         for uid in self._adopted.keys() - pods:
             del self._adopted[uid]
-
-
-def _to_replica(plan: Plan) -> Replica:
-    cells = {(device.node, device.name, member): size for device, member, size in plan.cells}
-    return Replica(plan.devices, cells, plan)
 
 
 def _gpu_members(replica: Replica) -> frozenset[str]:

@@ -11,7 +11,7 @@ import logging
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import replace
+from dataclasses import KW_ONLY, dataclass, replace
 from functools import partial
 
 from ensemble_operator.api.ensemble import EnsembleSpec
@@ -46,14 +46,13 @@ from ensemble_operator.controller.scheduler.demand import (
     find_scheduled_replicas,
     find_stranded_replicas,
 )
-from ensemble_operator.controller.scheduler.ledger import DeviceRequest, Ledger, Replica
+from ensemble_operator.controller.scheduler.ledger import DeviceRequest, Ledger, Replica, index_cells
 from ensemble_operator.controller.scheduler.profiles import (
     AvailableDevices,
     DeviceCatalog,
     DevicePair,
     ProfilingDevices,
     RowSizes,
-    assign_fusion_profiling,
     find_free_pairs,
     find_missing_fusion_costs,
     find_missing_profiles,
@@ -79,7 +78,7 @@ from ensemble_operator.manifests.revision import hash_pod_revision, hash_spec_re
 from ensemble_operator.planner.problem import Problem
 from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.gpu_support import FRAMEWORKS, CudaBuild
+from ensemble_runtime.config.gpu_support import CudaBuild
 from ensemble_runtime.errors import EnsembleError
 
 logger = logging.getLogger(__name__)
@@ -88,18 +87,9 @@ logger = logging.getLogger(__name__)
 class _SchedulingCycle:
     """The working state of one scheduling cycle."""
 
-    def __init__(
-        self,
-        cache: SchedulerCache,
-        scaler: ReplicaScaler,
-        cluster: ClusterIndex,
-        *,
-        trust_spec_priority: bool,
-        allow_custom_code: bool,
-    ) -> None:
-        """Index the cluster state. `cache` holds the results of earlier cycles."""
-        self._trust_spec_priority, self._allow_custom_code = trust_spec_priority, allow_custom_code
-        self._cache, self._scaler, self._cluster = cache, scaler, cluster
+    def __init__(self, scheduler: Scheduler, cluster: ClusterIndex) -> None:
+        cache, scaler = scheduler.cache, scheduler.scaler
+        self._scheduler, self._cache, self._scaler, self._cluster = scheduler, cache, scaler, cluster
         self._names = {"/".join(key) for key, record in cluster.state.ensembles.items() if not record.deleting}
         self._decisions: dict[ObjectKey, Decision] = {}
         self._needs_cycle = False
@@ -157,16 +147,20 @@ class _SchedulingCycle:
             self._decisions[key] = decision
             if desired is not None:
                 requests[key] = desired
-        allocated = allocate_rolling(requests, self._capacity, self._cache.solve, self._held_devices)
+        allocation, frozen = allocate_rolling(requests, self._capacity, self._cache.solve, self._held_devices)
         for key, (demand, request) in requests.items():
-            grant = allocated.allocation.grants.get(request.key)
-            self._finalize(demand, request, grant, frozen=key in allocated.frozen)
-            if demand.spec.autoscaling is not None and grant is not None and key not in allocated.frozen:
-                options = self._scaler.list_options(demand, grant.plans, request, allocated.allocation.left)
-                self._decisions[key] = replace(self._decisions[key], scaling=options)
-            if (nomination := allocated.frozen.get(key)) is not None:
-                self._decisions[key] = replace(self._decisions[key], nomination=nomination)
-        self._assign_profiling_devices(allocated.allocation.left)
+            grant = None if key in frozen else allocation.grants[request.key]
+            self._record_waiting(demand, allocation.grants.get(request.key))
+            if grant is None:
+                blocked = "no capacity for the new revision; the current one keeps serving"
+                decision = replace(self._decisions[key], frozen=True, waiting=blocked, nomination=frozen[key])
+            else:
+                decision = self._apply_grant(self._decisions[key], demand, grant)
+                if demand.spec.autoscaling is not None:
+                    options = self._scaler.list_options(demand, grant.plans, request, allocation.left)
+                    decision = replace(decision, scaling=options)
+            self._decisions[key] = decision
+        self._assign_profiling_devices(allocation.left)
         return Decisions(self._decisions, self._build_overview())
 
     def _prepare(self, key: ObjectKey, record: EnsembleRecord) -> tuple[Decision, tuple[Demand, DeviceRequest] | None]:
@@ -175,9 +169,9 @@ class _SchedulingCycle:
         if isinstance(spec, str):
             return Decision(spec_error=spec, frozen=True), None
         if spec.suspend:
-            self._cache.release(record.uid)
+            self._cache.ensembles[record.uid].release()
             return Decision(suspended=True), None
-        if not self._allow_custom_code and (fields := spec.custom_code_fields):
+        if not self._scheduler.allow_custom_code and (fields := spec.custom_code_fields):
             message = f"{fields[0]}: this cluster does not allow custom code"
             return Decision(spec_error=message, spec_error_reason="CustomCodeNotAllowed", frozen=True), None
         if self._cluster.static_error is not None and not spec.devices.simulated:
@@ -195,7 +189,7 @@ class _SchedulingCycle:
         rows = self._rows.get(key[0], spec, digests.values())
         measured, without_folds = self._cache.get_profiles(key[0], self._cluster.profiles.get(key[0], ()), rows)
         table = add_estimates(measured, draft.state.estimates)
-        needed, missing = self._find_missing_profiles(record, spec, digests, offer, constraints, table, key[0])
+        needed, missing = self._find_missing_profiles(record, spec, digests, offer, constraints, table)
         unknown = [m.name for m in spec.members if m.name not in digests]
         own, pods = draft.revision, self._pods_by_owner[record.uid]
         draft = replace(
@@ -209,9 +203,8 @@ class _SchedulingCycle:
             draining_nodes=self._draining.intersection(d.node for pod in pods for d in pod.devices),
         )
         if own is not None and not spec.devices.simulated:
-            draft = replace(
-                draft, background=self._find_background_profiles(key[0], spec, digests, offer, without_folds)
-            )
+            background = find_missing_fusion_costs(spec, digests, offer.kinds, without_folds, self._cluster, key[0])
+            draft = replace(draft, background=background)
         if draft.candidate is not None or table is not measured:
             held = (device for pod in pods if pod.serving for device in pod.devices)
             draft = self._add_new_models(key[0], draft, spec, (*held, *offer.kinds), measured)
@@ -220,18 +213,7 @@ class _SchedulingCycle:
         measuring = any(m.last_error is None for m in needed)
         if measuring and not spec.devices.simulated and not any(pod.serving for pod in pods):
             return replace(draft, frozen=True, waiting="waiting for profiles"), None
-        demand = self._build_demand(
-            key,
-            record,
-            spec,
-            digests,
-            constraints,
-            revision=own,
-            spec_revision=self._cache.get_hashes(record, spec, digests)[1],
-            rolling_back=draft.rollback is not None,
-            keeps_plans=draft.state.is_promoted_in_place,
-            measuring=measuring,
-        )
+        demand = self._build_demand(record, spec, draft, constraints, measuring=measuring)
         devices = (*(d for replica in demand.held.values() for d in replica.devices), *offer.kinds, *offer.ahead)
         # for duplicate names, the current inventory wins
         kinds = tuple({(d.node, d.name): d for d in devices}.values())
@@ -282,9 +264,7 @@ class _SchedulingCycle:
         if candidate is not None and candidate.obstacle is not None:
             return replace(draft, background=())
         spec, digests = (spec, draft.digests) if candidate is None else (candidate.spec, candidate.digests)
-        failures = self._cluster.profiling_failures.get(namespace, {})
-        pods = self._cluster.managed_pods.get(namespace, {})
-        missing = find_missing_profiles(spec, digests, devices, measured, failures, pods, ())
+        missing = find_missing_profiles(spec, digests, devices, measured, self._cluster, namespace)
         missing = tuple(one for one in missing if all(one.key != other.key for other in draft.missing))
         draft = replace(draft, background=missing, estimated=tuple(dict.fromkeys(one.member for one in missing)))
         if candidate is None:
@@ -319,7 +299,7 @@ class _SchedulingCycle:
             ):
                 return replace(draft, frozen=True, waiting="solving the replica sizes"), None
         demand, request = self._scaler.apply_target(demand, build, self._pods_by_owner[uid], target)
-        self._cache.store_replica_indices(uid, demand.replica_indices)
+        self._cache.ensembles[uid].replica_indices = demand.replica_indices  # in case autoscaling is turned off
         draft = replace(draft, replicas=len(demand.replica_indices))
         if not demand.spec.devices.simulated:
             return draft, (demand, request)
@@ -328,7 +308,7 @@ class _SchedulingCycle:
 
     def _build_request(self, demand: Demand, problem: Problem, max_devices: int | None = None) -> DeviceRequest:
         """Build an ensemble's request, with its rank among tenants and the state of its pods."""
-        uid, trusted = demand.record.uid, self._trust_spec_priority
+        uid, trusted = demand.record.uid, self._scheduler.trust_spec_priority
         pods = self._pods_by_owner[uid]
         serving = [pod for pod in pods if pod.serving]
         queued = QUEUED in self._cluster.rejections.get(uid, ())
@@ -362,78 +342,45 @@ class _SchedulingCycle:
         offer: AvailableDevices,
         constraints: NodeConstraints,
         table: ProfileTable,
-        namespace: str,
     ) -> tuple[tuple[MissingProfile, ...], tuple[MissingProfile, ...]]:
         """Return the profiles that block planning, and the same plus those to measure ahead on pool nodes."""
-        failures = self._cluster.profiling_failures.get(namespace, {})
-        existing, pairs = (
-            self._cluster.managed_pods.get(namespace, {}),
-            self._find_free_pairs(record, spec, constraints),
-        )
+        pairs = self._find_free_pairs(record, spec, constraints)
 
         def find_missing(devices: tuple[Device, ...]) -> tuple[MissingProfile, ...]:
-            return find_missing_profiles(spec, digests, devices, table, failures, existing, pairs)
+            return find_missing_profiles(spec, digests, devices, table, self._cluster, record.namespace, pairs)
 
-        waiting, served = self._cache.is_waiting(record.uid), is_servable(spec, offer)
+        waiting, served = self._cache.ensembles[record.uid].is_waiting, is_servable(spec, offer)
         ahead = profiles_for_scale_up(offer, find_missing, waiting=waiting) if waiting or not served else ()
         needed = find_missing(offer.kinds) if served else (*find_missing(offer.kinds), *ahead)
         return needed, tuple({one.key: one for one in (*needed, *ahead)}.values())
 
-    def _find_background_profiles(
-        self,
-        namespace: str,
-        spec: EnsembleSpec,
-        digests: Mapping[str, str],
-        offer: AvailableDevices,
-        known: ProfileTable,
-    ) -> tuple[MissingProfile, ...]:
-        """Return the fusion costs that the ensemble's profiles lack."""
-        failures, pods = (
-            self._cluster.profiling_failures.get(namespace, {}),
-            self._cluster.managed_pods.get(namespace, {}),
-        )
-        return find_missing_fusion_costs(spec, digests, offer.kinds, known, failures, pods)
-
     def _build_demand(
         self,
-        key: ObjectKey,
         record: EnsembleRecord,
         spec: EnsembleSpec,
-        digests: Mapping[str, str],
+        draft: Decision,
         constraints: NodeConstraints,
         *,
-        revision: str,
-        spec_revision: str,
-        rolling_back: bool,
-        keeps_plans: bool,
         measuring: bool,
     ) -> Demand:
-        """Build an ensemble's demand from its spec and the devices that it holds.
+        """Build an ensemble's demand from its effective spec and the devices that it holds.
 
-        Args:
-            key: Its namespace and name.
-            record: Its record, with the effective spec.
-            spec: The effective spec.
-            digests: Model digest by member.
-            constraints: Its node constraints.
-            revision: Hash of the pod template's inputs.
-            spec_revision: Hash of the planning inputs.
-            rolling_back: Whether a rollback is in effect.
-            keeps_plans: Whether the pods were updated in place, so that their plans count as up to date.
-            measuring: Whether a profile that a replacement plan may need is still being measured.
+        `measuring` is true while a profile that a replacement plan may need is still being measured.
         """
+        key, memory, revision = (record.namespace, record.name), self._cache.ensembles[record.uid], draft.revision
+        assert revision is not None
+        _, spec_revision = self._cache.get_hashes(record, spec, draft.digests)
         pods, rejected = self._pods_by_owner[record.uid], self._cluster.rejections.get(record.uid, {})
-        if keeps_plans:
+        if draft.state.is_promoted_in_place:  # the plans of pods that were updated in place count as up to date
             pods = [replace(pod, spec_revision=spec_revision) if pod.revision == revision else pod for pod in pods]
         # A pod for which kube-scheduler preempts others is Unschedulable until they have terminated.
         uses = (self._cluster.state.pods[self._pod_keys[pod.uid]].use for pod in pods) if rejected else ()
         nominated = {node for use in uses if use is not None and use.nominated for node, _ in use.holds or ()}
         avoid = self._expand_pools(frozenset(rejected) - {NO_SURGE, QUEUED} - nominated)
         no_surge = NO_SURGE in rejected
-        granted = self._cache.get_granted(record.uid)
-        last = granted[1] if granted is not None and granted[0] == spec_revision and not (no_surge and pods) else None
+        last = memory.replicas if memory.spec_revision == spec_revision and not (no_surge and pods) else None
         if spec.autoscaling is None:
-            replica_indices = self._cache.get_replica_indices(record.uid, spec.replicas, pods)
+            replica_indices = memory.get_replica_indices(spec.replicas, pods)
         else:
             replica_indices = self._scaler.get_indices(record.uid, pods)
         lost = () if measuring else replica_indices  # running pods are not replaced while profiling
@@ -442,7 +389,7 @@ class _SchedulingCycle:
             last,
             revision,
             spec_revision,
-            prefer_ready=rolling_back or no_surge,
+            prefer_ready=draft.rollback is not None or no_surge,
             prefer_existing=no_surge,
             replicas=lost,
         )
@@ -460,7 +407,7 @@ class _SchedulingCycle:
             key=key,
             record=record,
             spec=spec,
-            digests=digests,
+            digests=draft.digests,
             spec_revision=spec_revision,
             replica_indices=replica_indices,
             constraints=replace(constraints, gpus=left.get(GPU), millis=left.get("cpu")) if left else constraints,
@@ -468,9 +415,7 @@ class _SchedulingCycle:
             outdated=holding.outdated & replica_indices,  # the others are scaled down
             scheduled=find_scheduled_replicas(pods, revision),
             up_to_date=holding.up_to_date,
-            accelerated=self._cache.get_gpu_members(
-                record.uid, recovered, self._cluster.spec_revisions.get(record.uid, ())
-            ),
+            accelerated=memory.update_gpu_members(recovered, self._cluster.spec_revisions.get(record.uid, ())),
             avoid=avoid,
             stuck=self._find_stuck_replicas(record, held, avoid) if avoid else frozenset(),
             injected=self._injected[key[0]],
@@ -521,7 +466,7 @@ class _SchedulingCycle:
             return None
         document = restore_spec(json.loads(good.content), spec)
         before = self._cache.parse_restored(record, document)
-        if isinstance(before, str) or (not self._allow_custom_code and before.custom_code_fields):
+        if isinstance(before, str) or (not self._scheduler.allow_custom_code and before.custom_code_fields):
             return None
         return ServedSpec(document, before, good)
 
@@ -556,32 +501,29 @@ class _SchedulingCycle:
         except EnsembleError as error:
             return replace(draft, waiting=str(error))
         plans = dict.fromkeys(sorted(demand.replica_indices), plan)
-        running = {(device.node, device.name, member): size for device, member, size in plan.cells}
-        self._cache.store_replicas(demand.record.uid, demand.spec_revision, {i: Replica((), running) for i in plans})
+        replicas = dict.fromkeys(plans, Replica((), index_cells(plan.cells)))
+        self._cache.ensembles[demand.record.uid].store_replicas(demand.spec_revision, replicas)
         return replace(draft, plans=plans, supply=DeviceSupply())
 
-    def _finalize(self, demand: Demand, request: DeviceRequest, grant: Grant | None, *, frozen: bool) -> None:
-        before = self._decisions[demand.key]
-        waiting = grant is not None and grant.waiting is not None
-        if waiting and not self._cache.is_waiting(demand.record.uid):
-            # The next cycle profiles it on the device types that only node pools have.
+    def _record_waiting(self, demand: Demand, grant: Grant | None) -> None:
+        """Record whether an ensemble waits. The next cycle then profiles it on the types that only node pools have."""
+        memory, waiting = self._cache.ensembles[demand.record.uid], grant is not None and grant.waiting is not None
+        if waiting and not memory.is_waiting:
             self._needs_cycle |= bool(self._offers.get(demand.spec, demand.constraints).ahead)
-        self._cache.set_waiting(demand.record.uid, waiting=waiting)
-        if grant is None or frozen:
-            blocked = "no capacity for the new revision; the current one keeps serving"
-            self._decisions[demand.key] = replace(before, frozen=True, waiting=blocked)
-            return
-        stranded, taken = frozenset[int](), frozenset[Slot]()
-        if not request.plan_only:
+        memory.is_waiting = waiting
+
+    def _apply_grant(self, draft: Decision, demand: Demand, grant: Grant) -> Decision:
+        memory, stranded, taken = self._cache.ensembles[demand.record.uid], frozenset[int](), frozenset[Slot]()
+        if not draft.plan_only:
             stranded, taken = find_stranded_replicas(demand, grant, self._pods_by_owner[demand.record.uid])
-            self._cache.store_grant(demand.record.uid, demand.spec_revision, grant)
-        self._decisions[demand.key] = replace(
-            before,
+            memory.store_grant(demand.spec_revision, grant)
+        return replace(
+            draft,
             plans=grant.plans,
             waiting=grant.waiting,
-            supply=before.supply if grant.waiting is not None else DeviceSupply(),
-            accelerated=self._cache.get_gpu_members(demand.record.uid) if demand.spec.devices.kinds is None else {},
-            preempted_by=self._cache.get_preemptor(demand.record, grant, self._names),
+            supply=draft.supply if grant.waiting is not None else DeviceSupply(),
+            accelerated=memory.update_gpu_members({}) if demand.spec.devices.kinds is None else {},
+            preempted_by=memory.update_preemptor(demand.record, grant, self._names),
             stranded=stranded,
             taken=taken,
             replaceable=grant.replaceable,
@@ -608,7 +550,13 @@ class _SchedulingCycle:
                 )
                 found.append(replace(one, device=first, second=second))
             self._decisions[key] = replace(decision, missing=tuple(found))
-        self._decisions |= assign_fusion_profiling(self._decisions, assigner, desired)
+        # Background profiles are measured one at a time.
+        pending = [(key, one) for key, d in self._decisions.items() for one in d.background if one.last_error is None]
+        for key, one in () if any(one.measuring for _, one in pending) else pending:
+            if (device := assigner.spare(one.key, desired[key])) is not None:
+                background = (replace(m, device=device) if m is one else m for m in self._decisions[key].background)
+                self._decisions[key] = replace(self._decisions[key], background=tuple(background))
+                return
 
     def _find_free_pairs(
         self, record: EnsembleRecord, spec: EnsembleSpec, constraints: NodeConstraints
@@ -623,17 +571,14 @@ class _SchedulingCycle:
 
     def _build_constraints(self, key: ObjectKey, spec: EnsembleSpec) -> NodeConstraints:
         """Return an ensemble's node constraints, from its spec and the volumes that its pods mount."""
-        claims = {*list_ensemble_claims(spec), *([self._cache.cache_claim] if self._cache.cache_claim else [])}
-        claims.update(list_log_claims(spec.serving))
+        claims = {*list_ensemble_claims(spec), *list_log_claims(spec.serving), self._scheduler.cache_claim} - {""}
         found = [volume for claim in sorted(claims) if (volume := self._cluster.volumes.get((key[0], claim)))]
         reaches = [volume.reach for volume in found if volume.reach is not None]
-        ready = [
-            pod for pod in self._pods_by_owner[self._cluster.state.ensembles[key].uid] if pod.serving and pod.ready
-        ]
+        ready = [p for p in self._pods_by_owner[self._cluster.state.ensembles[key].uid] if p.serving and p.ready]
         if ready_nodes := sorted({d.node for pod in ready for d in pod.devices if d.kind is not DeviceKind.SIMULATED}):
             reaches += [restrict_to_nodes(volume.name, ready_nodes) for volume in found if volume.one_node]
         constraints, priority_class = build_constraints(spec, tuple(reaches)), self._get_priority_class(spec)
-        constraints = replace(constraints, gpu_images=self._cache.gpu_images)
+        constraints = replace(constraints, gpu_images=self._scheduler.gpu_images)
         preempts = priority_class.preempts and priority_class.value > self._lowest_occupant
         if preempts and DeviceKind.GPU in constraints.kinds:
             return replace(constraints, priority=priority_class.value)
@@ -647,19 +592,8 @@ class _SchedulingCycle:
             for d in n.devices
             if n.pool is None and ((d.node, d.name) in used or not n.occupants or not self._capacity.get_occupant(d))
         )
-        any_ensemble = NodeConstraints(frameworks=frozenset(FRAMEWORKS), gpu_images=self._cache.gpu_images)
-        notes = [
-            f"{node.name}: {note}"
-            for node in self._inventory.nodes
-            if node.pool is None
-            for note in (*node.notes, *any_ensemble.explain_unsupported_gpus(node).values())
-        ]
-        return ClusterOverview(
-            dict(tally),
-            (*([self._cluster.static_error] if self._cluster.static_error else []), *notes),
-            self._cache.pool_shapes,
-            self._needs_cycle or any(decision.is_sizing for decision in self._decisions.values()),
-        )
+        needs_cycle = self._needs_cycle or any(decision.is_sizing for decision in self._decisions.values())
+        return ClusterOverview(dict(tally), self._cache.pool_shapes, needs_cycle)
 
 
 def _list_autoscaled(cluster: ClusterIndex, cache: SchedulerCache) -> set[str]:
@@ -729,37 +663,31 @@ def _find_displaced_shares(state: ClusterState) -> set[ObjectKey]:
     return {key for key, use in sharing.items() for slot in use.holds or () if key[0] not in holders.get(slot, key[:1])}
 
 
+@dataclass
 class Scheduler:
     """Computes the decisions for all ensembles, once per call."""
 
-    def __init__(
-        self,
-        gpu_reserve_bytes: int,
-        dra_drivers: Mapping[str, DriverSchema],
-        platforms: Collection[str] = LINUX,
-        cache_claim: str = "",
-        *,
-        trust_spec_priority: bool = False,
-        allow_custom_code: bool = False,
-        gpu_images: tuple[CudaBuild, ...] = (),
-    ) -> None:
-        """Create a scheduler with an empty cache.
+    gpu_reserve_bytes: int
+    """Memory of each GPU that is not available to members."""
+    dra_drivers: Mapping[str, DriverSchema]
+    """DRA drivers that publish GPUs, besides the built-in ones."""
+    platforms: Collection[str] = LINUX
+    """Platforms of the runtime images."""
+    cache_claim: str = ""
+    """The model cache's PersistentVolumeClaim, which every pod mounts, or an empty string."""
+    _: KW_ONLY
+    trust_spec_priority: bool = False
+    """Whether `spec.priority` counts across namespaces, instead of PriorityClasses."""
+    allow_custom_code: bool = False
+    """Whether ensembles with Python members or an image of their own get pods."""
+    gpu_images: tuple[CudaBuild, ...] = ()
+    """See `NodeConstraints.gpu_images`."""
 
-        Args:
-            gpu_reserve_bytes: Memory of each GPU that is not available to members.
-            dra_drivers: DRA drivers that publish GPUs, besides the built-in ones.
-            platforms: Platforms of the runtime images.
-            cache_claim: The model cache's PersistentVolumeClaim, which every pod mounts, or an empty string.
-            trust_spec_priority: Whether `spec.priority` counts across namespaces, instead of PriorityClasses.
-            allow_custom_code: Whether ensembles with Python members or an image of their own get pods.
-            gpu_images: See `NodeConstraints.gpu_images`.
-        """
-        self._policy = {"trust_spec_priority": trust_spec_priority, "allow_custom_code": allow_custom_code}
-        self._cache = SchedulerCache(gpu_reserve_bytes, dra_drivers, platforms, cache_claim, gpu_images)
-        self._scaler = ReplicaScaler(self._cache.solve)
+    def __post_init__(self) -> None:
+        self.cache = SchedulerCache(self.gpu_reserve_bytes, self.dra_drivers, self.platforms)
+        self.scaler = ReplicaScaler(self.cache.solve)
 
     def __call__(self, state: ClusterState, deadline: float) -> Decisions:
         """Run one cycle. Planning stops at `deadline`, on the monotonic clock."""
-        self._cache.set_deadline(deadline)
-        cluster = ClusterIndex(_distrust_foreign_pods(state))
-        return _SchedulingCycle(self._cache, self._scaler, cluster, **self._policy).run()
+        self.cache.solve.deadline = deadline
+        return _SchedulingCycle(self, ClusterIndex(_distrust_foreign_pods(state))).run()

@@ -12,9 +12,10 @@ from ensemble_operator.api.placement import DevicePinning
 from ensemble_operator.api.rollout import Mode, Preemption, Replan, Strategy
 from ensemble_operator.controller.decision import Nomination, ObjectKey
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, is_gated
+from ensemble_operator.controller.rollout.diff import SAFE_TO_EVICT
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant, allocate
-from ensemble_operator.controller.scheduler.ledger import DeviceRequest, Ledger, Replica
+from ensemble_operator.controller.scheduler.ledger import DeviceRequest, Ledger, Replica, index_cells
 from ensemble_operator.controller.scheduler.placement import Solve
 from ensemble_operator.inventory.constraints import NodeAffinity, NodeConstraints
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS
@@ -30,7 +31,6 @@ from ensemble_operator.planner.problem import Problem
 from ensemble_runtime.config import DeviceKind
 
 _MAX_ATTEMPTS = 3
-_SAFE_TO_EVICT = "cluster-autoscaler.kubernetes.io/safe-to-evict"
 _DO_NOT_DISRUPT = "karpenter.sh/do-not-disrupt"
 
 
@@ -75,20 +75,19 @@ def find_scheduled_replicas(pods: Iterable[AdoptedPod], revision: str) -> frozen
 
 def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
     """Parse a pod's allocation state. Return None if its annotations are malformed."""
+    is_starting = pod.problem is None and pod.phase not in ("Succeeded", "Failed")
     try:
         return AdoptedPod(
             owner=pod.owner,
-            replica=int(pod.labels.get(labels.COPY, 0)),
-            revision=pod.labels.get(labels.REVISION, ""),
+            replica=pod.replica,
+            revision=pod.revision,
             spec_revision=pod.labels.get(SPEC_REVISION_LABEL, ""),
             plan=pod.labels.get(labels.PLAN, ""),
             created=pod.created,
-            serving=pod.labels.get("app.kubernetes.io/component") == labels.SERVING and not pod.deleting,
+            serving=pod.labels.get(labels.COMPONENT) == labels.SERVING and not pod.deleting,
             bound=bool(pod.node),
             ready=pod.ready,
-            healthy=bool(pod.node)
-            and not pod.deleting
-            and (pod.ready or (pod.problem is None and not _has_terminated(pod))),
+            healthy=bool(pod.node) and not pod.deleting and (pod.ready or is_starting),
             injected=pod.injected,
             devices=labels.parse_devices(pod.annotations, pod.node),
             running=labels.parse_cells(pod.annotations, pod.node),
@@ -96,15 +95,11 @@ def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
             uid=pod.uid,
             gated=is_gated(pod),
             movable=labels.MOVABLE in pod.annotations,
-            version=pod.annotations.get(labels.VERSION, pod.labels.get(labels.REVISION, "")).partition(".")[0],
+            version=pod.annotations.get(labels.VERSION, pod.revision).partition(".")[0],
             is_updatable=labels.UPDATE in pod.annotations,
         )
     except ValueError:
         return None
-
-
-def _has_terminated(pod: ManagedPod) -> bool:
-    return pod.phase in ("Succeeded", "Failed")
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,10 +203,10 @@ def build_request(demand: Demand, problem: Problem, max_devices: int | None = No
 def find_movable_replicas(spec: EnsembleSpec, pods: Iterable[AdoptedPod], nodes: Mapping[str, Node]) -> frozenset[int]:
     """Return the replicas that consolidation may move: those on an autoscaler's nodes, or marked as safe to evict."""
     notes, rollout = spec.placement.annotations, spec.rollout
-    forbidden = notes.get(_SAFE_TO_EVICT) == "false" or notes.get(_DO_NOT_DISRUPT) == "true"
+    forbidden = notes.get(SAFE_TO_EVICT) == "false" or notes.get(_DO_NOT_DISRUPT) == "true"
     if forbidden or rollout.replan is not Replan.WHEN_FREE or rollout.strategy is not Strategy.ROLLING_UPDATE:
         return frozenset()
-    anywhere = notes.get(_SAFE_TO_EVICT) == "true"
+    anywhere = notes.get(SAFE_TO_EVICT) == "true"
     return frozenset(
         pod.replica
         for pod in pods
@@ -244,13 +239,7 @@ def _surge_request(demand: Demand, request: DeviceRequest) -> DeviceRequest:
 
 
 def choose_replica_indices(replicas: int, known: Collection[int], pods: Iterable[AdoptedPod]) -> frozenset[int]:
-    """Return the indices of the desired replicas. Scaling down removes unready replicas first, then the highest.
-
-    Args:
-        replicas: The desired number of replicas.
-        known: The current indices.
-        pods: The ensemble's pods.
-    """
+    """Scale the `known` indices to `replicas`. Scaling down removes unready replicas first, then the highest."""
     ready = {pod.replica for pod in pods if pod.serving and pod.ready}
     stay = sorted(known, key=lambda replica: (replica not in ready, replica))[:replicas]
     more = islice((number for number in count() if number not in known), replicas - len(stay))
@@ -281,7 +270,6 @@ def find_held_devices(
     """Return the devices that each replica holds, by the last allocation or else by its pods.
 
     Args:
-        pods: The ensemble's pods.
         granted: The last allocation for this spec revision, or None if there is none or it failed.
         revision: The desired pod revision.
         spec_revision: The current spec revision.
@@ -307,7 +295,7 @@ def find_held_devices(
                 one[0],
             ),
         )
-        cells = {(d.node, d.name, member): size for pod in own for d, member, size in pod.running}
+        cells = index_cells(cell for pod in own for cell in pod.running)
         held[replica] = Replica(tuple(d for pod in own for d in pod.devices), cells)
         if identity[0] != revision:
             outdated.add(replica)
@@ -368,30 +356,20 @@ def _resolve_device(device: Device, actual_nodes: Mapping[str, str]) -> Device:
     return replace(device, node=actual_nodes[device.node], awaits=()) if device.node in actual_nodes else device
 
 
-@dataclass(frozen=True, slots=True)
-class RollingAllocation:
-    """An allocation that takes rollouts into account."""
-
-    allocation: Allocation
-    frozen: Mapping[ObjectKey, Nomination | None]
-    """Ensembles whose new revision fits nowhere, with the preemption that would help. They keep their devices."""
-
-
 def allocate_rolling(
-    requests: Mapping[ObjectKey, tuple[Demand, DeviceRequest]],
-    capacity: Ledger,
-    solve: Solve,
-    taken: Iterable[Device],
-) -> RollingAllocation:
+    requests: Mapping[ObjectKey, tuple[Demand, DeviceRequest]], capacity: Ledger, solve: Solve, taken: Iterable[Device]
+) -> tuple[Allocation, dict[ObjectKey, Nomination | None]]:
     """Allocate devices, with surge for rollouts.
 
-    Outdated replicas are first planned on other devices, then in place. If neither fits, the ensemble is frozen.
+    Outdated replicas are first planned on other devices, then in place. If neither fits, the ensemble is frozen, and
+    keeps its devices.
 
     Args:
-        requests: Each ensemble's demand and request.
         capacity: A ledger of the cluster with nothing allocated.
-        solve: The planner.
         taken: The devices of all the operator's pods.
+
+    Returns:
+        The allocation, and the frozen ensembles, each with the preemption that would help it.
     """
     managed = {(d.node, d.name): d for d in taken if d.kind is not DeviceKind.SIMULATED}
     surge = {
@@ -417,7 +395,7 @@ def allocate_rolling(
             break
         surge -= unplaced
         frozen |= {key: allocation.grants[requests[key][1].key].nomination for key in blocked}
-    return RollingAllocation(allocation, frozen)
+    return allocation, frozen
 
 
 def _busy_devices(attempt: Iterable[DeviceRequest], managed: Mapping[ObjectKey, Device]) -> tuple[Device, ...]:

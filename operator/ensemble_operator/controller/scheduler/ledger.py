@@ -10,6 +10,7 @@ from copy import copy as shallow_copy
 from dataclasses import dataclass, field, replace
 
 from ensemble_operator.api.objective import Goal, Objective
+from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.inventory.cpu import MILLIS, build_cpu_devices, compute_memory_per_core, count_cores
 from ensemble_operator.inventory.device import Device
@@ -20,14 +21,17 @@ from ensemble_operator.planner.problem import PlanMember, Problem
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.base import legacy_device_types
 
-Slot = tuple[str, str]
-"""Node and device name."""
 RunningCells = Mapping[tuple[str, str, str], int]
 """Batch size by node, device and member."""
 ALL_VICTIMS = ""
 """Stands in for a victim ensemble, and means that no ensemble may be preempted."""
 _NOMINAL_PRICE = 1e-3
 """Cost added per device, so that devices without a price still count."""
+
+
+def index_cells(cells: Iterable[tuple[Device, str, int]]) -> RunningCells:
+    """Convert cells from the form of `Plan.cells`."""
+    return {(device.node, device.name, member): size for device, member, size in cells}
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +210,7 @@ class ReplicaPlacement:
     @property
     def running(self) -> RunningCells:
         """Its cells."""
-        return {(device.node, device.name, member): batch for device, member, batch in self.plan.cells}
+        return index_cells(self.plan.cells)
 
     @property
     def score(self) -> float:
@@ -241,6 +245,14 @@ Offer = frozenset[tuple[DeviceClass, int]]
 def device_class(device: Device) -> DeviceClass:
     """Return the class of a device."""
     return DeviceClass(device.kind, device.type, device.memory_bytes, device.uuid is not None, device.slots)
+
+
+def sum_offers(offers: Iterable[Offer]) -> Counter[DeviceClass]:
+    """Count the devices of several nodes by class. Most offers are equal, so each is read once."""
+    total: Counter[DeviceClass] = Counter()
+    for offer, nodes in Counter(offers).items():
+        total.update({kind: count * nodes for kind, count in offer})
+    return total
 
 
 class Ledger:
@@ -417,11 +429,8 @@ class Ledger:
                 allowed = (kind.pinnable or not constraints.pinned) and (constraints.sharing or not kind.slots)
                 if count > 0 and allowed and kind.type not in unsupported:
                     found[kind] = count
-        memory = (
-            compute_memory_per_core(self.nodes[node]) * constraints.cores_per_device
-            if DeviceKind.CPU in constraints.kinds
-            else 0
-        )
+        memory = compute_memory_per_core(self.nodes[node]) if DeviceKind.CPU in constraints.kinds else 0
+        memory *= constraints.cores_per_device
         if memory > 0:
             cores = (left - millis) // (MILLIS * constraints.cores_per_device)
             count = min(cores, (free_bytes - size) // memory)
@@ -429,15 +438,8 @@ class Ledger:
                 found[DeviceClass(DeviceKind.CPU, f"cpu-{constraints.cores_per_device}", memory)] = count
         return found
 
-    def offers(
-        self,
-        constraints: NodeConstraints,
-        millis: int,
-        size: int,
-        gpu_millis: int = 0,
-        avoid: frozenset[str] = frozenset(),
-    ) -> Mapping[str, Offer]:
-        """Return the offer of each node, apart from `avoid`, that can start a pod with this overhead.
+    def offers(self, constraints: NodeConstraints, millis: int, size: int, gpu_millis: int = 0) -> Mapping[str, Offer]:
+        """Return the offer of each node that can start a pod with this overhead.
 
         Offers are cached, since few of a thousand nodes change between two ensembles.
         """
@@ -458,7 +460,13 @@ class Ledger:
             else:
                 offers.pop(name, None)
         self._stale[key].clear()
-        return {name: offer for name, offer in offers.items() if name not in avoid} if avoid else offers
+        return offers
+
+    def offers_for_new_pod(self, request: DeviceRequest) -> Mapping[str, Offer]:
+        """Return the offer of each node that can start a pod of the ensemble with its sidecars, and is not avoided."""
+        millis, size = request.pod_millis + request.overhead[0], request.pod_bytes + request.overhead[1]
+        offers = self.offers(request.constraints, millis, size, request.gpu_millis)
+        return {name: offer for name, offer in offers.items() if name not in request.avoid} if request.avoid else offers
 
     def count_all_free(
         self, constraints: NodeConstraints, millis: int, size: int, gpu_millis: int = 0
@@ -466,27 +474,23 @@ class Ledger:
         """Count the free devices of all existing nodes by class. See `offers` for the arguments."""
         key = (constraints.key, millis, size, gpu_millis)
         if key not in self._totals:
-            found: Counter[DeviceClass] = Counter()
             offers = self.offers(constraints, millis, size, gpu_millis)
-            existing = Counter(offer for name, offer in offers.items() if self.nodes[name].pool is None)
-            for offer, nodes in existing.items():
-                found.update({kind: count * nodes for kind, count in offer})
-            self._totals[key] = found
+            self._totals[key] = sum_offers(offer for name, offer in offers.items() if self.nodes[name].pool is None)
         return self._totals[key]
 
     def pick(self, node: str, wanted: Mapping[DeviceClass, int], constraints: NodeConstraints) -> list[Device]:
         """Pick free devices of the given classes without allocating them: unoccupied ones first, then by name."""
-        drawn: list[Device] = []
+        picked: list[Device] = []
         for kind, count in sorted(wanted.items()):
             if kind.kind is DeviceKind.CPU:
                 held = self._cpu_names[node]
                 own, cores = self.nodes[node], constraints.cores_per_device
                 space = {"free_millis": count * cores * MILLIS, "free_bytes": count * kind.memory_bytes}
-                drawn += build_cpu_devices(own, cores, **space, held=held, limit=count)
+                picked += build_cpu_devices(own, cores, **space, held=held, limit=count)
             else:
                 alike = (device for device in self._gpus[node].values() if device_class(device) == kind)
-                drawn += sorted(alike, key=self._rank_gpu)[:count]
-        return drawn
+                picked += sorted(alike, key=self._rank_gpu)[:count]
+        return picked
 
     def free_gpus(self) -> tuple[Device, ...]:
         """Return all free GPUs, sorted by node and name."""
@@ -507,11 +511,7 @@ class Ledger:
 
 
 def _count_by_class(devices: Iterable[Device]) -> dict[DeviceClass, int]:
-    found: dict[DeviceClass, int] = {}
-    for device in devices:
-        kind = device_class(device)
-        found[kind] = found.get(kind, 0) + 1
-    return found
+    return dict(Counter(map(device_class, devices)))
 
 
 def _is_same_gpu(existing: Device, device: Device) -> bool:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from ensemble_operator.api.objective import Goal, Objective
@@ -20,6 +19,7 @@ from ensemble_operator.controller.scheduler.ledger import (
     ReplicaPlacement,
     RunningCells,
     device_class,
+    sum_offers,
 )
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.inventory.cpu import MILLIS
@@ -54,10 +54,7 @@ def sample_devices(
 ) -> tuple[Device, ...]:
     """Return one device of each class that an ensemble may use, free or not. Its members need profiles on these.
 
-    Args:
-        inventory: The nodes to consider.
-        constraints: The ensemble's node constraints.
-        ledger: A ledger with nothing allocated, to avoid building one.
+    `ledger` has nothing allocated, and saves building one from the inventory.
     """
     ledger, found = ledger or Ledger(inventory), dict[DeviceClass, Device]()
     for node in inventory.nodes:
@@ -81,7 +78,7 @@ def plan_on_devices(
         raise OutOfMemoryError("no device is free")
     if len(existing) < request.min_devices and not fixed:
         raise OutOfMemoryError(f"a replica needs {request.min_devices} devices, but only {len(existing)} are free")
-    plan = solve(dataclasses.replace(request.problem, devices=existing, running=running, fixed=fixed))
+    plan = solve(replace(request.problem, devices=existing, running=running, fixed=fixed))
     return ReplicaPlacement(plan, tuple(sorted(plan.devices, key=lambda d: (d.node, d.name))))
 
 
@@ -89,16 +86,14 @@ def warm_started(replaced: Replica | None, solve: Solve) -> Solve:
     """Return a planner that starts from the cells of the replaced replica, and changes them only for a gain."""
     if replaced is None:
         return solve
-    return lambda problem: solve(dataclasses.replace(problem, running=replaced.moved_to(problem.devices)))
+    return lambda problem: solve(replace(problem, running=replaced.moved_to(problem.devices)))
 
 
 def plan_as_running(request: DeviceRequest, held: Replica, solve: Solve) -> ReplicaPlacement | None:
     """Return the current placement of a replica with all its devices, or None if its plan cannot be recovered."""
     if not any(member.pairs for member in request.members):  # cells do not record which members are partitioned
-        try:
+        with suppress(EnsembleError):  # e.g. one of its profiles was deleted
             return plan_on_devices(request, held.devices, held.running, solve, fixed=True)
-        except EnsembleError:
-            pass  # e.g. one of its profiles was deleted
     return None if held.plan is None else ReplicaPlacement(held.plan, held.plan.devices)
 
 
@@ -109,7 +104,7 @@ def restrict_to_gpus(request: DeviceRequest, index: int) -> DeviceRequest:
     """
     if request.on_cpu:
         request = _with_members(request, tuple(map(_with_cpu_profiles, request.members)))
-        return dataclasses.replace(request, problem=dataclasses.replace(request.problem, objective=Objective()))
+        return replace(request, problem=replace(request.problem, objective=Objective()))
     names = request.accelerated.get(index)
     if not names:
         return request
@@ -119,18 +114,18 @@ def restrict_to_gpus(request: DeviceRequest, index: int) -> DeviceRequest:
 def _with_members(request: DeviceRequest, members: tuple[PlanMember, ...]) -> DeviceRequest:
     alike = ([member for member in members if member.name in fold.members] for fold in request.problem.folds)
     folds = tuple(filter(None, map(as_one, alike)))
-    return dataclasses.replace(request, problem=dataclasses.replace(request.problem, members=members, folds=folds))
+    return replace(request, problem=replace(request.problem, members=members, folds=folds))
 
 
 def _with_cpu_profiles(member: PlanMember) -> PlanMember:
     profiles = {type_: profile for type_, profile in member.profiles.items() if type_.startswith(_CPU_TYPE_PREFIX)}
-    return dataclasses.replace(member, profiles=profiles, pairs={})
+    return replace(member, profiles=profiles, pairs={})
 
 
 def _without_cpu_profiles(member: PlanMember) -> PlanMember:
     profiles = {type_: profile for type_, profile in member.profiles.items() if not type_.startswith(_CPU_TYPE_PREFIX)}
     pairs = {type_: profile for type_, profile in member.pairs.items() if not type_.startswith(_CPU_TYPE_PREFIX)}
-    return dataclasses.replace(member, profiles=profiles, pairs=pairs)
+    return replace(member, profiles=profiles, pairs=pairs)
 
 
 class HostMemoryError(EnsembleError):
@@ -142,11 +137,7 @@ def find_memory_shortfall(
 ) -> tuple[int, int] | None:
     """Return the needed and the free bytes of a node that lacks host memory for a placement, or None.
 
-    Args:
-        request: The ensemble's request.
-        ledger: The free resources.
-        placed: The placement to check.
-        held: The replica's current devices, if the ledger still counts them and their pods as allocated.
+    `held` are the replica's current devices, if the ledger still counts them and their pods as allocated.
     """
     for node, needed in request.host_memory(placed).items():
         occupied = any(ledger.get_occupant(device) for device in placed.devices if device.node == node)
@@ -204,10 +195,10 @@ def _without_largest_batch(request: DeviceRequest, placed: ReplicaPlacement) -> 
 
     def reduce(profile: Profile) -> Profile:
         points = tuple(point for point in profile.points if point.batch_size < limit)
-        return dataclasses.replace(profile, points=points or profile.points[:1])
+        return replace(profile, points=points or profile.points[:1])
 
     smaller = (
-        dataclasses.replace(member, profiles={type_: reduce(profile) for type_, profile in member.profiles.items()})
+        replace(member, profiles={type_: reduce(profile) for type_, profile in member.profiles.items()})
         for member in request.members
     )
     return _with_members(request, tuple(smaller))
@@ -227,15 +218,17 @@ def _place_on_offers(
     Raises:
         EnsembleError: The replica does not fit. The error is that of the closest candidate.
     """
-    alike = _group_by_offer(single)
-    speeds_by_class = _relative_speeds(request.members, {kind for offer in alike for kind, _ in offer})
+    alike: dict[Offer, list[str]] = {}
+    for node, offer in single.items():
+        alike.setdefault(offer, []).append(node)
+    speeds = _relative_speeds(request.members, {kind for offer in alike for kind, _ in offer})
     zones = {name: node.labels.get(ZONE, "") for name, node in ledger.nodes.items()} if siblings else {}
     in_zone: Counter[str] = Counter()
     for node, count in siblings.items():
         in_zone[zones.get(node, "")] += count
     ranking = _NodeRanking(frozenset(node for node, _, _ in running), siblings, zones, in_zone)
     found, errors = [], list[EnsembleError]()
-    for node, choice in _single_node_choices(request, alike, ranking, speeds_by_class):
+    for node, choice in _single_node_choices(request, alike, ranking, speeds):
         try:
             placed = plan_on_devices(request, ledger.pick(node, choice, request.constraints), running, solve)
             if (shortfall := find_memory_shortfall(request, ledger, placed)) is not None:
@@ -250,9 +243,9 @@ def _place_on_offers(
         near_enough = 1.0 if request.objective.goal is Goal.LOWEST_COST else _NEAR_BEST
         near = [(node, placed) for node, placed in found if placed.score >= near_enough * best]
         return min(near, key=lambda f: (ranking(f[0]), _count_devices(offers[f[0]]) - len(f[1].devices), f[0]))[1]
-    total = _sum_offers(alike if single is offers else _group_by_offer(offers))
-    speeds_by_class = _relative_speeds(request.members, total)
-    for choice in _device_choices(request, total, speeds_by_class, partial(_fits_offer, request, total)):
+    total = sum_offers(offers.values())
+    speeds = _relative_speeds(request.members, total)
+    for choice in _device_choices(request, total, speeds, partial(_fits_offer, request, total)):
         for per_node in sorted(doubling_sizes(choice.total()), reverse=True):  # more nodes have more host memory
             try:
                 devices = _pick_across_nodes(request, ledger, offers, choice, ranking, per_node)
@@ -280,17 +273,17 @@ def _find_node_with_memory(
 
 def find_extra_devices(request: DeviceRequest, ledger: Ledger, kept: tuple[Device, ...]) -> tuple[Device, ...]:
     """Return free devices on a replica's own nodes that it may add, up to its device limit."""
-    drawn: list[Device] = []
+    picked: list[Device] = []
     for node in sorted({device.node for device in kept}):
-        if (limit := request.max_devices - len(kept) - len(drawn)) <= 0:
+        if (limit := request.max_devices - len(kept) - len(picked)) <= 0:
             break
         if explain_unschedulable(ledger.nodes[node], request.constraints) is None:
             kinds = ledger.count_free(node, request.constraints)
-            speeds_by_class = _relative_speeds(request.members, set(kinds))
-            ordered = sorted((k for k in kinds if k in speeds_by_class), key=lambda k: (-speeds_by_class[k], k))
+            speeds = _relative_speeds(request.members, set(kinds))
+            ordered = sorted((k for k in kinds if k in speeds), key=lambda k: (-speeds[k], k))
             fits = partial(_fits_node, request, ledger, node, kept)
-            drawn += ledger.pick(node, _fill_choice(Counter(), kinds, ordered, limit, fits), request.constraints)
-    return tuple(drawn)
+            picked += ledger.pick(node, _fill_choice(Counter(), kinds, ordered, limit, fits), request.constraints)
+    return tuple(picked)
 
 
 def trim_to_limit(request: DeviceRequest, devices: tuple[Device, ...]) -> tuple[Device, ...]:
@@ -359,20 +352,18 @@ def _single_node_choices(
     request: DeviceRequest,
     alike: Mapping[Offer, list[str]],
     ranking: _NodeRanking,
-    speeds_by_class: Mapping[DeviceClass, float],
+    speeds: Mapping[DeviceClass, float],
 ) -> Iterator[tuple[str, Counter[DeviceClass]]]:
     """Yield single-node device choices, the most promising first, each on the best-ranked node that offers it."""
     best: dict[frozenset[tuple[DeviceClass, int]], tuple[_NodeRank, int, str]] = {}
     for offer, nodes in alike.items():
         key = min((ranking(node), _count_devices(offer), node) for node in nodes)
-        for choice in _device_choices(
-            request, dict(offer), speeds_by_class, partial(_fits_offer, request, dict(offer))
-        ):
+        for choice in _device_choices(request, dict(offer), speeds, partial(_fits_offer, request, dict(offer))):
             chosen = frozenset(choice.items())
             best[chosen] = min(best.get(chosen, key), key)
     scored = sorted(
         ((node, Counter(dict(chosen)), distance) for chosen, (distance, _, node) in best.items()),
-        key=lambda one: (-math.fsum(speeds_by_class[kind] * count for kind, count in one[1].items()), one[2], one[0]),
+        key=lambda one: (-math.fsum(speeds[kind] * count for kind, count in one[1].items()), one[2], one[0]),
     )
     yield from ((node, choice) for node, choice, _ in scored[:_MAX_CANDIDATES])
     largest = sorted(scored[_MAX_CANDIDATES:], key=lambda one: (-_total_memory(one[1]), one[0]))
@@ -381,10 +372,6 @@ def _single_node_choices(
 
 def _total_memory(choice: Mapping[DeviceClass, int]) -> int:
     return sum(kind.memory_bytes * count for kind, count in choice.items())
-
-
-def _always_fits(_: Counter[DeviceClass]) -> bool:
-    return True
 
 
 def _count_gpus_and_cpus(choice: Mapping[DeviceClass, int]) -> tuple[int, int]:
@@ -415,23 +402,21 @@ def _fits_node(
 def _device_choices(
     request: DeviceRequest,
     kinds: Mapping[DeviceClass, int],
-    speeds_by_class: Mapping[DeviceClass, float],
-    fits: FitCheck = _always_fits,
+    speeds: Mapping[DeviceClass, float],
+    fits: FitCheck = lambda _: True,
 ) -> Iterator[Counter[DeviceClass]]:
     """Yield choices of up to `max_devices` devices that can run every member: the fastest, then the largest.
 
     If members must share devices, also yield those that they fill least, since CPU memory may hold what a GPU cannot.
     """
     orders: list[Callable[[DeviceClass], tuple[object, ...]]]
-    orders = [lambda k: (-speeds_by_class[k], -k.memory_bytes, k), lambda k: (-k.memory_bytes, -speeds_by_class[k], k)]
+    orders = [lambda k: (-speeds[k], -k.memory_bytes, k), lambda k: (-k.memory_bytes, -speeds[k], k)]
     if request.max_devices < len(request.members):
-        filled = {
-            kind: math.fsum(_memory_fraction(member, kind) for member in request.members) for kind in speeds_by_class
-        }
-        orders.append(lambda k: (filled[k], -speeds_by_class[k], k))
+        filled = {kind: math.fsum(_memory_fraction(member, kind) for member in request.members) for kind in speeds}
+        orders.append(lambda k: (filled[k], -speeds[k], k))
     before: Counter[DeviceClass] | None = None
     for order in orders:
-        ordered = sorted((kind for kind in kinds if kind in speeds_by_class), key=order)
+        ordered = sorted((kind for kind in kinds if kind in speeds), key=order)
         choice = _minimal_cover(request, kinds, ordered, fits)
         if choice is not None:
             paired = _with_paired_cpus(request, choice, kinds, fits)
@@ -502,17 +487,17 @@ def _pick_across_nodes(
     per_node: int,
 ) -> list[Device]:
     """Pick up to `per_node` devices on each node: existing nodes first, then the replica's own, then the largest."""
-    missing, drawn, left = Counter(choice), list[Device](), dict(offers)
+    missing, picked, left = Counter(choice), list[Device](), dict(offers)
     while left and missing.total() > 0:
         of = {node: _available_subset(request, offer, missing) for node, offer in left.items()}
         node = min(
             of, key=lambda n: (ledger.nodes[n].pool is not None, ranking(n)[0], -of[n].total(), ranking(n)[1], n)
         )
         taken = Counter(sorted(of[node].elements(), key=lambda kind: (kind.kind is DeviceKind.CPU, kind))[:per_node])
-        drawn += ledger.pick(node, taken, request.constraints)
+        picked += ledger.pick(node, taken, request.constraints)
         missing -= taken
         del left[node]
-    return drawn
+    return picked
 
 
 def _available_subset(request: DeviceRequest, offer: Offer, missing: Counter[DeviceClass]) -> Counter[DeviceClass]:
@@ -523,20 +508,6 @@ def _available_subset(request: DeviceRequest, offer: Offer, missing: Counter[Dev
     return existing
 
 
-def _group_by_offer(offers: Mapping[str, Offer]) -> dict[Offer, list[str]]:
-    alike: dict[Offer, list[str]] = {}
-    for node, offer in offers.items():
-        alike.setdefault(offer, []).append(node)
-    return alike
-
-
-def _sum_offers(alike: Mapping[Offer, list[str]]) -> Counter[DeviceClass]:
-    total: Counter[DeviceClass] = Counter()
-    for offer, nodes in alike.items():
-        total.update({kind: count * len(nodes) for kind, count in offer})
-    return total
-
-
 def _count_devices(offer: Offer) -> int:
     return sum(count for _, count in offer)
 
@@ -545,15 +516,13 @@ def can_improve(request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacement
     """Return whether more or faster free devices exist than a replica has."""
     free = ledger.count_all_free(request.constraints, request.pod_millis, request.pod_bytes, request.gpu_millis)
     has = Counter(map(device_class, placed.devices))
-    speeds_by_class = _relative_speeds(request.members, {*free, *has})
-    useful = {kind: count for kind, count in free.items() if kind in speeds_by_class}
+    speeds = _relative_speeds(request.members, {*free, *has})
+    useful = {kind: count for kind, count in free.items() if kind in speeds}
     if not useful:
         return False
     if len(placed.devices) < request.max_devices and sum(useful.values()) > len(placed.devices):
         return True
-    return max(speeds_by_class[kind] for kind in useful) > min(
-        (speeds_by_class.get(kind, 0.0) for kind in has), default=0.0
-    )
+    return max(speeds[kind] for kind in useful) > min((speeds.get(kind, 0.0) for kind in has), default=0.0)
 
 
 def place_replica(
@@ -570,11 +539,8 @@ def place_replica(
     For LowestCost, planned nodes are also used if they are cheaper.
 
     Args:
-        request: The ensemble's request.
-        ledger: The free resources.
         siblings: The ensemble's replica count by node, for spreading.
         running: The replica's current cells, so that replanning moves few of them.
-        solve: The planner.
         scale_up: Whether planned nodes and the GPUs of occupants may be used.
 
     Raises:
@@ -586,7 +552,7 @@ def place_replica(
         if _uses_gpus(_place_on_free(request, ledger, siblings, running, solve, scale_up=False)):
             return _place_on_free(request, ledger, siblings, running, solve, scale_up=True)
     for max_devices in doubling_sizes(request.max_devices):  # preempt few pods
-        modest = dataclasses.replace(request, constraints=request.preempting_constraints, max_devices=max_devices)
+        modest = replace(request, constraints=request.preempting_constraints, max_devices=max_devices)
         with suppress(EnsembleError):
             placed = _place_on_free(modest, ledger, siblings, running, solve, scale_up=False)
             if _uses_gpus(placed):
@@ -617,10 +583,7 @@ def _place_on_free(
     scale_up: bool,
 ) -> ReplicaPlacement:
     """Plan a replica on the devices that count as free under its constraints. See `place_replica`."""
-    millis, size = request.overhead
-    offers = ledger.offers(
-        request.constraints, request.pod_millis + millis, request.pod_bytes + size, request.gpu_millis, request.avoid
-    )
+    offers = ledger.offers_for_new_pod(request)
 
     def attempt(single: _Offers, several: _Offers) -> ReplicaPlacement:
         return _place_on_offers(request, ledger, single, several, siblings, running, solve)
@@ -649,10 +612,8 @@ def _place_cheapest(
         alike[node.pool or "", node.price or 0.0][name] = offer
     found = []
     for _, group in sorted(alike.items()):
-        try:
+        with suppress(EnsembleError):
             found.append(attempt(group, group))
-        except EnsembleError:
-            continue
     return min(found, key=lambda placed: _hourly_cost(placed, ledger), default=None)
 
 
@@ -667,3 +628,36 @@ def _hourly_cost(placed: ReplicaPlacement, ledger: Ledger) -> float:
         shares = sum(device.price for device in placed.devices if device.node == name)
         total += (node.price or 0.0) if alone else shares
     return total
+
+
+def find_fuller_node(
+    request: DeviceRequest,
+    ledger: Ledger,
+    placed: ReplicaPlacement,
+    targets: Iterable[str],
+    siblings: Mapping[str, int],
+    solve: Solve,
+) -> ReplicaPlacement | None:
+    """Return the replica's plan on equal devices of the first target that has them, or None.
+
+    Args:
+        placed: The current placement, on one node.
+        targets: Node names, in order of preference.
+        siblings: The ensemble's replica count by node. A move never reduces their spread over nodes or zones.
+    """
+    (source,) = placed.nodes
+    offers, needed = ledger.offers_for_new_pod(request), Counter(map(device_class, placed.devices))
+    other_zones = {ledger.nodes[node].labels.get(ZONE) for node in siblings} - {ledger.nodes[source].labels.get(ZONE)}
+    for target in targets:
+        if target not in offers or target in siblings or ledger.nodes[target].labels.get(ZONE) in other_zones:
+            continue
+        if needed <= Counter(dict(offers[target])):
+            devices = ledger.pick(target, needed, request.constraints)
+            cells = Replica(placed.devices, placed.running).moved_to(devices)
+            try:
+                moved = plan_on_devices(request, devices, cells, solve, fixed=True)
+            except EnsembleError:
+                return None
+            if find_memory_shortfall(request, ledger, moved) is None:
+                return moved
+    return None

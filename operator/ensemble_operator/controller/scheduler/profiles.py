@@ -10,13 +10,12 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.controller.decision import (
     ClusterIndex,
-    Decision,
     DeviceSupply,
     MissingProfile,
     ObjectKey,
     ProfileKey,
 )
-from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, awaited_pool
+from ensemble_operator.controller.kube.records import EnsembleRecord, awaited_pool
 from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.placement import sample_devices
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
@@ -54,13 +53,7 @@ class DeviceCatalog:
     """Computes the available devices once per cycle for each distinct set of constraints."""
 
     def __init__(self, inventory: Inventory, capacity: Ledger, held: Iterable[Device]) -> None:
-        """Create an empty catalog.
-
-        Args:
-            inventory: The cluster's inventory.
-            capacity: A ledger of it with nothing allocated.
-            held: The devices of the operator's pods.
-        """
+        """Take a ledger of the inventory with nothing allocated, and the devices that the operator's pods hold."""
         self._inventory, self._capacity, self._held = inventory, capacity, tuple(held)
         self._existing = Inventory(tuple(node for node in inventory.nodes if node.pool is None))
         self._planned = Inventory(tuple(node for node in inventory.nodes if node.pool is not None))
@@ -139,9 +132,9 @@ def find_missing_profiles(
     digests: Mapping[str, str],
     devices: Iterable[Device],
     table: ProfileTable,
-    failures: Mapping[str, str],
-    pods: Mapping[str, ManagedPod],
-    pairs: Container[str],
+    cluster: ClusterIndex,
+    namespace: str,
+    pairs: Container[str] = (),
 ) -> tuple[MissingProfile, ...]:
     """Return the profiles for which a member has no usable point, on a device type or pair that it may use.
 
@@ -149,14 +142,12 @@ def find_missing_profiles(
     some of the batch sizes counts as complete.
 
     Args:
-        spec: The ensemble's spec.
         digests: Model digest by member, if known.
-        devices: One device of each class that it may use.
+        devices: One device of each class that the ensemble may use.
         table: The profiles of its namespace.
-        failures: The last error of profiling pods in backoff, by name.
-        pods: The operator's pods in its namespace.
         pairs: The pair types that are free or being profiled.
     """
+    failures, pods = cluster.profiling_failures.get(namespace, {}), cluster.managed_pods.get(namespace, {})
     found: dict[ProfileKey, MissingProfile] = {}
     for member in spec.members:
         digest = digests.get(member.name)
@@ -212,11 +203,7 @@ class ProfilingDevices:
     ) -> Device | None:
         """Return the device for a profiling pod, or None if none is free.
 
-        Args:
-            pod_key: Namespace and name of the pod.
-            key: The profile to measure.
-            samples: One device of each class that the ensemble may use.
-            constraints: Its node constraints.
+        `samples` holds one device of each class that the ensemble may use.
         """
         if pod_key not in self._chosen and (device := self._free(key[1], constraints)) is not None:
             self._left.take([device])
@@ -263,10 +250,7 @@ def profiles_for_scale_up(
 ) -> tuple[MissingProfile, ...]:
     """Return the profiles to measure on planned nodes. Each costs a node, so take one type at a time, cheapest first.
 
-    Args:
-        offer: The devices available to the ensemble.
-        find_missing: Returns the profiles that it lacks.
-        waiting: Whether it fits on none of the profiled types, so that the next type is tried.
+    If the ensemble is `waiting`, it fits on none of the profiled types, so the next type is tried.
     """
     failed: tuple[MissingProfile, ...] = ()
     for device in sorted(offer.ahead, key=lambda device: (device.price, device.type)):
@@ -291,21 +275,16 @@ def find_missing_fusion_costs(
     digests: Mapping[str, str],
     devices: tuple[Device, ...],
     known: ProfileTable,
-    failures: Mapping[str, str],
-    pods: Mapping[str, ManagedPod],
+    cluster: ClusterIndex,
+    namespace: str,
 ) -> tuple[MissingProfile, ...]:
     """Return the profiles whose fusion costs should be measured in the background.
 
-    Args:
-        spec: The ensemble's spec.
-        digests: Model digest by member.
-        devices: One device of each class that it may use.
-        known: The namespace's profiles that lack fusion costs.
-        failures: The last error of profiling pods in backoff, by name.
-        pods: The operator's pods in its namespace.
+    `known` holds the namespace's profiles that lack fusion costs. See `find_missing_profiles` for the other arguments.
     """
     if not known.profiles:
         return ()
+    failures, pods = cluster.profiling_failures.get(namespace, {}), cluster.managed_pods.get(namespace, {})
     found = []
     for key in add_missing_fusion_costs(spec, digests, devices, (), known):
         selected = (member for member in spec.members if digests[member.name] == key.digest)
@@ -314,31 +293,3 @@ def find_missing_fusion_costs(
         one = MissingProfile(key.key, member.name, None, failures.get(name), name in pods, pod=name, known=key.known)
         found.append(one)
     return tuple(found)
-
-
-def assign_fusion_profiling(
-    decisions: Mapping[ObjectKey, Decision],
-    assigner: ProfilingDevices,
-    constraints: Mapping[ObjectKey, NodeConstraints],
-) -> dict[ObjectKey, Decision]:
-    """Assign a device to one background profile, and return the updated decision by its key.
-
-    Only one is measured at a time, so the result is empty while another runs or no device is free.
-
-    Args:
-        decisions: Decisions by ensemble.
-        assigner: Holds the remaining devices.
-        constraints: Node constraints by ensemble.
-    """
-    pending = [
-        (key, one) for key, decision in decisions.items() for one in decision.background if one.last_error is None
-    ]
-    if any(one.measuring for _, one in pending):
-        return {}
-    for key, one in pending:
-        if (device := assigner.spare(one.key, constraints[key])) is not None:
-            background = (
-                replace(other, device=device) if other is one else other for other in decisions[key].background
-            )
-            return {key: replace(decisions[key], background=tuple(background))}
-    return {}

@@ -7,7 +7,6 @@ after.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 
 from ensemble_operator.controller.backoff import Backoff
@@ -38,7 +37,7 @@ class NodeRejections:
     def __init__(self, pool_seconds: float = 600.0) -> None:
         """Wait `pool_seconds` for a pool to scale up before counting that as a rejection."""
         self._pool_seconds = pool_seconds
-        self._backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
+        self._backoff = Backoff[RejectionKey](_INITIAL_BACKOFF, _MAX_BACKOFF)
         self._since: dict[str, float] = {}
         """By pod UID, when the rejection was first observed."""
         self._due_at: dict[str, float] = {}
@@ -50,7 +49,7 @@ class NodeRejections:
         """Update from the operator's pods, and return the reason for each ensemble and node to avoid."""
         self._backoff.advance(now)
         pods = tuple(pods)
-        served = {(pod.owner, pod.labels.get(labels.COPY)) for pod in pods if pod.ready and not pod.deleting}
+        served = {(pod.owner, pod.labels.get(labels.COPY)) for pod in pods if pod.is_available}
         rejected = {
             pod.uid: pod
             for pod in pods
@@ -73,8 +72,7 @@ class NodeRejections:
                 if uid not in self._recorded:
                     self._backoff.record_failure(rejection, found[rejection], now)
             self._recorded.add(uid)
-        active = self._backoff.active_errors(now).items()
-        return {key: reason for key, reason in active if isinstance(key, tuple)} | found
+        return self._backoff.active_errors(now) | found
 
     def block_surge(self, uid: str, reason: str, now: float) -> None:
         """Disable surging for an ensemble for a while, after a missed progress deadline or a quota error."""
@@ -88,7 +86,7 @@ class NodeRejections:
     def next_due(self) -> float:
         """Return when the rejections next change if no pod does, or infinity."""
         waits = (due for uid, due in self._due_at.items() if uid not in self._recorded)
-        return min([self._backoff.next_due(), *waits], default=math.inf)
+        return min([self._backoff.next_due(), *waits])
 
     def _due(self, uid: str, pod: ManagedPod) -> float:
         """Return when a rejection takes effect. A kubelet's is final, whereas kube-scheduler retries."""
@@ -101,7 +99,7 @@ class NodeRejections:
 def is_rejected(pod: ManagedPod) -> bool:
     """Return whether a serving pod is unschedulable on its node, or failed kubelet admission."""
     reason = (pod.problem or "").partition(":")[0]
-    if pod.deleting or pod.labels.get("app.kubernetes.io/component") != labels.SERVING:
+    if pod.deleting or pod.labels.get(labels.COMPONENT) != labels.SERVING:
         return False
     if not pod.node:
         return reason == "Unschedulable" and awaited_pool(pod) is None
@@ -118,7 +116,4 @@ def _target_nodes(pod: ManagedPod) -> frozenset[str]:
         return frozenset({QUEUED})
     if (pool := awaited_pool(pod)) is not None:
         return frozenset({make_pool_wildcard(pool)})
-    try:
-        return frozenset({pod.node} if pod.node else {device.node for device in labels.parse_devices(pod.annotations)})
-    except ValueError:
-        return frozenset()
+    return frozenset({pod.node} if pod.node else {device.node for device in pod.devices})

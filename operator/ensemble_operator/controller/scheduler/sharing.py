@@ -14,13 +14,7 @@ from dataclasses import replace
 from itertools import count
 
 from ensemble_operator.api.objective import Goal, Objective
-from ensemble_operator.controller.scheduler.ledger import (
-    DeviceRequest,
-    Ledger,
-    Replica,
-    ReplicaPlacement,
-    RunningCells,
-)
+from ensemble_operator.controller.scheduler.ledger import DeviceRequest, Ledger, Replica, ReplicaPlacement, RunningCells
 from ensemble_operator.controller.scheduler.placement import Solve, find_memory_shortfall, plan_on_devices
 from ensemble_operator.inventory.constraints import explain_unschedulable
 from ensemble_operator.inventory.cpu import GPU_MILLIS
@@ -123,11 +117,8 @@ def place_share(
     """Place a replica on the fullest GPU of its namespace that has capacity, or else on a free GPU, or return None.
 
     Args:
-        request: The ensemble's request.
-        ledger: The free resources.
         siblings: The ensemble's replica count by node. Replicas spread over nodes, and never share one GPU.
         running: The cells of a released replica. On the same GPU it keeps its share's name, so its old pod stops first.
-        solve: The planner.
         join_only: Whether only GPUs with other ensembles qualify.
     """
     gpus = {gpu.gpu_slot: (gpu, shares) for gpu, shares in _list_shared_gpus(request, ledger, siblings)}
@@ -193,7 +184,7 @@ def _list_free_gpus(request: DeviceRequest, ledger: Ledger) -> Iterator[Device]:
     arguments = request.constraints, request.pod_millis + millis, request.pod_bytes + size, request.gpu_millis
     if not any(kind.pinnable or kind.slots for kind in ledger.count_all_free(*arguments)):
         return
-    offers = ledger.offers(*arguments, request.avoid)
+    offers = ledger.offers_for_new_pod(request)
     for node in sorted(offers, key=lambda n: (sum(c for kind, c in offers[n] if kind.kind is DeviceKind.GPU), n)):
         wanted = {kind: 1 for kind, _ in offers[node] if kind.pinnable or kind.slots}
         for gpu in ledger.pick(node, wanted, request.constraints):

@@ -5,15 +5,8 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 
-from ensemble_operator.controller.scheduler.ledger import (
-    DeviceClass,
-    DeviceRequest,
-    Ledger,
-    Offer,
-)
-from ensemble_operator.controller.scheduler.placement import (
-    HostMemoryError,
-)
+from ensemble_operator.controller.scheduler.ledger import DeviceClass, DeviceRequest, Ledger, Offer
+from ensemble_operator.controller.scheduler.placement import HostMemoryError
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.planner.problem import PlanMember
 from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
@@ -27,7 +20,6 @@ def explain_shortfall(request: DeviceRequest, free: Ledger, capacity: Ledger, er
     """Explain why an ensemble waits, e.g. "needs 2 devices of 40 GiB, the best node has 1 of 24 GiB".
 
     Args:
-        request: The waiting ensemble's request.
         free: The devices that are free for it.
         capacity: All devices, free or allocated.
         error: The planner's error for the closest candidate.
@@ -59,7 +51,6 @@ def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: i
     """Explain why no node has a usable device: the excluded nodes by reason, and the notes on the others' GPUs.
 
     Args:
-        constraints: The ensemble's node constraints.
         capacity: All devices, free or allocated.
         millis: Millicores that a pod requests besides its devices.
         size: Bytes that a pod requests besides its devices.

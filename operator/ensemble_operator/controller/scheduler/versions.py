@@ -57,12 +57,10 @@ def begin_rollout(
     """Return the desired spec as a candidate while `good` keeps serving, or else the state with which it rolls out.
 
     Args:
-        record: The ensemble.
         spec: Its desired spec, which has not been promoted.
         digests: The model digest of each member.
         stored: The record of that spec, if it has one.
         good: The last spec that has served.
-        pods: The ensemble's pods.
     """
     if good is None:
         return RolloutState()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeVar
 
@@ -20,7 +22,6 @@ from ensemble_operator.controller.kube.records import (
     is_gated,
 )
 from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, desired_pod_sets
-from ensemble_operator.controller.rollout.strategy import DesiredPodSet
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.gateway_capacity import describe_gateway_bottleneck
 from ensemble_operator.manifests.objects import Owner, hash_json
@@ -35,7 +36,7 @@ _STEADY_REASONS = ("Complete", "Waiting", "Suspended", "PlanOnly")
 _MAX_MESSAGE_LENGTH = 4096
 _STALLED_REASONS = ("UpgradeBlocked", "ProgressDeadlineExceeded", "RolledBack")
 """Reasons of Progressing=False that need user action."""
-_HEALTHY_STATUS: Mapping[ConditionType, ConditionStatus] = {
+HEALTHY_STATUS: Mapping[ConditionType, ConditionStatus] = {
     ConditionType.ACCEPTED: "True",
     ConditionType.PROFILED: "True",
     ConditionType.PLANNED: "True",
@@ -96,28 +97,27 @@ def serialize_conditions(
     """Serialize conditions for the status. `lastTransitionTime` changes only when a condition's status does.
 
     Args:
-        conditions: The new conditions.
         before: The stored conditions.
         generation: The ensemble's current generation.
         now: The current time as a Kubernetes timestamp.
         is_current: Whether a replica with the current spec is serving.
     """
     old = {c["type"]: c for c in before}
-    return [
-        {
-            "type": a.type.value,
-            "status": a.status,
-            "reason": a.reason,
-            "message": a.message[:_MAX_MESSAGE_LENGTH],
-            "observedGeneration": generation
-            if is_current
-            else _observed_generation(a, old.get(a.type.value), generation),
-            "lastTransitionTime": old[a.type.value]["lastTransitionTime"]
-            if a.type.value in old and old[a.type.value]["status"] == a.status
-            else now,
-        }
-        for a in conditions
-    ]
+    found = []
+    for condition in conditions:
+        stored = old.get(condition.type.value)
+        is_unchanged = stored is not None and stored["status"] == condition.status
+        found.append(
+            {
+                "type": condition.type.value,
+                "status": condition.status,
+                "reason": condition.reason,
+                "message": condition.message[:_MAX_MESSAGE_LENGTH],
+                "observedGeneration": generation if is_current else _observed_generation(condition, stored, generation),
+                "lastTransitionTime": stored["lastTransitionTime"] if stored and is_unchanged else now,
+            }
+        )
+    return found
 
 
 def _observed_generation(condition: Condition, before: Mapping[str, Any] | None, generation: int) -> int:
@@ -184,13 +184,7 @@ class StatusInput:
 
 
 def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> dict[str, Any]:
-    """Compute the status. It equals `before` if nothing changed.
-
-    Args:
-        view: The decision and the observed state.
-        before: The stored status.
-        now: The current time as a Kubernetes timestamp.
-    """
+    """Compute the status at the Kubernetes timestamp `now`. It equals the stored one, `before`, if nothing changed."""
     conditions = _base_conditions(view)
     conditions += derive_kstatus(conditions)
     if view.contested is not None:
@@ -199,16 +193,12 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         conditions.append(Condition(ConditionType.DRIFTED, "True", "AgreementLost", _DRIFT_MESSAGE))
     conditions += _scaling_condition(view, before)
     ensemble, decision = view.ensemble, view.decision
-    plans = decision.plans
+    plans, generation, is_current = decision.plans, view.record.generation, _is_current_spec_serving(view)
+    devices = {(device.node, device.name) for plan in plans.values() for device in plan.devices}
+    stored = before.get("conditions") or ()
     written = {
-        "observedGeneration": view.record.generation,
-        "conditions": serialize_conditions(
-            conditions,
-            before.get("conditions") or (),
-            view.record.generation,
-            now,
-            is_current=_is_current_spec_serving(view),
-        ),
+        "observedGeneration": generation,
+        "conditions": serialize_conditions(conditions, stored, generation, now, is_current=is_current),
         "replicas": len({pod.labels.get(labels.COPY) for pod in view.existing.pods.values() if not pod.deleting}),
         "readyReplicas": view.changes.steps.ready_replicas,
         "autoscaling": _scaling_status(view, before.get("autoscaling")),
@@ -219,9 +209,9 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         "rate": _round_significant(sum(plan.rate for plan in plans.values())) if plans else None,
         "observedRate": _round_significant(view.observed.rate),
         "bottleneck": _bottleneck(plans, ensemble),
-        "devices": len(_planned_devices(plans)) if plans else 0,
-        "nodes": len({node for node, _ in _planned_devices(plans)}) if plans else 0,
-        "members": _ready_members(view) if ensemble is not None else None,
+        "devices": len(devices),
+        "nodes": len({node for node, _ in devices}),
+        "members": f"{_count_ready_members(view.existing.pods)}/{len(ensemble.spec.members)}" if ensemble else None,
         "matrix": _matrix(view),
         "endpoints": [
             make_endpoint_url(Owner.of(ensemble, view.record.uid), view.changes.serving or ensemble.spec.serving)
@@ -314,11 +304,6 @@ def _scaling_status(view: StatusInput, before: Mapping[str, Any] | None) -> Mapp
     }
 
 
-def condition_statuses(written: Mapping[str, Any]) -> dict[str, str]:
-    """Return the status of each condition by type."""
-    return {c["type"]: c["status"] for c in written.get("conditions") or ()}
-
-
 def _base_conditions(view: StatusInput) -> list[Condition]:
     decision = view.decision
     if decision.spec_error is not None:
@@ -391,31 +376,20 @@ def _planned_condition(view: StatusInput) -> Condition:
 
 def _pod_conditions(view: StatusInput) -> list[Condition]:
     """Return the conditions that depend on pods: Progressing, Ready, Degraded and Suspended."""
-    decision, now, pods = view.decision, view.changes.steps, view.existing.pods
-    suspended = decision.suspended or decision.plan_only
-    conditions = []
-    if suspended:
-        reason = "Suspended" if decision.suspended else "PlanOnly"
-        going = len(pods)
-        conditions.append(
-            Condition(ConditionType.PROGRESSING, "True", "Stopping", f"{going} pods are terminating")
-            if going
-            else Condition(ConditionType.PROGRESSING, "False", reason)
-        )
-        conditions.append(Condition(ConditionType.READY, "False", reason))
-        conditions.append(Condition(ConditionType.DEGRADED, "False", reason))
-    else:
-        wanted = (
-            view.ensemble.spec.replicas if view.ensemble else len({p.labels.get(labels.COPY) for p in pods.values()})
-        )
-        conditions += [
-            _progressing_condition(view),
-            _ready_condition(now.ready_replicas, wanted),
-            _degraded_condition(view),
+    decision, pods = view.decision, view.existing.pods
+    reason = "Suspended" if decision.suspended else "PlanOnly" if decision.plan_only else "Serving"
+    suspended = Condition(ConditionType.SUSPENDED, "True" if decision.suspended else "False", reason)
+    if decision.suspended or decision.plan_only:
+        stopping = Condition(ConditionType.PROGRESSING, "True", "Stopping", f"{len(pods)} pods are terminating")
+        return [
+            stopping if pods else Condition(ConditionType.PROGRESSING, "False", reason),
+            Condition(ConditionType.READY, "False", reason),
+            Condition(ConditionType.DEGRADED, "False", reason),
+            suspended,
         ]
-    off = Condition(ConditionType.SUSPENDED, "False", "Serving" if not decision.plan_only else "PlanOnly")
-    conditions.append(Condition(ConditionType.SUSPENDED, "True", "Suspended") if decision.suspended else off)
-    return conditions
+    wanted = view.ensemble.spec.replicas if view.ensemble else len({p.labels.get(labels.COPY) for p in pods.values()})
+    ready = _ready_condition(view.changes.steps.ready_replicas, wanted)
+    return [_progressing_condition(view), ready, _degraded_condition(view), suspended]
 
 
 def _progressing_condition(view: StatusInput) -> Condition:
@@ -431,36 +405,28 @@ def _progressing_condition(view: StatusInput) -> Condition:
         return Condition(kind, "False", "ProgressDeadlineExceeded", changes.progress.late)
     if changes.steps.must_stop is not None:
         return Condition(kind, "True", "UpgradeBlocked", f"no spare device for a surge: {changes.steps.must_stop}")
-    wanted = {name for pod_set in (_desired_sets(view)) for name in pod_set.pods}
-    ready = {
-        name for name in wanted if (pod := view.existing.pods.get(name)) is not None and pod.ready and not pod.deleting
-    }
-    others = [
-        name
-        for name, pod in view.existing.pods.items()
-        if name not in wanted | changes.stuck and int(pod.labels.get(labels.COPY, 0)) not in decision.stranded
-    ]
+    pods, wanted = view.existing.pods, _list_desired_pods(view)
+    ready = {name for name in wanted & pods.keys() if pods[name].is_available}
+    others = [name for name in pods.keys() - wanted - changes.stuck if pods[name].replica not in decision.stranded]
     if ready == wanted and not others:
         if decision.rollback is not None:
             return Condition(kind, "False", "RolledBack", "the previous revision is serving")
         return Condition(kind, "False", "Complete" if wanted else "Waiting")
-    if awaited := describe_node_wait(view.existing.pods):
+    if awaited := describe_node_wait(pods):
         return Condition(kind, "True", "AwaitingNodes", awaited)
-    if queued := describe_gated_pods(view.existing.pods):
+    if queued := describe_gated_pods(pods):
         return Condition(kind, "True", GATED, queued)
+    count = f"{len(ready)} of {len(wanted)} pods"
     if decision.rollback is not None:
-        return Condition(
-            kind, "True", "RollingBack", f"{len(ready)} of {len(wanted)} pods of the previous revision are ready"
-        )
+        return Condition(kind, "True", "RollingBack", f"{count} of the previous revision are ready")
     if others:
-        return Condition(
-            kind, "True", "Replacing", f"{len(ready)} of {len(wanted)} pods are ready, {len(others)} old pods remain"
-        )
-    return Condition(kind, "True", "Starting", f"{len(ready)} of {len(wanted)} pods are ready")
+        return Condition(kind, "True", "Replacing", f"{count} are ready, {len(others)} old pods remain")
+    return Condition(kind, "True", "Starting", f"{count} are ready")
 
 
-def _desired_sets(view: StatusInput) -> Sequence[DesiredPodSet]:
-    return desired_pod_sets(view.ensemble, view.decision) if view.ensemble is not None else ()
+def _list_desired_pods(view: StatusInput) -> set[str]:
+    pod_sets = desired_pod_sets(view.ensemble, view.decision) if view.ensemble is not None else ()
+    return {name for pod_set in pod_sets for name in pod_set.pods}
 
 
 def _ready_condition(ready: int, wanted: int) -> Condition:
@@ -504,32 +470,18 @@ def _extract_reason(problem: str) -> str:
 
 def _summary_reason(conditions: Iterable[Condition]) -> str | None:
     by_type = {condition.type: condition for condition in conditions}
-    wrong = (
-        by_type[kind]
-        for kind, healthy in _HEALTHY_STATUS.items()
-        if kind in by_type and by_type[kind].status != healthy
-    )
-    first = next(wrong, None)
-    return first.reason if first else None
+    return next((by_type[k].reason for k, healthy in HEALTHY_STATUS.items() if by_type[k].status != healthy), None)
 
 
 def _is_current_spec_serving(view: StatusInput) -> bool:
     """Return whether a replica with the current spec is serving."""
-    decision, wanted = view.decision, {name for pod_set in _desired_sets(view) for name in pod_set.pods}
+    decision, wanted = view.decision, _list_desired_pods(view)
     if decision.rollback is not None or decision.effective_spec is not None or decision.revision is None:
         return False
     if view.changes.update.state.phase is RolloutPhase.SWITCHING:
         return False
-    heads = {
-        name
-        for name, pod in view.existing.pods.items()
-        if pod.ready and not pod.deleting and pod.labels.get(labels.REVISION) == decision.revision
-    }
+    heads = {name for name, pod in view.existing.pods.items() if pod.is_available and pod.revision == decision.revision}
     return bool(heads if decision.frozen else heads & wanted) and view.changes.steps.serving == decision.revision
-
-
-def _planned_devices(plans: Mapping[int, Plan]) -> set[tuple[str, str]]:
-    return {(device.node, device.name) for plan in plans.values() for device in plan.devices}
 
 
 def _plan_hash(plans: Mapping[int, Plan]) -> str | None:
@@ -542,34 +494,19 @@ def _bottleneck(plans: Mapping[int, Plan], ensemble: InferenceEnsemble | None) -
     if not plans:
         return None
     slowest = min((plan for _, plan in sorted(plans.items())), key=lambda plan: plan.rate)
-    gateway_limit = (
-        describe_gateway_bottleneck(ensemble.spec, max(plan.rate for plan in plans.values())) if ensemble else None
-    )
-    return f"{slowest.bottleneck}: {slowest.bottleneck_member}" + (
-        f"; the gateway is {gateway_limit}" if gateway_limit else ""
-    )
+    limit = ensemble and describe_gateway_bottleneck(ensemble.spec, max(plan.rate for plan in plans.values()))
+    return f"{slowest.bottleneck}: {slowest.bottleneck_member}" + (f"; the gateway is {limit}" if limit else "")
 
 
-def _ready_members(view: StatusInput) -> str:
-    """Return 'ready/total' members for the replica with the most ready members."""
-    assert view.ensemble is not None
-    ready = 0
-    for replica in {pod.labels.get(labels.COPY) for pod in view.existing.pods.values()}:
-        members = {
-            member
-            for pod in view.existing.pods.values()
-            if pod.labels.get(labels.COPY) == replica and pod.ready and not pod.deleting
-            for _, member, _ in _cells(pod)
-        }
-        ready = max(ready, len(members))
-    return f"{ready}/{len(view.ensemble.spec.members)}"
-
-
-def _cells(pod: ManagedPod) -> tuple[labels.Cell, ...]:
-    try:
-        return labels.parse_cells(pod.annotations, pod.node)
-    except ValueError:
-        return ()
+def _count_ready_members(pods: Mapping[str, ManagedPod]) -> int:
+    """Return the number of ready members in the replica that has the most."""
+    ready: dict[str | None, set[str]] = defaultdict(set)
+    for pod in pods.values():
+        if pod.is_available:
+            with suppress(ValueError):  # a malformed annotation
+                cells = labels.parse_cells(pod.annotations, pod.node)
+                ready[pod.labels.get(labels.COPY)].update(member for _, member, _ in cells)
+    return max(map(len, ready.values()), default=0)
 
 
 def _matrix(view: StatusInput) -> list[dict[str, Any]]:

@@ -7,29 +7,24 @@ import hashlib
 import json
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Literal
 
 from ensemble_operator.api.remedies import advised
 from ensemble_operator.api.status import ConditionType
 from ensemble_operator.controller.kube.cache import ObjectCache
-from ensemble_operator.controller.kube.client import MANAGER, KubeClient, KubeError
+from ensemble_operator.controller.kube.client import KubeClient, KubeError
 from ensemble_operator.controller.kube.records import EnsembleRecord, to_canonical_json
 from ensemble_operator.controller.kube.resources import ENSEMBLES
 from ensemble_operator.controller.metrics import EnsembleState
-from ensemble_operator.controller.status.conditions import StatusInput, compute_status, condition_statuses
+from ensemble_operator.controller.status.conditions import HEALTHY_STATUS, StatusInput, compute_status
+from ensemble_operator.manifests.labels import MANAGER
 
 _MAX_MESSAGE_LENGTH = 1024
 
 _HEALTHY_STATUS: Mapping[ConditionType, str] = {
-    ConditionType.ACCEPTED: "True",
-    ConditionType.PROFILED: "True",
-    ConditionType.PLANNED: "True",
-    ConditionType.PROGRESSING: "False",
-    ConditionType.READY: "True",
-    ConditionType.DEGRADED: "False",
-    ConditionType.SUSPENDED: "False",
+    **HEALTHY_STATUS,
     ConditionType.DRIFTED: "False",
     ConditionType.SCALING_ACTIVE: "True",
 }
@@ -122,15 +117,13 @@ def events_for_transitions(before: Mapping[str, Any], after: Mapping[str, Any]) 
     fewer = (after.get("readyReplicas") or 0) < (before.get("readyReplicas") or 0)
     found = []
     for condition in after["conditions"]:
-        if condition["type"] not in _HEALTHY_STATUS or _transition_key(condition) == _transition_key(
-            old.get(condition["type"])
-        ):
+        kind = condition["type"]
+        if kind not in _HEALTHY_STATUS or _transition_key(condition) == _transition_key(old.get(kind)):
             continue
         severe = _is_warning(condition, fewer=fewer)
-        if condition["type"] not in old and not severe and (_is_healthy(condition) or condition["status"] != "False"):
+        if kind not in old and not severe and (_is_healthy(condition) or condition["status"] != "False"):
             continue
-        text = condition["message"] or condition["type"]
-        found.append(Event("Warning" if severe else "Normal", condition["reason"], text))
+        found.append(Event("Warning" if severe else "Normal", condition["reason"], condition["message"] or kind))
     return found
 
 
@@ -180,23 +173,18 @@ class StatusReporter:
         written = seen.record.status if seen is not None and isinstance(seen.record, EnsembleRecord) else record.status
         before: dict[str, Any] = json.loads(written)
         after = compute_status(view, before, format_now())
-        text = after["conditions"]
-        after["conditions"] = [c | {"message": advised(c["reason"], c["message"])} for c in text]
+        after["conditions"] = [c | {"message": advised(c["reason"], c["message"])} for c in after["conditions"]]
+        statuses = {condition["type"]: condition["status"] for condition in after["conditions"]}
         is_idle = view.decision.suspended or view.decision.plan_only
         desired = view.ensemble.spec.replicas if view.ensemble else json.loads(record.document).get("replicas", 1)
         self.states[record.uid] = EnsembleState(
-            record.namespace, record.name, 0 if is_idle else desired, after["readyReplicas"], condition_statuses(after)
+            record.namespace, record.name, 0 if is_idle else desired, after["readyReplicas"], statuses
         )
         if to_canonical_json(after) == written:
             return
-        body = {
-            "apiVersion": ENSEMBLES.api_version,
-            "kind": ENSEMBLES.kind,
-            "metadata": {"name": record.name, "namespace": record.namespace, "uid": record.uid},
-            "status": after,
-        }
+        metadata = {"name": record.name, "namespace": record.namespace, "uid": record.uid}
         try:
-            result = await self._kube.apply_status(body)
+            result = await self._kube.apply_status(ENSEMBLES.build_object(metadata, status=after))
         except KubeError as error:
             if not error.is_transient:  # the user would not see the error otherwise
                 await self.emit(record, Event("Warning", "StatusRefused", str(error)))
@@ -204,10 +192,8 @@ class StatusReporter:
         if result is None:
             return
         # The watch event of an edit that the response contains is now outdated, and will not trigger a cycle.
-        if self._cache.observe(ENSEMBLES, result):
-            stored = self._cache.get(ENSEMBLES, record.namespace, record.name)
-            if stored is not None and stored.record != replace(record, status=to_canonical_json(result["status"])):
-                self._on_edit()
+        if self._cache.observe(ENSEMBLES, result):  # a record's equality ignores the status
+            self._on_edit()
         for event in events_for_transitions(before, after):
             await self.emit(record, event)
 

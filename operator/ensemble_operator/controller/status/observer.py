@@ -1,16 +1,17 @@
-"""Polls serving pods for GPU UUIDs, engines, throughput and cascade statistics.
+"""Polls serving pods for GPU UUIDs, engines, throughput, cascade statistics and the state of in-place updates.
 
-Stage ratios feed into planning, and the rest only into the status. Nothing waits for a poll. Unreachable pods, e.g.
-behind a NetworkPolicy, are polled with exponential backoff.
+Of the statistics, stage ratios feed into planning, and the rest only into the status. Nothing waits for them.
+Unreachable pods, e.g. behind a NetworkPolicy, are polled for them with exponential backoff.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -20,11 +21,12 @@ from ensemble_operator.api.status import MAX_ENGINES
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import StageRatios, have_ratios_drifted
 from ensemble_operator.controller.kube.cache import ObjectCache
-from ensemble_operator.controller.kube.records import COMPONENT, ManagedPod
-from ensemble_operator.controller.kube.resources import PODS
+from ensemble_operator.controller.kube.records import ManagedPod
+from ensemble_operator.controller.rollout.in_place import PodReport
 from ensemble_operator.controller.status.conditions import RuntimeStats
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.runtime_config import PORT
+from ensemble_runtime.config.updates import UpdateState
 
 MIN_ROWS = 10_000
 """Minimum number of rows for an estimate of the stage ratios."""
@@ -36,6 +38,14 @@ _MAX_CONCURRENT = 8
 _INITIAL_BACKOFF, _MAX_BACKOFF = 60.0, 3600.0
 _RATE_DIGITS, _RATE_TOLERANCE = 2, 0.1
 _MAX_NAME_LENGTH = 128
+
+SILENCE_SECONDS = 30.0
+"""The time without a valid response after which a pod counts as unreachable for in-place updates."""
+_UPDATE_PERIOD_SECONDS = 0.25
+_ANALYSIS_PERIOD_SECONDS = 2.0
+"""Sums change with every poll, and each change causes a reconcile cycle and a status write."""
+_MAX_CONCURRENT_UPDATES = 32
+_MAX_RESPONSE_BYTES = 2**22
 logger = logging.getLogger(__name__)
 
 
@@ -116,7 +126,7 @@ class PodObserver:
         """Poll the pods of managed namespaces on `port`, and pass each ensemble's UID and statistics to `publish`."""
         self._is_managed = is_managed
         self._cache, self._publish, self._port = cache, publish, port
-        self._backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
+        self._backoff = Backoff[str](_INITIAL_BACKOFF, _MAX_BACKOFF)
         self._samples: dict[str, PodSample] = {}
         self._ratios = StageRatioTracker()
         self._published: dict[str, float | None] = {}
@@ -133,9 +143,9 @@ class PodObserver:
     async def poll_all(self, session: aiohttp.ClientSession) -> None:
         """Poll each ready pod once, and publish the results."""
         pods = {
-            (namespace, name): record.own
-            for (namespace, name), record in self._cache.all(PODS).items()
-            if record.own is not None and is_serving(record.own) and self._is_managed(namespace)
+            key: pod
+            for key, pod in self._cache.list_managed_pods().items()
+            if is_serving(pod) and self._is_managed(key[0])
         }
         now = time.monotonic()
         self._backoff.advance(now)
@@ -172,11 +182,10 @@ class PodObserver:
                 }
             else:
                 uuids = before.uuids
-            head = pod.labels.get(labels.ROLE) == labels.HEAD
             model = pod.labels.get(labels.ENSEMBLE, "")
             stats = await _get_json(session, f"{root}/models/{model}/stats")
             engines = {cell["name"]: _read_engines(cell) for x in stats["model_stats"] for cell in x.get("cells", ())}
-            stats = stats if head else {"model_stats": []}  # a shard's rows are also its head's
+            stats = stats if pod.is_head else {"model_stats": []}  # a shard's rows are also its head's
             rows = float(sum(entry["inference_count"] for entry in stats["model_stats"]))
             stages = [int(one["inference_count"]) for entry in stats["model_stats"] for one in entry.get("stages", ())]
             drifted = any((entry.get("cascade") or {}).get("widened") for entry in stats["model_stats"])
@@ -191,7 +200,7 @@ class PodObserver:
             ratios = ", ".join(f"{ratio:.1%}" for ratio in self._ratios.get(pod.owner))
             logger.info("planning %s with these fractions of rows per cascade stage: %s", model, ratios)
         moment = time.monotonic()
-        grown = before is not None and head and moment > before.moment and rows >= before.rows
+        grown = before is not None and pod.is_head and moment > before.moment and rows >= before.rows
         rate = (rows - before.rows) / (moment - before.moment) if before is not None and grown else None
         self._samples[pod.uid] = PodSample(name, uuids, rows, moment, rate, drifted, engines)
 
@@ -218,6 +227,77 @@ def _read_engines(cell: dict[str, Any]) -> dict[str, list[str]]:
     return {key: [str(name)[:_MAX_NAME_LENGTH] for name in x[:MAX_ENGINES]] for key, x in fields.items() if x}
 
 
+@dataclass(slots=True)
+class _PolledPod:
+    """The last state of a pod, with times on the monotonic clock."""
+
+    versions: tuple[str, str]
+    """The versions that the pod was given."""
+    responded: float
+    changed: float
+    state: UpdateState = field(default_factory=UpdateState)
+    due: float = 0.0
+
+
+class UpdateObserver:
+    """Polls pods only while an update waits for them. Its timers start again when the operator does."""
+
+    def __init__(
+        self,
+        list_pods: Callable[[], Iterable[tuple[ManagedPod, float]]],
+        publish: Callable[[Mapping[str, PodReport]], None],
+        port: int = PORT,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """Poll the pods that `list_pods` returns with their progress deadlines, and `publish` reports by pod UID."""
+        self._list_pods, self._publish, self._port, self._clock = list_pods, publish, port, clock
+        self._known: dict[str, _PolledPod] = {}
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_TIMEOUT_SECONDS)) as session:
+            while True:
+                await asyncio.sleep(_UPDATE_PERIOD_SECONDS)
+                await self.poll_all(session)
+
+    async def poll_all(self, session: aiohttp.ClientSession) -> None:
+        """Poll each pod that is due, and publish the reports of those that have responded or are silent."""
+        pods, now, free = list(self._list_pods()), self._clock(), asyncio.Semaphore(_MAX_CONCURRENT_UPDATES)
+        before, self._known = self._known, {}
+        for pod, _ in pods:
+            known, versions = before.get(pod.uid), labels.parse_versions(pod.annotations)
+            self._known[pod.uid] = known if known and known.versions == versions else _PolledPod(versions, now, now)
+        await asyncio.gather(*(self._poll(session, pod, free) for pod, _ in pods if self._known[pod.uid].due <= now))
+        reports = {}
+        for pod, deadline in pods:
+            known = self._known[pod.uid]
+            is_silent = now - known.responded > SILENCE_SECONDS
+            if is_silent or known.state != UpdateState():
+                late_for = known.versions if now - known.changed > deadline else None
+                reports[pod.uid] = PodReport(known.state, is_silent, late_for)
+        self._publish(reports)
+
+    async def _poll(self, session: aiohttp.ClientSession, pod: ManagedPod, free: asyncio.Semaphore) -> None:
+        known = self._known[pod.uid]
+        url = f"{make_pod_url(pod, self._port)}/models/{pod.labels.get(labels.ENSEMBLE, '')}/stats"
+        try:
+            async with free, session.get(url, allow_redirects=False) as reply:
+                reply.raise_for_status()
+                body = await reply.content.readexactly(min(reply.content_length or 0, _MAX_RESPONSE_BYTES))
+            state = UpdateState.model_validate(json.loads(body)["model_stats"][0]["update"], extra="ignore")
+            if state.current is None:
+                raise ValueError("the runtime has not read an update")
+        except Exception as error:  # whatever a pod responds must not stop the polling
+            known.due = self._clock() + 1.0
+            logger.debug("update request to %s failed: %r", pod.address, error)
+            return
+        now, before = self._clock(), known.state
+        if (state.current, state.candidate, state.phase) != (before.current, before.candidate, before.phase):
+            known.changed = now
+        known.state, known.responded = state, now
+        known.due = now + _ANALYSIS_PERIOD_SECONDS if state.analysis is not None else now
+
+
 def make_pod_url(pod: ManagedPod, port: int) -> str:
     """Return the root URL of a pod's statistics. They are on `port`, unless the pod has a metrics port."""
     host = f"[{pod.address}]" if ":" in pod.address else pod.address
@@ -226,7 +306,7 @@ def make_pod_url(pod: ManagedPod, port: int) -> str:
 
 def is_serving(pod: ManagedPod) -> bool:
     """Return whether a pod is ready for requests."""
-    return pod.ready and not pod.deleting and bool(pod.address) and pod.labels.get(COMPONENT) == labels.SERVING
+    return pod.is_available and bool(pod.address) and pod.labels.get(labels.COMPONENT) == labels.SERVING
 
 
 async def _get_json(session: aiohttp.ClientSession, url: str) -> Any:

@@ -144,7 +144,7 @@ def test_only_leases_are_written_without_leadership():
                 await write
             assert refused.value.is_transient
         await kube.apply(lease)
-        await kube.get(PODS, "n", "p")
+        await kube.find_by_name(PODS, "n", "p")
 
     server.run(scenario)
     assert [method for method, *_ in server.seen] == ["PATCH", "GET"]

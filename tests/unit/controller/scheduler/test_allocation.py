@@ -260,7 +260,7 @@ def test_waiting_ensemble_reserves_free_devices() -> None:
     found = allocate([large, later, small], inventory, solve)
     assert not found.grants["x/large"].plans
     assert not found.grants["x/small"].plans
-    assert found.free == ()
+    assert found.left.free_gpus() == ()
     gone = allocate([large, small], inventory, solve)
     assert len(used(gone, "x/large")) == 2
 
@@ -351,7 +351,9 @@ def test_running_replica_is_replanned_only_on_free_devices() -> None:
         running = next_cycle([request], before)
         found = allocate(running, cluster(node("a", count)), solve)
         assert used(found, "x/a") == {("a", name) for name in expected}
-        assert "gpu0" not in {device.name for device in found.free}, "what it serves on stays its own until then"
+        assert "gpu0" not in {device.name for device in found.left.free_gpus()}, (
+            "what it serves on stays its own until then"
+        )
     never = [dataclasses.replace(running[0], replans=False)]
     assert used(allocate(never, cluster(node("a", 3)), solve), "x/a") == {("a", "gpu0")}
     starting = [dataclasses.replace(running[0], starting=frozenset({0}))]
@@ -436,7 +438,7 @@ def test_plan_only_request_allocates_nothing() -> None:
     assert found.grants["x/c"].plans
     assert "needs 2 devices of 40 GiB" in str(found.grants["x/dry"].waiting)
     assert len(used(allocate([plan_only], inventory, solve), "x/dry")) == 2
-    assert len(allocate([plan_only], inventory, solve).free) == 2
+    assert len(allocate([plan_only], inventory, solve).left.free_gpus()) == 2
 
 
 def test_pod_overhead_must_fit_the_node() -> None:

@@ -106,7 +106,7 @@ def assert_sound(requests: list[DeviceRequest], inventory: Inventory, found: All
         assert {d for d in here if d.kind is DeviceKind.GPU} <= set(node.devices)
         assert sum(map(count_cores, here)) * 1000 + host_millis(found, node.name) <= node.cpu_free_millis
         assert sum(d.memory_bytes for d in here if d.kind is DeviceKind.CPU) <= node.memory_free_bytes
-    assert not set(found.free) & set(given_out)
+    assert not set(found.left.free_gpus()) & set(given_out)
     for request in requests:
         grant = found.grants[request.key]
         assert all(len(used(plan)) <= request.max_devices for plan in grant.plans.values())

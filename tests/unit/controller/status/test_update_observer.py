@@ -8,7 +8,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from ensemble_operator.controller.kube.records import ManagedPod
-from ensemble_operator.controller.status.update_observer import UpdateObserver
+from ensemble_operator.controller.status.observer import UpdateObserver
 from ensemble_operator.manifests import labels
 
 POD = ManagedPod("u", "", "e", {labels.ENSEMBLE: "digits"}, {}, "n", "127.0.0.1", "Running", True, False, None, None)
