@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from rich.console import Group, RenderableType
 
 from ensemble_operator.cli.client.load_generator import Load, LoadResult, generate_load
 from ensemble_operator.cli.client.server import cascade_counts, resolve_server
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.output import OutputFormat, emit, format_number, progress, titled_table
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
 
 
 def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: float, output: OutputFormat) -> None:
@@ -48,7 +45,6 @@ def _format_members_per_row(members: float, expected: float | None) -> str:
 
 
 def _render(model: str, figures: list[list[str]], predicted_rate: float | None, in_flight: int) -> RenderableType:
-    from rich.console import Group
 
     table = titled_table(f"Load test of '{model}'", ["", ""], figures)
     caveat = (

@@ -10,6 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.client.inference import predict
@@ -160,8 +162,6 @@ def _check_output(spec: EnsembleSpec, output: TensorSpec, *, is_chosen: bool) ->
 
 def _has_undeclared_logits(spec: EnsembleSpec, held_out: HeldOutSet, result: _Outputs) -> bool:
     """Warn if a float output without a kind is scored as a regression on 0/1 labels; return whether it has logits."""
-    import numpy as np
-
     output, predictions = held_out.output, result[held_out.output.name]
     if output.kind is not None or not output.datatype.fractions or has_class_scores(spec, output):
         return False
@@ -248,7 +248,6 @@ def _evaluate(
     *,
     reweighted: bool = False,
 ) -> dict[str, Any]:
-    import numpy as np
 
     output = held_out.output
     dependents = [other for other in spec.outputs if other.of == output.name]

@@ -6,9 +6,11 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import ValidationError
+from rich.console import Group, RenderableType
+from rich.text import Text
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.profile import ModelProfile
@@ -32,9 +34,6 @@ from ensemble_operator.planner.scaling import Scale
 from ensemble_operator.profiles.table import parse_model_profiles
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError, ManifestError
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
 
 Cells = dict[tuple[str, str, str], int]
 _URI_ANNOTATION = "ensembles.dev/uri"
@@ -171,8 +170,6 @@ def _list_profiles(cluster: Cluster) -> Iterator[tuple[ModelProfile, str | None]
 
 
 def _render(body: KubeObject, reasons: list[str], plans: Mapping[int, Plan], remedies: list[str]) -> RenderableType:
-    from rich.console import Group
-    from rich.text import Text
 
     name = body["metadata"]["name"]
     parts: list[RenderableType] = [Text(reason) for reason in reasons]

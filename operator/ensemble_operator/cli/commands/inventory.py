@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from rich.console import Group, RenderableType
 
 from ensemble_operator.cli.cluster.client import Cluster, KubeObject
 from ensemble_operator.cli.command_errors import ServerRefusedError
@@ -24,9 +26,6 @@ from ensemble_operator.inventory.usage import (
 from ensemble_operator.manifests.labels import ENSEMBLE, parse_devices
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.gpu_support import BUILDS, FRAMEWORKS
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
 
 _MIB = 2**20
 Holders = dict[tuple[str, str], str]
@@ -154,7 +153,6 @@ def _count_cpu_devices(node: Node, holders: Holders) -> Counter[str]:
 
 
 def _render(snapshot: Inventory, holders: Holders, documents: list[dict[str, Any]]) -> RenderableType:
-    from rich.console import Group
 
     columns = ["node", "state", "from", "type", "held by", "devices", "free", "MiB each", "cores", "MiB"]
     rows = [row for node in snapshot.nodes for row in _node_rows(node, holders)]

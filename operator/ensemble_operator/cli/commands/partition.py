@@ -8,6 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from rich.console import Group
+from rich.text import Text
+
 from ensemble_operator.cli.output import (
     OutputFormat,
     emit,
@@ -122,8 +125,6 @@ def _parse_simulated_costs(text: str) -> dict[str, Any]:
 
 
 def _render(name: str, report: Mapping[str, Any]) -> Any:
-    from rich.console import Group
-    from rich.text import Text
 
     devices = [f"{device['name']} ({device['type']})" for device in report["devices"]]
     rows = [

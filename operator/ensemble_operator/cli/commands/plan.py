@@ -4,21 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+from rich.console import Group, RenderableType
 
 from ensemble_operator.cli.data.sample import SampleFile
+from ensemble_operator.cli.local.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
 from ensemble_operator.cli.local.planning import PlanningInput, find_best_plans, prepare_planning
-from ensemble_operator.cli.local.serving import describe_gateway_limit
+from ensemble_operator.cli.local.serving import PlanTrial, describe_gateway_limit, run_trials
 from ensemble_operator.cli.output import OutputFormat, emit, format_number, note, titled_table
 from ensemble_operator.cli.reports.plan import explanation_document, render_explanation, render_plan, write_plan_html
 from ensemble_operator.planner.explain import what_if
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
-
-    from ensemble_operator.cli.local.serving import PlanTrial
-    from ensemble_operator.planner.plan import Plan
-
+from ensemble_operator.planner.plan import Plan
 
 _TRIAL_COUNT = 3
 
@@ -65,8 +61,6 @@ def _show_best_plan(
     prepared: PlanningInput, change: Mapping[str, int], seconds: float, output: OutputFormat
 ) -> tuple[Plan, float | None]:
     """Print the plan that `up` would serve, or a what-if plan, and return it with its measured rate."""
-    from ensemble_operator.cli.local.measured_plans import load_measured_plan
-
     cached = None if change else load_measured_plan(prepared)
     if cached is not None:
         _print_plan(prepared, cached.plan, output, cached.rate)
@@ -96,9 +90,6 @@ def _print_plan(prepared: PlanningInput, plan: Plan, output: OutputFormat, measu
 
 def _measure_plans(prepared: PlanningInput, plans: Sequence[Plan], output: OutputFormat) -> tuple[Plan, float]:
     """Benchmark plans, print the results, cache the fastest, and return it with its measured rate."""
-    from ensemble_operator.cli.local.measured_plans import MeasuredPlan, save_measured_plan
-    from ensemble_operator.cli.local.serving import run_trials
-
     trials = run_trials(prepared, plans)
     best = max(trials, key=lambda trial: trial.rate)
     document = explanation_document(best.plan) | {
@@ -116,7 +107,6 @@ def _measure_plans(prepared: PlanningInput, plans: Sequence[Plan], output: Outpu
 
 
 def _render_trials(trials: Sequence[PlanTrial], best: PlanTrial) -> RenderableType:
-    from rich.console import Group
 
     rows = [
         [t.plan.digest, format_number(t.plan.rate), "failed" if t.failure else format_number(t.rate)] for t in trials

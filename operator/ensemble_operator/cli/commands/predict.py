@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from rich.console import Group, RenderableType
+from rich.markup import escape
 
 from ensemble_operator.cli.client.inference import mask_nan_labels, predict
 from ensemble_operator.cli.client.server import ServedModel, resolve_server
@@ -14,11 +19,7 @@ from ensemble_operator.cli.output import OutputFormat, emit, format_names, forma
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.util.columns import text_columns_for
 
-if TYPE_CHECKING:
-    from numpy.typing import NDArray
-    from rich.console import RenderableType
-
-    Arrays = Mapping[str, NDArray[Any]]
+Arrays = Mapping[str, NDArray[Any]]
 
 _MAX_ROWS = 20
 _MAX_VALUES = 10
@@ -111,8 +112,6 @@ def _to_saved_form(
     file: Path, outputs: Arrays, server: ServedModel, names: Sequence[str]
 ) -> tuple[Arrays, Sequence[str]]:
     """Return the arrays and row names to save. Except in numpy files, detections become one line per box."""
-    import numpy as np
-
     if file.suffix.lower() not in TABLE_SUFFIXES or not all(_is_detection(name, server) for name in outputs):
         return outputs, names
     stacked = np.stack(list(outputs.values()), axis=1)
@@ -127,8 +126,6 @@ def _to_saved_form(
 
 
 def _render(outputs: Arrays, names: Sequence[str], server: ServedModel) -> RenderableType:
-    from rich.console import Group
-    from rich.markup import escape
 
     def format_cell(name: str, row: int) -> str:
         spec = _find_spec(name, server.outputs)
@@ -146,8 +143,6 @@ def _render(outputs: Arrays, names: Sequence[str], server: ServedModel) -> Rende
 
 def format_row(batch: NDArray[Any], spec: TensorSpec | None, classes: Sequence[str]) -> str:
     """Summarize the only row of `batch` according to the kind of its output."""
-    import numpy as np
-
     if np.ma.is_masked(batch):
         return ""
     row, kind = np.asarray(batch)[0, ...], spec and spec.kind
@@ -188,8 +183,6 @@ def _format_scores(scores: NDArray[Any], classes: Sequence[str], at_least: int =
 
 def _format_map(row: NDArray[Any], spec: TensorSpec, classes: Sequence[str]) -> str:
     """Summarize a mask by the share of its largest classes, or an uncertainty map by its mean and maximum."""
-    import numpy as np
-
     size = "x".join(map(str, row.shape))
     if spec.kind is OutputKind.UNCERTAINTY:
         return f"{size}: mean {_format_value(row.mean())}, max {_format_value(row.max())}"

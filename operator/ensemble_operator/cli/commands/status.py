@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from rich.console import Group, RenderableType
 
 from ensemble_operator.cli.cluster.client import Cluster, KubeObject
 from ensemble_operator.cli.output import OutputFormat, emit, format_number, titled_table
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
 
 _NONE = "-"
 
@@ -68,7 +67,6 @@ def _format_rates(status: Mapping[str, Any]) -> list[str]:
 
 
 def _render_details(body: KubeObject) -> RenderableType:
-    from rich.console import Group
 
     status = body.get("status") or {}
     parts: list[RenderableType] = ["\n".join(_header_lines(body, status)), ""]

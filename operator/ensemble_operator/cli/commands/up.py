@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import math
 import shlex
 from collections.abc import Sequence
 from contextlib import nullcontext
@@ -114,9 +116,6 @@ def _curl_options(serving: Serving) -> str:
 
 def _example_request(config: RuntimeConfig) -> str | None:
     """Return a JSON request with one row of zeros, or None if it is too long for a terminal."""
-    import json
-    import math
-
     inputs: list[dict[str, Any]] = []
     for tensor in config.inputs:
         shape = [1, *(min(tensor.max_length, _EXAMPLE_LENGTH) if size == -1 else size for size in tensor.shape)]

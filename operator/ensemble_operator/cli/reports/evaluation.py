@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rich.console import Group, RenderableType
+
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.output import format_number, titled_table
 from ensemble_operator.planner.page_parts import ACCENT, MUTED, PRIMARY, SECONDARY, chart, figures, html_page, table
@@ -14,7 +16,6 @@ from ensemble_operator.planner.page_parts import ACCENT, MUTED, PRIMARY, SECONDA
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.axis import Axis
-    from rich.console import RenderableType
 
 Report = Mapping[str, Any]
 Table = tuple[str, list[str], list[list[str]]]
@@ -114,8 +115,6 @@ def has_better_weights(report: Report) -> bool:
 
 def render_evaluation(report: Report) -> RenderableType:
     """Render the members' scores, the Pareto frontier, the cascades and the conclusions."""
-    from rich.console import Group
-
     tables = [_members_table(report), _frontier_table(report), _cascades_table(report)]
     shown = (titled_table(*parts) for parts in tables if parts[2])
     return Group(*shown, _describe_result(report), *_conclusions(report))

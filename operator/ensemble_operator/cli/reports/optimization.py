@@ -5,15 +5,16 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from rich.console import Group, RenderableType
+from rich.markup import escape
+from rich.text import Text
 
 from ensemble_operator.cli.output import format_names, format_number, titled_table
 from ensemble_operator.cli.reports.evaluation import format_score, get_metric_title
 from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig
 from ensemble_runtime.util.cpu_features import list_accelerated_precisions
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
 
 Report = Mapping[str, Any]
 
@@ -37,9 +38,6 @@ _MAX_HINT_RATE = 2000
 
 def render_optimization(report: Report) -> RenderableType:
     """Render the members' variants, the tested combinations and the conclusions."""
-    from rich.console import Group
-    from rich.text import Text
-
     variants = [_variant_row(member, variant) for member in report["members"] for variant in member["variants"]]
     tables = [titled_table("Members", ["member", "precision", "note", "ms/row", "MiB"], variants, left=3)]
     if report["candidates"]:
@@ -51,7 +49,6 @@ def render_optimization(report: Report) -> RenderableType:
 
 
 def _variant_row(member: Report, variant: Report) -> list[str]:
-    from rich.markup import escape
 
     figures = ["", ""]
     if "secondsPerRow" in variant:

@@ -10,11 +10,13 @@ from itertools import cycle
 from string import ascii_uppercase
 from typing import TYPE_CHECKING, Any
 
+from rich.console import Console, ConsoleOptions, RenderableType
+from rich.text import Text
+
 from ensemble_operator.planner.page_parts import ACCENT, MUTED, PRIMARY, chart, html_page, round_figure, table
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
-    from rich.console import Console, ConsoleOptions, RenderableType
 
 
 _MIN_COLUMNS, _MAX_COLUMNS = 20, 100
@@ -48,8 +50,6 @@ class _Gantt:
     report: Mapping[str, Any]
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
-        from rich.text import Text
-
         report = self.report
         end = max(report["choice"]["makespanMs"], 1e-9)
         names = [device["name"] for device in report["devices"]]
@@ -76,8 +76,6 @@ class _Gantt:
 
 def _gantt_line(label: str, bars: Sequence[Mapping[str, Any]], end: float, width: int, marks: Mapping[str, str]) -> Any:
     """Render one line. Each character shows its dominant operator; a half block marks the start of a bar."""
-    from rich.text import Text
-
     cells: list[tuple[float, str, bool]] = [(0.0, "", False)] * width
     for bar in bars:
         start, stop = width * bar["startMs"] / end, width * bar["endMs"] / end

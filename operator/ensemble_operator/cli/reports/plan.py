@@ -6,16 +6,18 @@ import dataclasses
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from pydantic.alias_generators import to_camel
+from rich.console import Group, RenderableType
+from rich.text import Text
 
 from ensemble_operator.cli.output import fits_stdout, format_number, has_colour, progress, save_html, titled_table
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
-
-    from ensemble_operator.planner.explain import Explanation, OneMore
-    from ensemble_operator.planner.plan import Plan
-    from ensemble_operator.planner.saving import Saving
+from ensemble_operator.planner.explain import Explanation, OneMore, curve, describe_skipped_fusion, explain, one_more
+from ensemble_operator.planner.page_parts import natural
+from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner.render import describe_gap, html, terminal
+from ensemble_operator.planner.saving import Saving, saving
 
 _MAX_LINES = 24
 _REPLAN_SECONDS = 5.0
@@ -28,8 +30,6 @@ def render_plan(plan: Plan, measured: float | None = None) -> RenderableType:
     Args:
         measured: Its measured throughput in rows per second.
     """
-    from rich.console import Group
-
     return Group(
         _render_allocation(plan),
         "\n".join(f"{name + ':':<12} {value}" for name, value in _summary_lines(plan, measured)),
@@ -37,8 +37,6 @@ def render_plan(plan: Plan, measured: float | None = None) -> RenderableType:
 
 
 def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, str]]:
-    from ensemble_operator.planner.explain import describe_skipped_fusion
-    from ensemble_operator.planner.render import describe_gap
 
     yield "predicted", f"{format_number(plan.rate)} rows/s, {describe_gap(plan)}"
     if measured is not None:
@@ -61,10 +59,6 @@ def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, st
 
 def _render_allocation(plan: Plan) -> RenderableType:
     """Render the matrix as a heat map on a colour terminal, else as a table, or per worker if too wide."""
-    from rich.text import Text
-
-    from ensemble_operator.planner.render import terminal
-
     heat = Text.from_markup(terminal(plan))
     if has_colour() and fits_stdout(heat):
         title = f"Batch sizes, colored by share of device time; device {plan.bottleneck} is the bottleneck\n\n"
@@ -99,10 +93,6 @@ def _cells_table(plan: Plan) -> RenderableType:
 
 def explanation_document(plan: Plan) -> dict[str, Any]:
     """Return the plan and its explanation as plain data; times are fractions, rates are rows per second."""
-    from pydantic.alias_generators import to_camel
-
-    from ensemble_operator.planner.explain import explain
-
     explanation, cascade_saving = explain(plan), _cascade_saving(plan)
     return plan.document() | {
         **({} if cascade_saving is None else {"cascade": cascade_saving.document()}),
@@ -121,10 +111,6 @@ def render_explanation(plan: Plan, measured: float | None = None, gateway_limit:
 
     `gateway_limit` is the message to show if the gateways are the bottleneck.
     """
-    from rich.console import Group
-
-    from ensemble_operator.planner.explain import explain
-
     explanation = explain(plan, cells=_MAX_LINES)
     return Group(
         render_plan(plan, measured),
@@ -138,9 +124,6 @@ def render_explanation(plan: Plan, measured: float | None = None, gateway_limit:
 
 def write_plan_html(name: str, plan: Plan, file: Path, measured: float | None, change: Mapping[str, int]) -> None:
     """Write the explained plan as an HTML report, with a chart of throughput against device count."""
-    from ensemble_operator.planner.explain import curve, explain, one_more
-    from ensemble_operator.planner.render import html
-
     with progress() as bar:
         bar.add_task("explaining", total=None, detail="replanning with more and fewer devices")
         cascade_saving = _cascade_saving(plan)
@@ -153,7 +136,6 @@ def write_plan_html(name: str, plan: Plan, file: Path, measured: float | None, c
 
 
 def _cascade_saving(plan: Plan) -> Saving | None:
-    from ensemble_operator.planner.saving import saving
 
     deadline = time.monotonic() + _REPLAN_SECONDS
     return saving(plan, stop=lambda: time.monotonic() > deadline)
@@ -166,7 +148,6 @@ def _saving_lines(saving: Saving | None) -> Iterator[str]:
 
 
 def _reason_tables(explanation: Explanation, workers: int) -> Iterator[RenderableType]:
-    from ensemble_operator.planner.page_parts import natural
 
     ordered = sorted(explanation.devices, key=lambda device: natural(device.name))
     devices = [[d.name, d.type, f"{d.time:.0%}", f"{d.memory_mib:,} of {d.of_mib:,}"] for d in ordered[:_MAX_LINES]]
@@ -184,7 +165,6 @@ def _omitted_lines(count: int, noun: str) -> Iterator[str]:
 
 
 def _plan_extra_devices(plan: Plan) -> Sequence[OneMore]:
-    from ensemble_operator.planner.explain import one_more
 
     deadline = time.monotonic() + _REPLAN_SECONDS
     with progress() as bar:
