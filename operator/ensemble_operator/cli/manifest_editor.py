@@ -89,12 +89,7 @@ class _Editor:
         self._is_json = self.spec.flow_style and self.spec.value[0][0].style == '"'
 
     def set(
-        self,
-        mapping: MappingNode,
-        path: Sequence[str],
-        value: Any,
-        comment: str | None = None,
-        after: Node | None = None,
+        self, mapping: MappingNode, path: list[str], value: Any, comment: str | None = None, after: Node | None = None
     ) -> None:
         """Set the field at `path` in the style of its mapping, creating missing parents.
 
@@ -171,9 +166,8 @@ class _Editor:
             self.annotate(index, comment)
             return
         lines = [f"{'  ' * depth}{key}:" for depth, key in enumerate(path)]
-        lines[-1] += ("" if isinstance(value, dict) else f" {to_flow_yaml(value)}") + (
-            f"  # {comment}" if comment else ""
-        )
+        lines[-1] += "" if isinstance(value, dict) else f" {to_flow_yaml(value)}"
+        lines[-1] += f"  # {comment}" if comment else ""
         if isinstance(value, dict):
             lines += [f"{'  ' * len(path)}{key}: {to_flow_yaml(inner)}" for key, inner in value.items()]
         indent = self._newline + " " * first.column

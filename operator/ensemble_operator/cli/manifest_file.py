@@ -1,12 +1,14 @@
-"""Reads manifest and profile files, and replaces a manifest atomically."""
+"""Reads manifest and profile files, and edits a manifest atomically."""
 
 from __future__ import annotations
 
 import codecs
 import shutil
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 
+from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest, load_manifest, load_profiles
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.cli.command_errors import DataError
@@ -51,17 +53,31 @@ def read_text(file: Path) -> tuple[str, str]:
         raise ManifestError(f"{file}: invalid UTF-8 at byte {error.start}; save the file as UTF-8") from error
 
 
-def replace_content(file: Path, content: bytes) -> None:
-    """Replace a file's content atomically, keeping its mode and following symbolic links.
+def edit_manifest(
+    file: Path, edit: Callable[[str], str], is_applied: Callable[[EnsembleSpec], bool], remedy: str
+) -> None:
+    """Edit a manifest atomically, keeping its encoding and mode, and following symbolic links.
+
+    Args:
+        edit: Returns the new text for the old one.
+        is_applied: Checks the spec that the new text declares.
+        remedy: Explains how to make the edit by hand.
 
     Raises:
-        DataError: The write failed; the file is unchanged.
+        DataError: The edit had another effect, or the write failed; the file is unchanged.
     """
-    target = file.resolve()
+    old, encoding = read_text(file)
+    text, target = edit(old), file.resolve()
+    try:
+        spec = load_manifest(text, folder=str(target.parent), to_evaluate=True).ensemble.spec
+    except ManifestError:  # for example, the edit replaced an anchor
+        spec = None
+    if spec is None or not is_applied(spec):
+        raise DataError(f"{file}: cannot edit this YAML automatically; {remedy}")
     try:
         with tempfile.TemporaryDirectory(dir=target.parent, prefix=f".{file.name}.") as folder:
             new = Path(folder, target.name)
-            new.write_bytes(content)
+            new.write_bytes(text.encode(encoding))
             shutil.copymode(target, new)
             new.replace(target)
     except OSError as error:

@@ -13,10 +13,8 @@ from typing import Any
 import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.client.inference import predict
-from ensemble_operator.cli.client.server import ServedModel
 from ensemble_operator.cli.command_errors import DataError
+from ensemble_operator.cli.commands.predict import predict_with_progress
 from ensemble_operator.cli.data.files import import_pyarrow
 from ensemble_operator.cli.data.inputs import DataOptions
 from ensemble_operator.cli.data.labels import (
@@ -29,12 +27,12 @@ from ensemble_operator.cli.data.labels import (
     read_held_out,
 )
 from ensemble_operator.cli.local.measured_plans import load_measured_plan
-from ensemble_operator.cli.local.models import fetch_digests, fetch_missing, members_to_load
+from ensemble_operator.cli.local.models import dump_config, fetch_digests, fetch_missing, members_to_load
 from ensemble_operator.cli.local.planning import PlanningInput, find_best_plans, prepare_planning
 from ensemble_operator.cli.local.serving import serve_privately
 from ensemble_operator.cli.manifest_editor import set_cascade, set_weights, to_flow_yaml
-from ensemble_operator.cli.manifest_file import read_manifest, read_text, replace_content
-from ensemble_operator.cli.output import OutputFormat, emit, format_names, note, progress, save_html
+from ensemble_operator.cli.manifest_file import edit_manifest, read_manifest
+from ensemble_operator.cli.output import OutputFormat, emit, format_names, note, save_html
 from ensemble_operator.cli.reports.evaluation import (
     has_better_weights,
     parse_metric,
@@ -47,7 +45,6 @@ from ensemble_runtime.config import Cascade, Certainty, OutputKind, SameAnswer, 
 from ensemble_runtime.config.combination import check_cascade
 from ensemble_runtime.config.outputs import combined_spec
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.errors import ManifestError
 
 _ROWS_PER_REQUEST = 256
 _Outputs = Mapping[str, Any]
@@ -82,13 +79,11 @@ def run_evaluation(
     metric = None if metric is None else parse_metric(metric)
     evaluated = evaluated_output(ensemble.spec, target)
     _check_output(ensemble.spec, evaluated, is_chosen=target is not None)
+    plan: Plan | None
     if isinstance(data, Path):
         held_out = read_held_out(ensemble, data, labels, options, target)
-        prepared, planned = _plan_without_cascade(file, profiles)
-        fetch_missing(members_to_load(prepared.ensemble, prepared.digests, planned))
-        with serve_privately(prepared, planned) as server:
-            result = _predict_with_members(server, held_out)
-        plan: Plan | None = planned
+        prepared, plan = _plan_without_cascade(file, profiles)
+        result = _predict_with_members(prepared, plan, held_out)
         report = _evaluate(prepared.ensemble.spec, plan, result, held_out, requested, metric)
     else:
         import_pyarrow()
@@ -221,18 +216,10 @@ def _has_thresholds(cascade: Cascade | None) -> bool:
     return cascade is not None and (cascade.agreement is not None or cascade.under_load is not None)
 
 
-def _predict_with_members(server: ServedModel, held_out: HeldOutSet) -> _Outputs:
-    with progress() as bar:
-        task = bar.add_task("predicting", detail="")
-        result = predict(
-            server,
-            held_out.arrays,
-            rows_per_request=_ROWS_PER_REQUEST,
-            parameters={"return_members": True},
-            on_progress=lambda done, total: bar.update(
-                task, completed=done, total=total, detail=f"{done} of {total} rows"
-            ),
-        )
+def _predict_with_members(prepared: PlanningInput, plan: Plan, held_out: HeldOutSet) -> _Outputs:
+    fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
+    with serve_privately(prepared, plan) as server:
+        result = predict_with_progress(server, held_out.arrays, _ROWS_PER_REQUEST, {"return_members": True})
     if missing := result.parameters.get("members_missing"):
         raise DataError(f"cannot evaluate partial responses; these members failed or timed out: {missing}")
     return result.outputs
@@ -265,11 +252,11 @@ def _evaluate(
     if output.text:
         output, arrays = encode_text_output(output, arrays)
     request: dict[str, Any] = {
-        "output": output.model_dump(mode="json", by_alias=True),
-        "dependents": [other.model_dump(mode="json", by_alias=True) for other in dependents],
+        "output": dump_config(output),
+        "dependents": [dump_config(other) for other in dependents],
         "metric": metric,
         "reweighted": reweighted,
-        "combination": combination.model_dump(mode="json", by_alias=True),
+        "combination": dump_config(combination),
         "members": [{"name": m.name, "weight": m.weight} | _get_costs(plan, m.name) for m in members],
     }
     if requested is not None:
@@ -288,8 +275,7 @@ def _get_costs(plan: Plan | None, member: str) -> dict[str, Any]:
     """Return a member's time per row (0 without a plan), its largest batch size, and its time for a single row."""
     if plan is None:
         return {"seconds": 0.0}
-    cells = [(size, device.type) for device, name, size in plan.cells if name == member]
-    size, device_type = max(cells)
+    size, device_type = max((size, device.type) for device, name, size in plan.cells if name == member)
     known = next(m for m in plan.problem.members if m.name == member)
     profile = known.profiles.get(device_type) or known.pairs.get(device_type)
     point = profile.at(1) if profile else None
@@ -310,18 +296,18 @@ def write_weights(file: Path, report: Mapping[str, Any]) -> bool:
     fitted = report["weights"]
     divisor = math.gcd(*fitted["members"].values())
     weights = {name: count // divisor for name, count in fitted["members"].items()}
-    old, encoding = read_text(file)
     listed = ", ".join(f"{name} {weight}" for name, weight in weights.items())
     before = read_manifest(file, to_evaluate=True).ensemble.spec
     output = next(output for output in before.outputs if output.name == report["output"])
     is_weighted = rule_traits(before.combination.of(output, before.outputs).rule).weighted
     if output.rule is not None and not is_weighted:
         raise DataError(f"{file}: set `rule: {fitted['rule']}` on output '{output.name}', and the weights {listed}")
-    text = set_weights(old, weights, None if is_weighted else fitted["rule"], report["rows"])
-    spec = parse_edited(text, file)
-    if spec is None or any(m.weight != weights.get(m.name, m.weight) for m in spec.members):
-        raise DataError(f"{file}: cannot edit this YAML automatically; set the weights by hand: {listed}")
-    replace_content(file, text.encode(encoding))
+    edit_manifest(
+        file,
+        lambda text: set_weights(text, weights, None if is_weighted else fitted["rule"], report["rows"]),
+        lambda spec: all(m.weight == weights.get(m.name, m.weight) for m in spec.members),
+        f"set the weights by hand: {listed}",
+    )
     note(f"wrote the weights to {file}")
     return True
 
@@ -341,14 +327,13 @@ def write_cascade(file: Path, report: Mapping[str, Any], requested: Cascade) -> 
             f"use at least {tuned['rowsNeeded']:,}, or lower the agreement"
         )
     cascade = _with_tuned_fields(requested, tuned)
-    old, encoding = read_text(file)
-    text = set_cascade(old, cascade, report["rows"])
-    spec = parse_edited(text, file)
-    written = spec.combination.cascade if spec else None
-    if written is None or written.model_dump() != cascade.model_dump():
-        fields = to_flow_yaml(cascade.model_dump(mode="json", by_alias=True, exclude_defaults=True))
-        raise DataError(f"{file}: cannot edit this YAML automatically; set the cascade by hand: {fields}")
-    replace_content(file, text.encode(encoding))
+    fields = cascade.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+    edit_manifest(
+        file,
+        lambda text: set_cascade(text, cascade, report["rows"]),
+        lambda spec: (written := spec.combination.cascade) is not None and written.model_dump() == cascade.model_dump(),
+        f"set the cascade by hand: {to_flow_yaml(fields)}",
+    )
     note(f"wrote the cascade to {file}")
 
 
@@ -363,11 +348,3 @@ def _with_tuned_fields(requested: Cascade, tuned: Mapping[str, Any]) -> Cascade:
     if requested.under_load is not None:
         changes["under_load"] = requested.under_load.model_copy(update={"thresholds": tuple(tuned["underLoad"])})
     return requested.model_copy(update=changes)
-
-
-def parse_edited(text: str, file: Path) -> EnsembleSpec | None:
-    """Return the spec of an edited manifest, or None if the edit broke it, for example by replacing an anchor."""
-    try:
-        return load_manifest(text, folder=str(file.resolve().parent), to_evaluate=True).ensemble.spec
-    except ManifestError:
-        return None

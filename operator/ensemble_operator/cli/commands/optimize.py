@@ -12,14 +12,13 @@ import numpy as np
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.cli.client.inference import is_ragged
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.commands.evaluate import parse_edited
 from ensemble_operator.cli.data.annotations import BoxLabels
 from ensemble_operator.cli.data.inputs import DataOptions
 from ensemble_operator.cli.data.labels import HeldOutSet, read_held_out
 from ensemble_operator.cli.local.models import dump_config, fetch_missing, restrict_to_working_gpus
 from ensemble_operator.cli.local.planning import resolve_digests
 from ensemble_operator.cli.manifest_editor import set_precisions
-from ensemble_operator.cli.manifest_file import read_manifest, read_text, replace_content
+from ensemble_operator.cli.manifest_file import edit_manifest, read_manifest
 from ensemble_operator.cli.output import OutputFormat, emit, note, note_if_no_tty, progress
 from ensemble_operator.cli.reports.optimization import render_optimization
 from ensemble_operator.inventory.local import discover_local_devices
@@ -155,23 +154,21 @@ def write_precisions(file: Path, report: Mapping[str, Any], members: Sequence[Me
     Raises:
         DataError: The manifest cannot be edited or written; it is unchanged.
     """
-    chosen = {member["name"]: member for member in report["members"]}
+    chosen = {entry["name"]: (entry["precision"], entry["calibration"]) for entry in report["members"]}
     changed = [
-        member.model_copy(update={key: chosen[member.name][key] for key in ("precision", "calibration")})
+        member.model_copy(update={"precision": choice[0], "calibration": choice[1]})
         for member in members
-        if member.name in chosen
-        if (member.precision, member.calibration) != tuple(chosen[member.name][x] for x in ("precision", "calibration"))
+        if (choice := chosen.get(member.name)) and choice != (member.precision, member.calibration)
     ]
     if not changed:
         note(f"{file} is unchanged: it already has these precisions")
         return
-    old, encoding = read_text(file)
-    text = set_precisions(old, changed)
-    before, after = parse_edited(old, file), parse_edited(text, file)
-    wanted = {m.name: (m.precision, m.calibration) for m in (*(before.members if before else ()), *changed)}
-    if after is None or {m.name: (m.precision, m.calibration) for m in after.members} != wanted:
-        raise DataError(
-            f"{file}: cannot edit this YAML automatically; copy `precision` and `calibration` from --output json"
-        )
-    replace_content(file, text.encode(encoding))
+    before = read_manifest(file, to_evaluate=True).ensemble.spec
+    wanted = {m.name: (m.precision, m.calibration) for m in (*before.members, *changed)}
+    edit_manifest(
+        file,
+        lambda text: set_precisions(text, changed),
+        lambda spec: {m.name: (m.precision, m.calibration) for m in spec.members} == wanted,
+        "copy `precision` and `calibration` from --output json",
+    )
     note(f"wrote the precisions to {file}")

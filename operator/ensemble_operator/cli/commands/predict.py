@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from rich.console import Group, RenderableType
 from rich.markup import escape
 
-from ensemble_operator.cli.client.inference import mask_nan_labels, predict
+from ensemble_operator.cli.client.inference import InferenceResult, mask_nan_labels, predict
 from ensemble_operator.cli.client.server import ServedModel, resolve_server
 from ensemble_operator.cli.data.files import TABLE_SUFFIXES, parse_rows, read_raw, save_outputs
 from ensemble_operator.cli.data.inputs import DataOptions, to_inputs
@@ -49,17 +49,7 @@ def show_predictions(
     content, server = read_raw(data), resolve_server(address, port)
     parsed = parse_rows(content, options.text_format, text_columns_for(server.inputs))
     arrays, names = to_inputs(parsed, server, options)
-    with progress() as bar:
-        task = bar.add_task("predicting", detail="")
-        result = predict(
-            server,
-            arrays,
-            rows_per_request=rows_per_request,
-            parameters=parameters,
-            on_progress=lambda done, total: bar.update(
-                task, completed=done, total=total, detail=f"{done} of {total} rows"
-            ),
-        )
+    result = predict_with_progress(server, arrays, rows_per_request, parameters)
     if result.parameters.get("partial"):
         note(f"warning: partial responses; missing members: {result.parameters.get('members_missing', 'unknown')}")
     outputs = mask_labels_of_nan_rows(result.outputs, server.outputs, names)
@@ -68,14 +58,26 @@ def show_predictions(
         note(f"wrote {', '.join(outputs)} to {save}")
     else:
         values = {} if output is OutputFormat.TABLE else _to_lists(outputs, server)
-        emit(
-            output, {"outputs": values, "parameters": dict(result.parameters)}, lambda: _render(outputs, names, server)
-        )
+        document = {"outputs": values, "parameters": dict(result.parameters)}
+        emit(output, document, lambda: _render(outputs, names, server))
 
 
-def _find_spec(name: str, specs: Mapping[str, TensorSpec]) -> TensorSpec | None:
+def predict_with_progress(
+    server: ServedModel, arrays: Arrays, rows_per_request: int, parameters: Mapping[str, object]
+) -> InferenceResult:
+    """Run `predict` with a progress bar."""
+    with progress() as bar:
+        task = bar.add_task("predicting", detail="")
+
+        def report(done: int, total: int) -> None:
+            bar.update(task, completed=done, total=total, detail=f"{done} of {total} rows")
+
+        return predict(server, arrays, rows_per_request=rows_per_request, parameters=parameters, on_progress=report)
+
+
+def _find_spec(name: str, server: ServedModel) -> TensorSpec | None:
     """Return the declaration of an output, which also applies to a member's output `NAME@MEMBER`."""
-    return specs.get(name.partition("@")[0])
+    return server.outputs.get(name.partition("@")[0])
 
 
 def mask_labels_of_nan_rows(outputs: Arrays, specs: Mapping[str, TensorSpec], names: Sequence[str] = ()) -> Arrays:
@@ -92,7 +94,7 @@ def mask_labels_of_nan_rows(outputs: Arrays, specs: Mapping[str, TensorSpec], na
 
 
 def _is_detection(name: str, server: ServedModel) -> bool:
-    spec = _find_spec(name, server.outputs)
+    spec = _find_spec(name, server)
     return spec is not None and spec.kind is OutputKind.DETECTION
 
 
@@ -128,7 +130,7 @@ def _to_saved_form(
 def _render(outputs: Arrays, names: Sequence[str], server: ServedModel) -> RenderableType:
 
     def format_cell(name: str, row: int) -> str:
-        spec = _find_spec(name, server.outputs)
+        spec = _find_spec(name, server)
         classes = server.classes.get(spec.of if spec and spec.of else name.partition("@")[0], ())
         return format_row(outputs[name][row : row + 1], spec, classes)
 
@@ -155,13 +157,8 @@ def format_row(batch: NDArray[Any], spec: TensorSpec | None, classes: Sequence[s
             f"{_class_name(int(x[_CLASS]), classes)} {x[_SCORE]:.2f} ({_format_values(x[:_SCORE])})"
             for x in boxes[:_TOP_CLASSES]
         ]
-        return ", ".join(
-            [
-                f"{len(boxes)} box{'' if len(boxes) == 1 else 'es'}",
-                *listed,
-                *(["..."] if len(boxes) > len(listed) else []),
-            ]
-        )
+        more = ["..."] if len(boxes) > len(listed) else []
+        return ", ".join([f"{len(boxes)} box{'' if len(boxes) == 1 else 'es'}", *listed, *more])
     if kind is OutputKind.SEGMENTATION or (row.ndim > 1 and kind in _MAP_KINDS):
         return _format_map(row, spec, classes)
     if kind in (OutputKind.MULTI_CLASS, OutputKind.BINARY, OutputKind.MULTI_LABEL) and classes and row.ndim < 2:
