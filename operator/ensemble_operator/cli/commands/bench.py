@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from rich.console import Group, RenderableType
 
-from ensemble_operator.cli.client.load_generator import Load, LoadResult, generate_load
-from ensemble_operator.cli.client.server import cascade_counts, resolve_server
+from ensemble_operator.cli.client.load_generator import Load, generate_load
+from ensemble_operator.cli.client.server import ServedModel, cascade_counts, resolve_server
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.output import OutputFormat, emit, format_number, progress, titled_table
 
@@ -22,53 +25,36 @@ def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: 
     before = cascade_counts(server)
     with progress() as bar:
         task = bar.add_task("loading", total=1, detail=f"{connections} connections, {rows} row(s) per request")
-        result = generate_load(
-            server, Load(connections, rows, seconds), lambda share: bar.update(task, completed=share)
-        )
-    predicted_rate = server.predicted_rows_per_second
+        load = Load(connections, rows, seconds)
+        result = generate_load(server, load, lambda share: bar.update(task, completed=share))
     cascade_rows, member_rows = (now - earlier for now, earlier in zip(cascade_counts(server), before, strict=True))
-    document = result.document() | ({"predictedRowsPerSecond": predicted_rate} if predicted_rate else {})
-    figures = _result_rows(result, predicted_rate)
+    document = result.document()
+    if server.predicted_rows_per_second:
+        document["predictedRowsPerSecond"] = server.predicted_rows_per_second
     if cascade_rows > 0:
         document["membersPerRow"] = member_rows / cascade_rows
-        figures.append(
-            [
-                "members per row",
-                _format_members_per_row(member_rows / cascade_rows, server.predicted_members_per_row),
-            ]
-        )
-    emit(output, document, lambda: _render(server.model, figures, predicted_rate, connections * rows))
+    emit(output, document, lambda: _render(server, document))
 
 
-def _format_members_per_row(members: float, expected: float | None) -> str:
-    return f"{members:.2f}" + (f", planned {expected:.2f}" if expected else "")
-
-
-def _render(model: str, figures: list[list[str]], predicted_rate: float | None, in_flight: int) -> RenderableType:
-
-    table = titled_table(f"Load test of '{model}'", ["", ""], figures)
+def _render(server: ServedModel, result: Mapping[str, Any]) -> RenderableType:
+    rows = [
+        ["requests/s", format_number(result["requestsPerSecond"])],
+        ["rows/s", format_number(result["rowsPerSecond"])],
+        *([f"{name} latency", f"{format_number(ms)} ms"] for name, ms in result["latencyMs"].items()),
+        ["requests", format_number(result["requests"])],
+    ]
+    if result["refused"]:
+        rows.append(["rejected (503) and retried", format_number(result["refused"])])
+    if predicted := server.predicted_rows_per_second:
+        share = f"{result['rowsPerSecond'] / predicted:.0%} of {format_number(predicted)} rows/s"
+        rows.append(["share of predicted throughput", share])
+    if "membersPerRow" in result:
+        planned = f", planned {server.predicted_members_per_row:.2f}" if server.predicted_members_per_row else ""
+        rows.append(["members per row", f"{result['membersPerRow']:.2f}{planned}"])
+    table = titled_table(f"Load test of '{server.model}'", ["", ""], rows)
+    in_flight = result["connections"] * result["rowsPerRequest"]
     caveat = (
         f"The predicted throughput assumes full batches, but only {in_flight} row(s) were in flight. "
         "Increase --rows to approach it."
     )
-    return Group(table, caveat) if predicted_rate else table
-
-
-def _result_rows(result: LoadResult, predicted_rate: float | None) -> list[list[str]]:
-    document = result.document()
-    rows = [
-        ["requests/s", format_number(document["requestsPerSecond"])],
-        ["rows/s", format_number(result.rows_per_second)],
-        *([name + " latency", f"{format_number(ms)} ms"] for name, ms in document["latencyMs"].items()),
-        ["requests", format_number(result.requests)],
-    ]
-    if result.rejected:
-        rows.append(["rejected (503) and retried", format_number(result.rejected)])
-    if predicted_rate:
-        rows.append(
-            [
-                "share of predicted throughput",
-                f"{result.rows_per_second / predicted_rate:.0%} of {format_number(predicted_rate)} rows/s",
-            ]
-        )
-    return rows
+    return Group(table, caveat) if predicted else table

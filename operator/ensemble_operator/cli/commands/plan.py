@@ -33,56 +33,39 @@ def show_plan(
     """Plan a manifest and print the plan with its explanation. A cached measured plan takes precedence.
 
     Args:
-        file: The manifest.
         profiles: Additional ModelProfile files.
         measure: Benchmark the best few plans, then print and cache the fastest.
         seconds: Time limit of the search.
         change: Number of devices to add or remove, per device type.
         page: Path of an additional HTML report.
-        output: The output format.
         data: The rows to profile on.
 
     Raises:
         EnsembleError: The manifest, a model or a device is invalid or missing, or the members do not fit.
     """
     prepared = prepare_planning(file, profiles, data=data)
-    rate: float | None
+    rate: float | None = None
     if measure:
-        plan, rate = _measure_plans(
-            prepared, find_best_plans(prepared.problem, _TRIAL_COUNT, anytime=True, seconds=seconds), output
-        )
+        plans = find_best_plans(prepared.problem, _TRIAL_COUNT, anytime=True, seconds=seconds)
+        plan, rate = _measure_plans(prepared, plans, output)
     else:
-        plan, rate = _show_best_plan(prepared, change, seconds, output)
+        if not change and (cached := load_measured_plan(prepared)):
+            plan, rate = cached.plan, cached.rate
+        else:
+            problem = what_if(prepared.problem, change) if change else prepared.problem
+            (plan,) = find_best_plans(problem, anytime=True, seconds=seconds)
+        _print_plan(prepared, plan, output, rate)
     if page is not None:
         write_plan_html(prepared.ensemble.metadata.name, plan, page, rate, change)
 
 
-def _show_best_plan(
-    prepared: PlanningInput, change: Mapping[str, int], seconds: float, output: OutputFormat
-) -> tuple[Plan, float | None]:
-    """Print the plan that `up` would serve, or a what-if plan, and return it with its measured rate."""
-    cached = None if change else load_measured_plan(prepared)
-    if cached is not None:
-        _print_plan(prepared, cached.plan, output, cached.rate)
-        return cached.plan, cached.rate
-    problem = what_if(prepared.problem, change) if change else prepared.problem
-    (best,) = find_best_plans(problem, anytime=True, seconds=seconds)
-    _print_plan(prepared, best, output)
-    return best, None
-
-
-def _print_plan(prepared: PlanningInput, plan: Plan, output: OutputFormat, measured: float | None = None) -> None:
+def _print_plan(prepared: PlanningInput, plan: Plan, output: OutputFormat, measured: float | None) -> None:
     """Print a plan with its explanation. Explaining a large plan is slow, so Ctrl-C prints the plan alone."""
     gateway_limit = describe_gateway_limit(prepared, plan)
-    extra = ({} if measured is None else {"measuredRate": measured}) | (
-        {"wayIn": gateway_limit} if gateway_limit else {}
-    )
+    extra = {key: value for key, value in (("measuredRate", measured), ("wayIn", gateway_limit)) if value is not None}
     try:
-        if output is OutputFormat.TABLE:
-            table = render_explanation(plan, measured, gateway_limit)
-            emit(output, None, lambda: table)
-        else:
-            emit(output, explanation_document(plan) | extra, lambda: "")
+        document = None if output is OutputFormat.TABLE else explanation_document(plan) | extra
+        emit(output, document, lambda: render_explanation(plan, measured, gateway_limit))
     except KeyboardInterrupt:
         emit(output, plan.document() | extra, lambda: render_plan(plan, measured))
         raise

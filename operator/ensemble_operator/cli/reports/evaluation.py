@@ -186,7 +186,7 @@ def _describe_cascades(report: Report) -> Iterator[str]:
 
 def _members_table(report: Report) -> Table:
     names = list(_scores(report, report["ensemble"]))
-    columns = ["model", *(_display(name).title for name in names), f"{_title(report)} without it", "µs per row"]
+    columns = ["model", *(get_metric_title(name) for name in names), f"{_title(report)} without it", "µs per row"]
     rows = []
     for entry in ({"name": "ensemble"} | report["ensemble"], *report["members"]):
         scores, without = _scores(report, entry), _format_variant(report, entry.get("without"))
@@ -194,11 +194,8 @@ def _members_table(report: Report) -> Table:
         rows.append([entry["name"], *cells, without, format_number(entry["secondsPerRow"] * 1e6)])
     if not report["ensemble"]["secondsPerRow"]:
         columns, rows = columns[:-1], [row[:-1] for row in rows]
-    return (
-        f"Scores on {report['rows']:,} rows" + ("" if report["labelled"] else ", against the ensemble"),
-        columns,
-        rows,
-    )
+    title = f"Scores on {report['rows']:,} rows" + ("" if report["labelled"] else ", against the ensemble")
+    return title, columns, rows
 
 
 def _format_cost(report: Report, entry: Report) -> str:
@@ -254,10 +251,8 @@ def _label_score_axis(report: Report, axis: Axis) -> None:
     from matplotlib.ticker import MaxNLocator
 
     shown = _display(report["measure"])
-    unit = " (%)" if shown.is_percentage else ""
-    axis.set_label_text(
-        f"{_capitalize(shown.title)}{unit}, {'higher' if shown.higher_is_better else 'lower'} is better"
-    )
+    unit, better = " (%)" if shown.is_percentage else "", "higher" if shown.higher_is_better else "lower"
+    axis.set_label_text(f"{_capitalize(shown.title)}{unit}, {better} is better")
     axis.set_major_locator(MaxNLocator(4, steps=[1, 2, 5, 10]))
     axis.set_major_formatter(lambda value, _: f"{value * (100 if shown.is_percentage else 1):,.6g}")
 

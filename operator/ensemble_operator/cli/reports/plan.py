@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +13,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from ensemble_operator.cli.output import fits_stdout, format_number, has_colour, progress, save_html, titled_table
-from ensemble_operator.planner.explain import Explanation, OneMore, curve, describe_skipped_fusion, explain, one_more
+from ensemble_operator.planner.explain import Explanation, curve, describe_skipped_fusion, explain, one_more
 from ensemble_operator.planner.page_parts import natural
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.render import describe_gap, html, terminal
@@ -25,15 +25,9 @@ _REPLAN_SECONDS = 5.0
 
 
 def render_plan(plan: Plan, measured: float | None = None) -> RenderableType:
-    """Render the allocation matrix and the plan's predictions.
-
-    Args:
-        measured: Its measured throughput in rows per second.
-    """
-    return Group(
-        _render_allocation(plan),
-        "\n".join(f"{name + ':':<12} {value}" for name, value in _summary_lines(plan, measured)),
-    )
+    """Render the allocation matrix and the plan's predictions, and its `measured` rows per second, if known."""
+    summary = "\n".join(f"{name + ':':<12} {value}" for name, value in _summary_lines(plan, measured))
+    return Group(_render_allocation(plan), summary)
 
 
 def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, str]]:
@@ -111,14 +105,14 @@ def render_explanation(plan: Plan, measured: float | None = None, gateway_limit:
 
     `gateway_limit` is the message to show if the gateways are the bottleneck.
     """
-    explanation = explain(plan, cells=_MAX_LINES)
+    explanation, cascade_saving = explain(plan, cells=_MAX_LINES), _cascade_saving(plan)
     return Group(
         render_plan(plan, measured),
         *([f"{'gateway:':<12} {gateway_limit}"] if gateway_limit else []),
-        *_saving_lines(_cascade_saving(plan)),
+        *([] if cascade_saving is None else [f"{'':<12} {cascade_saving.told}"]),
         "",
         *_reason_tables(explanation, len(plan.cells)),
-        *_extra_device_lines(_plan_extra_devices(plan)),
+        *_extra_device_lines(plan),
     )
 
 
@@ -126,12 +120,8 @@ def write_plan_html(name: str, plan: Plan, file: Path, measured: float | None, c
     """Write the explained plan as an HTML report, with a chart of throughput against device count."""
     with progress() as bar:
         bar.add_task("explaining", total=None, detail="replanning with more and fewer devices")
-        cascade_saving = _cascade_saving(plan)
-        points = curve(plan.open_problem)
-        more = one_more(plan)
-        page = html(
-            plan, explain(plan), more, points, measured=measured, change=change, saving=cascade_saving, name=name
-        )
+        saved, points, more = _cascade_saving(plan), curve(plan.open_problem), one_more(plan)
+        page = html(plan, explain(plan), more, points, measured=measured, change=change, saving=saved, name=name)
     save_html(file, page)
 
 
@@ -139,12 +129,6 @@ def _cascade_saving(plan: Plan) -> Saving | None:
 
     deadline = time.monotonic() + _REPLAN_SECONDS
     return saving(plan, stop=lambda: time.monotonic() > deadline)
-
-
-def _saving_lines(saving: Saving | None) -> Iterator[str]:
-    """Yield the cascade's gain over running all members, aligned with the plan's summary."""
-    if saving is not None:
-        yield f"{'':<12} {saving.told}"
 
 
 def _reason_tables(explanation: Explanation, workers: int) -> Iterator[RenderableType]:
@@ -164,15 +148,12 @@ def _omitted_lines(count: int, noun: str) -> Iterator[str]:
         yield f"and {count - _MAX_LINES} more {noun}; use -o json to list all\n"
 
 
-def _plan_extra_devices(plan: Plan) -> Sequence[OneMore]:
+def _extra_device_lines(plan: Plan) -> Iterator[str]:
 
     deadline = time.monotonic() + _REPLAN_SECONDS
     with progress() as bar:
         bar.add_task("explaining", total=None, detail="replanning with one more device")
-        return one_more(plan, stop=lambda: time.monotonic() > deadline)
-
-
-def _extra_device_lines(outcomes: Sequence[OneMore]) -> Iterator[str]:
+        outcomes = one_more(plan, stop=lambda: time.monotonic() > deadline)
     for more in outcomes:
         caveat = "" if more.is_complete else f" (search stopped early; use --what-if devices=+1x{more.type})"
         yield f"one more {more.type}: {format_number(more.rate)} rows/s, {more.gain - 1:+.1%}{caveat}"
