@@ -20,6 +20,7 @@ from ensemble_operator.cli.options import (
     DecimalOption,
     EncodingOption,
     ManifestArgument,
+    NameArgument,
     NamespaceOption,
     Normalization,
     OutputOption,
@@ -63,6 +64,35 @@ app = typer.Typer(
         "failure, 74 server unreachable, 76 request rejected, 78 no usable kubeconfig, 130 interrupted."
     ),
 )
+
+
+def _html_option(subject: str) -> Any:
+    return typer.Option(callback=check_html_path, help=f"Also write the {subject} as an HTML report with charts.")
+
+
+def _job_option(text: str, *names: str, **limits: Any) -> Any:
+    return typer.Option(*names, help=text, rich_help_panel="Kubernetes Job", **limits)
+
+
+def _sample_file(data: Path | None, options: DataOptions) -> SampleFile | None:
+    from ensemble_operator.cli.data.sample import SampleFile
+
+    if data is None and options != type(options)():
+        raise typer.BadParameter("is required by the options that describe a data file", param_hint="--data")
+    return None if data is None else SampleFile(data, options)
+
+
+def _data_options(
+    columns: str, decimal: str | None, encoding: str | None, pixels: PixelRange | None, *, resize: bool
+) -> DataOptions:
+    """Validate and collect the options that describe a data file."""
+    from ensemble_operator.cli.data.files import TextFormat
+    from ensemble_operator.cli.data.inputs import DataOptions
+
+    if decimal not in (None, ".", ","):
+        raise typer.BadParameter(f"got '{decimal}', expected . or ,", param_hint="--decimal")
+    chosen = tuple(name.strip() for name in columns.split(",") if name.strip())
+    return DataOptions(chosen, TextFormat(encoding, decimal), pixels, resize)
 
 
 def _print_version(requested: bool) -> None:
@@ -317,19 +347,8 @@ def up(
     from ensemble_operator.cli.commands.up import serve
 
     sample = _sample_file(data, _data_options(columns, decimal, encoding, pixels, resize=resize))
-    sys.exit(
-        serve(
-            file,
-            host,
-            port,
-            profiles or [],
-            verbose=verbose,
-            wait_for_profiles=wait_for_profiles,
-            watch=watch,
-            data=sample,
-            output=output,
-        )
-    )
+    quick = not wait_for_profiles
+    serve(file, host, port, profiles or [], verbose=verbose, quick=quick, watch=watch, data=sample, output=output)
 
 
 @app.command()
@@ -350,9 +369,7 @@ def plan(
         float | None,
         typer.Option(min=0, help="Time limit of the search, which then returns the best plan so far."),
     ] = None,
-    html: Annotated[
-        Path | None, typer.Option(callback=check_html_path, help="Also write the plan as an HTML report with charts.")
-    ] = None,
+    html: Annotated[Path | None, _html_option("plan")] = None,
     data: SampleOption = None,
     columns: ColumnsOption = "",
     decimal: DecimalOption = None,
@@ -482,10 +499,7 @@ def partition(
         list[str] | None,
         typer.Option(metavar="INPUT=N,N", help="An input's shape, if the model has variable dimensions."),
     ] = None,
-    html: Annotated[
-        Path | None,
-        typer.Option(callback=check_html_path, help="Also write the schedule as an HTML report with charts."),
-    ] = None,
+    html: Annotated[Path | None, _html_option("schedule")] = None,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Show how one recurrent ONNX model would be partitioned across two devices.
@@ -501,7 +515,7 @@ def partition(
 
         ensemblectl partition model.onnx --devices gpu,cpu --shape x=1,64,256 --html partition.html
     """
-    from ensemble_operator.cli.commands.partition import PartitionOptions, show_partition
+    from ensemble_operator.cli.commands.partition import show_partition
     from ensemble_runtime.config import Partition, PartitionObjective
 
     if objective is PartitionGoal.MEMORY and latency_ms is None:
@@ -510,8 +524,8 @@ def partition(
     if len(names) != 2:
         raise typer.BadParameter(f"got '{devices}', expected two, e.g. gpu,cpu", param_hint="--devices")
     target = Partition(objective=PartitionObjective[objective.name], latency_ms=latency_ms)
-    options = PartitionOptions(file, target, (names[0], names[1]), simulated_gpu, rows, parse_shapes(shape or []))
-    show_partition(options, html=html, output=output)
+    shapes = parse_shapes(shape or [])
+    show_partition(file, target, names, simulated=simulated_gpu, rows=rows, shapes=shapes, html=html, output=output)
 
 
 @app.command()
@@ -561,10 +575,6 @@ def predict(
     show_predictions(
         address, port, data, options=options, rows_per_request=rows, parameters=parameters, save=save, output=output
     )
-
-
-def _job_option(text: str, *names: str, **limits: Any) -> Any:
-    return typer.Option(*names, help=text, rich_help_panel="Kubernetes Job", **limits)
 
 
 @app.command()
@@ -680,10 +690,7 @@ def evaluate(
         ),
     ] = None,
     profiles: ProfilesOption = None,
-    html: Annotated[
-        Path | None,
-        typer.Option(callback=check_html_path, help="Also write the evaluation as an HTML report with charts."),
-    ] = None,
+    html: Annotated[Path | None, _html_option("evaluation")] = None,
     agreement: Annotated[
         float | None,
         typer.Option(
@@ -731,8 +738,7 @@ def evaluate(
         raise typer.BadParameter("requires --labels, a table of request IDs and labels", param_hint="--log")
     if write and labels is None and agreement is None and not has_tunable_cascade(file):
         raise typer.BadParameter(
-            "requires --labels to fit weights, or --agreement to find a cascade",
-            param_hint="--write",
+            "requires --labels to fit weights, or --agreement to find a cascade", param_hint="--write"
         )
     options = _data_options(columns, decimal, encoding, pixels, resize=resize)
     run_evaluation(
@@ -838,27 +844,6 @@ def bench(
     run_bench(address, port, connections=connections, rows=rows, seconds=seconds, output=output)
 
 
-def _sample_file(data: Path | None, options: DataOptions) -> SampleFile | None:
-    from ensemble_operator.cli.data.sample import SampleFile
-
-    if data is None and options != type(options)():
-        raise typer.BadParameter("is required by the options that describe a data file", param_hint="--data")
-    return None if data is None else SampleFile(data, options)
-
-
-def _data_options(
-    columns: str, decimal: str | None, encoding: str | None, pixels: PixelRange | None, *, resize: bool
-) -> DataOptions:
-    """Validate and collect the options that describe a data file."""
-    from ensemble_operator.cli.data.files import TextFormat
-    from ensemble_operator.cli.data.inputs import DataOptions
-
-    if decimal not in (None, ".", ","):
-        raise typer.BadParameter(f"got '{decimal}', expected . or ,", param_hint="--decimal")
-    chosen = tuple(name.strip() for name in columns.split(",") if name.strip())
-    return DataOptions(chosen, TextFormat(encoding, decimal), pixels, resize)
-
-
 def status(
     name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="The ensemble's name. Default: all.")] = None,
     namespace: NamespaceOption = None,
@@ -891,7 +876,7 @@ def inventory(context: ContextOption = None, output: OutputOption = OutputFormat
 
 
 def explain(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The ensemble's name.")],
+    name: NameArgument,
     namespace: NamespaceOption = None,
     context: ContextOption = None,
     output: OutputOption = OutputFormat.TABLE,
@@ -903,31 +888,20 @@ def explain(
     show_explanation(connect(context, namespace), name, output)
 
 
-def restart(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The ensemble's name.")],
-    namespace: NamespaceOption = None,
-    context: ContextOption = None,
-) -> None:
+def restart(name: NameArgument, namespace: NamespaceOption = None, context: ContextOption = None) -> None:
     """Recreate the pods of an ensemble, like `kubectl rollout restart`; new pods start first if capacity allows.
 
     [bold]Example[/]
 
         ensemblectl restart digits && kubectl wait ie/digits --for=condition=UpToDate --timeout=10m
     """
-    from datetime import UTC, datetime
-
     from ensemble_operator.cli.cluster.client import connect
 
-    cluster = connect(context, namespace)
-    cluster.restart(name, datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"))
+    connect(context, namespace).restart(name)
     typer.echo(f"restarting {name}", err=True)
 
 
-def promote(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The ensemble's name.")],
-    namespace: NamespaceOption = None,
-    context: ContextOption = None,
-) -> None:
+def promote(name: NameArgument, namespace: NamespaceOption = None, context: ContextOption = None) -> None:
     """Serve a changed member whatever its analysis says, also after the analysis has rolled it back.
 
     [bold]Example[/]
@@ -939,11 +913,7 @@ def promote(
     typer.echo(f"promoting version {connect(context, namespace).decide_rollout(name, 'promote')} of {name}", err=True)
 
 
-def abort(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The ensemble's name.")],
-    namespace: NamespaceOption = None,
-    context: ContextOption = None,
-) -> None:
+def abort(name: NameArgument, namespace: NamespaceOption = None, context: ContextOption = None) -> None:
     """Roll back an unfinished rollout; the previous version serves until the spec changes.
 
     [bold]Example[/]

@@ -67,8 +67,7 @@ AddressArgument = Annotated[
     typer.Argument(
         metavar="FILE|URL",
         help="The server's URL, http://HOST:PORT or http://HOST:PORT/v2/models/NAME; or the manifest of an ensemble "
-        "that "
-        "runs on this machine at --port.",
+        "that runs on this machine at --port.",
     ),
 ]
 ProfilesOption = Annotated[
@@ -88,15 +87,12 @@ DecimalOption = Annotated[
 EncodingOption = Annotated[str | None, typer.Option(help="Encoding of a text file that is not Unicode, e.g. cp1252.")]
 PixelsOption = Annotated[
     PixelRange | None,
-    typer.Option(
-        "--pixels",
-        case_sensitive=False,
-        help="Pixel range of images for an ensemble with a float input.",
-    ),
+    typer.Option("--pixels", case_sensitive=False, help="Pixel range of images for an ensemble with a float input."),
 ]
 ResizeOption = Annotated[bool, typer.Option("--resize", help="Resize images to the ensemble's input size.")]
 PortOption = Annotated[int, typer.Option("--port", min=1, max=65_535, help="HTTP port of the local server.")]
 OutputOption = Annotated[OutputFormat, typer.Option("--output", "-o", help="Output format.")]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The ensemble's name.")]
 NamespaceOption = Annotated[
     str | None, typer.Option("--namespace", "-n", help="Kubernetes namespace. Default: the context's namespace.")
 ]

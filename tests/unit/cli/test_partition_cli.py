@@ -13,8 +13,7 @@ import pytest
 import yaml
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_operator.cli.commands.partition import _describe_speedups
-from ensemble_operator.cli.reports.partition import render_gantt, render_partition_html
+from ensemble_operator.cli.reports.partition import GanttChart, _describe_speedups, render_partition_html
 
 pytestmark = pytest.mark.measures
 
@@ -161,7 +160,7 @@ def test_bar_length_is_proportional_to_duration() -> None:
     from rich.console import Console
 
     console = Console(width=200, record=True, file=io.StringIO(), force_terminal=True, color_system="truecolor")
-    console.print(render_gantt(REPORT))
+    console.print(GanttChart(REPORT))
     first, second, crossing = console.export_text().splitlines()[:3]
     assert first.count("█") + first.count("▐") == 100
     assert second.count("█") + second.count("▐") == 50
@@ -174,7 +173,7 @@ def test_gantt_chart_fits_terminal_without_colour(width: int) -> None:
     from rich.console import Console
 
     console = Console(width=width, file=io.StringIO())
-    console.print(render_gantt(REPORT))
+    console.print(GanttChart(REPORT))
     lines = console.file.getvalue().splitlines()
     assert max(map(len, lines)) <= width and "100%" in lines[0]
     assert "AAAA" in lines[0] and "BBBB" in lines[1] and "A lstm<1>  B lstm<2>" in lines[-1]

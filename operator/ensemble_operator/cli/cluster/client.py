@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any
 
 from kubernetes import config
@@ -35,21 +36,20 @@ class Cluster:
         Raises:
             EnsembleError: The ensemble does not exist, or the API request failed.
         """
-        path = f"{_API_PREFIX}/namespaces/{self.namespace}/inferenceensembles"
-        return list(self._list(path)) if name is None else [self._get(f"{path}/{name}")]
+        return self._list(self._ensembles) if name is None else [self._request("GET", f"{self._ensembles}/{name}")]
 
     def all_ensembles(self) -> list[KubeObject]:
         """List the ensembles of all namespaces."""
-        return list(self._list(f"{_API_PREFIX}/inferenceensembles"))
+        return self._list(f"{_API_PREFIX}/inferenceensembles")
 
-    def restart(self, name: str, timestamp: str) -> None:
+    def restart(self, name: str) -> None:
         """Trigger a rollout of an ensemble by setting `spec.restartedAt`.
 
         Raises:
             EnsembleError: The ensemble does not exist, or the API request failed.
         """
-        path = f"{_API_PREFIX}/namespaces/{self.namespace}/inferenceensembles/{name}"
-        self._request("PATCH", path, {"fieldManager": "ensemblectl-restart"}, {"spec": {"restartedAt": timestamp}})
+        spec = {"restartedAt": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")}
+        self._request("PATCH", f"{self._ensembles}/{name}", {"fieldManager": "ensemblectl-restart"}, {"spec": spec})
 
     def decide_rollout(self, name: str, command: str) -> str:
         """Promote or abort the rollout that an ensemble's status shows, and return the version concerned.
@@ -58,7 +58,7 @@ class Cluster:
             EnsembleError: No rollout can be decided this way, or the API request failed.
         """
         (body,) = self.ensembles(name)
-        status = body.get("status") or {}
+        status = get_status(body)
         rollout = status.get("rollout") or {}
         if status.get("observedGeneration") != body["metadata"]["generation"]:
             raise ServerRefusedError(f"the operator has not observed the current spec of '{name}' yet; try again")
@@ -66,39 +66,38 @@ class Cluster:
         if "id" not in rollout or phase not in (*UNDECIDED_PHASES, extra):
             found = f"its last rollout is in phase {phase}" if phase else "it has no rollout"
             raise ServerRefusedError(f"cannot {command} '{name}': {found}; change the spec to serve another version")
-        path = f"{_API_PREFIX}/namespaces/{self.namespace}/inferenceensembles/{name}"
-        metadata = {"annotations": {COMMAND_ANNOTATION: f"{command}:{rollout['id']}"}}
-        self._request("PATCH", path, {"fieldManager": "ensemblectl-rollout"}, {"metadata": metadata})
+        patch = {"metadata": {"annotations": {COMMAND_ANNOTATION: f"{command}:{rollout['id']}"}}}
+        self._request("PATCH", f"{self._ensembles}/{name}", {"fieldManager": "ensemblectl-rollout"}, patch)
         return str(rollout.get("candidate") or rollout["version"])
 
     def profiles(self) -> list[KubeObject]:
         """List the ModelProfiles of the namespace."""
-        return list(self._list(f"{_API_PREFIX}/namespaces/{self.namespace}/modelprofiles"))
+        return self._list(f"{_API_PREFIX}/namespaces/{self.namespace}/modelprofiles")
 
     def nodes(self) -> list[KubeObject]:
         """List all nodes."""
-        return list(self._list("/api/v1/nodes"))
+        return self._list("/api/v1/nodes")
 
     def pods(self, selector: str = "", *, all_namespaces: bool = False) -> list[KubeObject]:
         """List the pods that match a label selector, in the namespace or in all namespaces."""
         scope = "" if all_namespaces else f"/namespaces/{self.namespace}"
-        return list(self._list(f"/api/v1{scope}/pods", selector))
+        return self._list(f"/api/v1{scope}/pods", selector)
 
     def slices(self) -> list[KubeObject]:
         """List all ResourceSlices; the list is empty if the cluster does not serve that API."""
-        return list(self._list("/apis/resource.k8s.io/v1/resourceslices", optional=True))
+        return self._list("/apis/resource.k8s.io/v1/resourceslices", optional=True)
 
     def claims(self) -> list[KubeObject]:
         """List all ResourceClaims; the list is empty if the cluster does not serve that API."""
-        return list(self._list("/apis/resource.k8s.io/v1/resourceclaims", optional=True))
+        return self._list("/apis/resource.k8s.io/v1/resourceclaims", optional=True)
 
     def deployments(self, selector: str) -> list[KubeObject]:
         """List the Deployments of all namespaces that match a label selector."""
-        return list(self._list("/apis/apps/v1/deployments", selector))
+        return self._list("/apis/apps/v1/deployments", selector)
 
     def job(self, name: str) -> KubeObject:
         """Return a Job, or an empty mapping if it does not exist."""
-        return dict(self._get(f"{self._jobs}/{name}", optional=True))
+        return dict(self._request("GET", f"{self._jobs}/{name}", optional=True))
 
     def create_job(self, job: KubeObject) -> KubeObject:
         return dict(self._request("POST", self._jobs, body=job))
@@ -111,7 +110,8 @@ class Cluster:
     def warnings(self, uid: str) -> list[str]:
         """Return the messages of an object's warning Events."""
         query = {"fieldSelector": f"involvedObject.uid={uid},type=Warning", "limit": "10"}
-        return [x["message"] for x in self._get(f"/api/v1/namespaces/{self.namespace}/events", query)["items"]]
+        events = self._request("GET", f"/api/v1/namespaces/{self.namespace}/events", query)["items"]
+        return [event["message"] for event in events]
 
     def log(self, pod: str, container: str, lines: int) -> str:
         """Return the last lines of a container's log."""
@@ -119,21 +119,22 @@ class Cluster:
         return str(self._request("GET", f"/api/v1/namespaces/{self.namespace}/pods/{pod}/log", query, is_text=True))
 
     @property
+    def _ensembles(self) -> str:
+        return f"{_API_PREFIX}/namespaces/{self.namespace}/inferenceensembles"
+
+    @property
     def _jobs(self) -> str:
         return f"/apis/batch/v1/namespaces/{self.namespace}/jobs"
 
-    def _list(self, path: str, selector: str = "", *, optional: bool = False) -> Iterator[KubeObject]:
+    def _list(self, path: str, selector: str = "", *, optional: bool = False) -> list[KubeObject]:
         query = {"limit": str(_PAGE_SIZE)} | ({"labelSelector": selector} if selector else {})
+        items: list[KubeObject] = []
         while True:
-            page = self._get(path, query, optional=optional)
-            yield from page.get("items") or ()
-            token = (page.get("metadata") or {}).get("continue")
-            if not token:
-                return
+            page = self._request("GET", path, query, optional=optional)
+            items += page.get("items") or ()
+            if not (token := (page.get("metadata") or {}).get("continue")):
+                return items
             query["continue"] = token
-
-    def _get(self, path: str, query: Mapping[str, str] | None = None, *, optional: bool = False) -> Any:
-        return self._request("GET", path, query, optional=optional)
 
     def _request(
         self,
@@ -184,18 +185,19 @@ def connect(context: str | None, namespace: str | None) -> Cluster:
     except config.ConfigException as error:
         if context is not None:
             raise ClusterConfigError(f"context '{context}': {error}") from error
-        return Cluster(_in_cluster_client(configuration, error), namespace or "default")
+        try:
+            config.load_incluster_config(client_configuration=configuration)
+        except config.ConfigException:
+            raise ClusterConfigError(f"no usable kubeconfig: {error}; set KUBECONFIG or pass --context") from error
+        return Cluster(ApiClient(configuration), namespace or "default")
     chosen = next((c for c in contexts if c["name"] == context), current)
     configuration.retries = False
     return Cluster(ApiClient(configuration), namespace or chosen["context"].get("namespace") or "default")
 
 
-def _in_cluster_client(configuration: Configuration, reason: Exception) -> ApiClient:
-    try:
-        config.load_incluster_config(client_configuration=configuration)
-    except config.ConfigException:
-        raise ClusterConfigError(f"no usable kubeconfig: {reason}; set KUBECONFIG or pass --context") from reason
-    return ApiClient(configuration)
+def get_status(body: KubeObject) -> Mapping[str, Any]:
+    """Return an object's status, which is empty until a controller has written it."""
+    return body.get("status") or {}
 
 
 def _error_message(content: bytes) -> str:

@@ -15,7 +15,7 @@ from rich.text import Text
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.api.remedies import REMEDIES, unadvised
-from ensemble_operator.cli.cluster.client import Cluster, KubeObject
+from ensemble_operator.cli.cluster.client import Cluster, KubeObject, get_status
 from ensemble_operator.cli.commands.inventory import read_inventory
 from ensemble_operator.cli.commands.status import is_stale
 from ensemble_operator.cli.output import OutputFormat, emit
@@ -50,7 +50,12 @@ def show_explanation(cluster: Cluster, name: str, output: OutputFormat) -> None:
         EnsembleError: The ensemble does not exist, or the API request failed.
     """
     (body,) = cluster.ensembles(name)
-    reasons = [*_describe_problems(body)]
+    status = get_status(body)
+    problems = [c for c in status.get("conditions") or () if _is_problem(c)]
+    reasons = ["the operator has not observed the current spec yet"] if is_stale(body) else []
+    reasons += [
+        f"{c['type']} is {c['status']}, {c['reason']}: {unadvised(c['reason'], c.get('message', ''))}" for c in problems
+    ]
     plans: dict[int, Plan] = {}
     pods = cluster.pods(f"{labels.ENSEMBLE}={name},app.kubernetes.io/component={labels.SERVING}")
     for replica, (devices, cells, reached) in sorted(_read_replicas(pods).items()):
@@ -58,34 +63,21 @@ def show_explanation(cluster: Cluster, name: str, output: OutputFormat) -> None:
             plans[replica] = reconstruct_plan(_build_problem(cluster, body, devices, reached), cells)
         except EnsembleError as error:
             reasons.append(f"cannot reconstruct the plan of replica {replica}: {error}")
-    if not pods and (body.get("status") or {}).get("matrix"):
+    if not pods and status.get("matrix"):
         plans[0] = reconstruct_plan(*_read_status_matrix(cluster, body))
     if not plans and not reasons:
         reasons.append("the ensemble has no pods")
-    remedies = [*dict.fromkeys(REMEDIES[c["reason"]] for c in _unhealthy_conditions(body) if c["reason"] in REMEDIES)]
+    remedies = [*dict.fromkeys(REMEDIES[c["reason"]] for c in problems if c["reason"] in REMEDIES)]
     replicas = [{"copy": c, **explanation_document(p)} for c, p in plans.items()]
     document = {"name": name, "reasons": reasons, "copies": replicas, "toDo": remedies}
-    if scaling := (body.get("status") or {}).get("autoscaling"):
+    if scaling := status.get("autoscaling"):
         document["autoscaling"] = scaling
     emit(output, document, lambda: _render(body, reasons, plans, remedies))
 
 
-def _describe_problems(body: KubeObject) -> Iterator[str]:
-    if is_stale(body):
-        yield "the operator has not observed the current spec yet"
-    for condition in _unhealthy_conditions(body):
-        message = unadvised(condition["reason"], condition.get("message", ""))
-        yield f"{condition['type']} is {condition['status']}, {condition['reason']}: {message}"
-
-
-def _unhealthy_conditions(body: KubeObject) -> list[Mapping[str, str]]:
-    """Return the conditions that indicate a problem."""
-    conditions = (body.get("status") or {}).get("conditions") or ()
-    return [
-        c
-        for c in conditions
-        if c["type"] not in _SUMMARY_CONDITIONS and c["status"] != _HEALTHY_STATUS.get(c["type"], "True")
-    ]
+def _is_problem(condition: Mapping[str, str]) -> bool:
+    kind = condition["type"]
+    return kind not in _SUMMARY_CONDITIONS and condition["status"] != _HEALTHY_STATUS.get(kind, "True")
 
 
 def _read_replicas(pods: list[KubeObject]) -> dict[int, tuple[tuple[Device, ...], Cells, tuple[float, ...]]]:
@@ -104,9 +96,8 @@ def _read_replicas(pods: list[KubeObject]) -> dict[int, tuple[tuple[Device, ...]
         placements = list(plans.values())[-1]
         devices = {(d.node, d.name): d for placement in placements for d in labels.parse_devices(*placement)}
         cells = {(d.node, d.name, m): size for placement in placements for d, m, size in labels.parse_cells(*placement)}
-        reached = max(
-            labels.parse_stage_ratios(annotations) for annotations, _ in placements
-        )  # only the leader pod records them
+        # Only the leader pod records the ratios.
+        reached = max(labels.parse_stage_ratios(annotations) for annotations, _ in placements)
         replicas[replica] = (tuple(devices.values()), cells, reached)
     return replicas
 
@@ -173,18 +164,14 @@ def _render(body: KubeObject, reasons: list[str], plans: Mapping[int, Plan], rem
 
     name = body["metadata"]["name"]
     parts: list[RenderableType] = [Text(reason) for reason in reasons]
-    if scaling := (body.get("status") or {}).get("autoscaling"):
+    if scaling := get_status(body).get("autoscaling"):
         scale = Scale(scaling["replicas"], scaling["devicesPerReplica"], scaling["idle"])
         parts += ["", Text(f"Autoscaling: {scale}, for {scaling['capacity']:,.0f} rows/s", style="bold")]
         parts += [Text(f"- {x['time']} {x['reason']} {x['message']}") for x in scaling.get("decisions", ())]
     for replica, plan in plans.items():
         title = f"Plan {plan.digest} of {name}" + (f", replica {replica}" if len(plans) > 1 else "")
-        parts += [
-            "",
-            Text(title, style="bold"),
-            "",
-            render_explanation(plan, gateway_limit=describe_gateway_bottleneck(_parse_spec(body), plan.rate)),
-        ]
+        gateway_limit = describe_gateway_bottleneck(_parse_spec(body), plan.rate)
+        parts += ["", Text(title, style="bold"), "", render_explanation(plan, gateway_limit=gateway_limit)]
     actions = [Text(f"- {remedy}") for remedy in remedies] or [Text("No action is needed.")]
     parts += ["", Text("What to do", style="bold"), *actions]
     return Group(*parts)

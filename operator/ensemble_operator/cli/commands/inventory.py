@@ -9,7 +9,7 @@ from typing import Any
 
 from rich.console import Group, RenderableType
 
-from ensemble_operator.cli.cluster.client import Cluster, KubeObject
+from ensemble_operator.cli.cluster.client import Cluster, KubeObject, get_status
 from ensemble_operator.cli.command_errors import ServerRefusedError
 from ensemble_operator.cli.output import OutputFormat, emit, titled_table
 from ensemble_operator.inventory.builder import build_inventory
@@ -24,10 +24,10 @@ from ensemble_operator.inventory.usage import (
     parse_pod_usage,
 )
 from ensemble_operator.manifests.labels import ENSEMBLE, parse_devices
+from ensemble_operator.profiles.table import MIB
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.gpu_support import BUILDS, FRAMEWORKS
 
-_MIB = 2**20
 Holders = dict[tuple[str, str], str]
 """(node, device) -> namespace/name of the ensemble that holds it. For a shared GPU, the name is `*`."""
 Shares = dict[tuple[str, str], list[dict[str, Any]]]
@@ -63,7 +63,7 @@ def _gpus_in_use(pods: Iterable[KubeObject], broken: Mapping[str, Collection[str
     """Return, per node, the healthy GPUs that ready ensemble pods hold, even if the node stopped reporting them."""
     gpus: dict[str, list[Device]] = {}
     for pod in pods:
-        conditions = (pod.get("status") or {}).get("conditions") or ()
+        conditions = get_status(pod).get("conditions") or ()
         if not any((c["type"], c["status"]) == ("Ready", "True") for c in conditions):
             continue
         for device in parse_devices(pod["metadata"].get("annotations") or {}):
@@ -92,18 +92,20 @@ def _find_shares(cluster: Cluster, pods: Iterable[KubeObject]) -> Shares:
     current = {}
     with suppress(ServerRefusedError):  # the user may read pods, but not ensembles
         for ensemble in cluster.all_ensembles() if found else ():
-            for row in (ensemble.get("status") or {}).get("matrix") or ():
+            for row in get_status(ensemble).get("matrix") or ():
                 current[ensemble["metadata"]["namespace"], row["node"], row["device"]] = row.get("gpuTime")
     shares: Shares = {}
     for name, device in sorted(found, key=lambda one: one[0]):
         if (share := device.share) is not None:
             time = current.get((device.tenant, device.node, device.name)) or round(share.rate * share.seconds, 6)
-            document = {"ensemble": share.ensemble, "pod": name, "memoryMib": device.memory_bytes // _MIB}
+            document = {"ensemble": share.ensemble, "pod": name, "memoryMib": device.memory_bytes // MIB}
             shares.setdefault(device.gpu_slot, []).append(document | {"gpuTime": time})
     return shares
 
 
 def _node_document(node: Node, holders: Holders, shares: Shares) -> dict[str, Any]:
+    gpus = {device.name for device in node.devices}
+    cpus = Counter(holder for (name, device), holder in holders.items() if name == node.name and device not in gpus)
     return {
         "name": node.name,
         "ready": node.ready,
@@ -111,9 +113,9 @@ def _node_document(node: Node, holders: Holders, shares: Shares) -> dict[str, An
         "taints": [str(taint) for taint in node.taints],
         "source": node.source.value,
         "coresFree": node.cpu_free_millis / 1000,
-        "memoryFreeMib": node.memory_free_bytes // _MIB,
+        "memoryFreeMib": node.memory_free_bytes // MIB,
         "devices": [_device_document(device, holders, shares.get(device.gpu_slot, [])) for device in node.devices],
-        "cpuDevicesHeldBy": dict(sorted(_count_cpu_devices(node, holders).items())),
+        "cpuDevicesHeldBy": dict(sorted(cpus.items())),
         "notes": _list_notes(node),
     }
 
@@ -133,30 +135,24 @@ def _device_document(device: Device, holders: Holders, shares: list[dict[str, An
     parts = device.slots if device.is_partitioned else 1
     usage = {
         "shares": shares,
-        "memoryUsed": round(sum(share["memoryMib"] for share in shares) * _MIB / device.memory_bytes / parts, 4),
+        "memoryUsed": round(sum(share["memoryMib"] for share in shares) * MIB / device.memory_bytes / parts, 4),
         "gpuTime": round(sum(share["gpuTime"] for share in shares) / parts, 4),
     }
     return {
         "name": device.name,
         "type": device.type,
-        "memoryMib": device.memory_bytes // _MIB,
+        "memoryMib": device.memory_bytes // MIB,
         "uuid": device.uuid,
         "heldBy": holders.get((device.node, device.name)),
         **(usage if shares else {}),
     }
 
 
-def _count_cpu_devices(node: Node, holders: Holders) -> Counter[str]:
-    """Count the node's CPU devices per holding ensemble."""
-    gpus = {device.name for device in node.devices}
-    return Counter(holder for (name, device), holder in holders.items() if name == node.name and device not in gpus)
-
-
 def _render(snapshot: Inventory, holders: Holders, documents: list[dict[str, Any]]) -> RenderableType:
 
     columns = ["node", "state", "from", "type", "held by", "devices", "free", "MiB each", "cores", "MiB"]
     rows = [row for node in snapshot.nodes for row in _node_rows(node, holders)]
-    notes = [f"{node.name}: {note}" for node in snapshot.nodes for note in _list_notes(node)]
+    notes = [f"{node['name']}: {note}" for node in documents for note in node["notes"]]
     total = sum(len(node.devices) for node in snapshot.nodes)
     held = sum((d.node, d.name) in holders for node in snapshot.nodes for d in node.devices)
     title = f"{len(snapshot.nodes)} nodes, {total} GPUs, {total - held} of them free for ensembles"
@@ -172,9 +168,8 @@ def _render_shares(node: str, gpu: Mapping[str, Any]) -> RenderableType:
 
 def _node_rows(node: Node, holders: Holders) -> list[list[str]]:
     """Return one table row per device type of a node, or a single row if it has no devices."""
-    taints = [str(taint) for taint in node.taints]
-    state = ", ".join([node.excluded or "Ready", *taints])
-    size = [f"{node.cpu_free_millis / 1000:g}", f"{node.memory_free_bytes // _MIB:,}"]
+    state = ", ".join([node.excluded or "Ready", *map(str, node.taints)])
+    size = [f"{node.cpu_free_millis / 1000:g}", f"{node.memory_free_bytes // MIB:,}"]
     kinds: dict[tuple[str, int], list[Device]] = {}
     for device in node.devices:
         kinds.setdefault((device.type, device.memory_bytes), []).append(device)
@@ -182,6 +177,6 @@ def _node_rows(node: Node, holders: Holders) -> list[list[str]]:
     for (type_, memory), devices in sorted(kinds.items()):
         held = Counter(holders[d.node, d.name] for d in devices if (d.node, d.name) in holders)
         names = ", ".join(f"{holder} ({count})" for holder, count in sorted(held.items()))
-        counts = [str(len(devices)), str(len(devices) - held.total()), f"{memory // _MIB:,}"]
+        counts = [str(len(devices)), str(len(devices) - held.total()), f"{memory // MIB:,}"]
         rows.append([node.name, state, node.source.value, type_, names, *counts, *size])
     return rows or [[node.name, state, node.source.value, "-", "", "0", "0", "-", *size]]

@@ -7,7 +7,7 @@ from typing import Any
 
 from rich.console import Group, RenderableType
 
-from ensemble_operator.cli.cluster.client import Cluster, KubeObject
+from ensemble_operator.cli.cluster.client import Cluster, KubeObject, get_status
 from ensemble_operator.cli.output import OutputFormat, emit, format_number, titled_table
 
 _NONE = "-"
@@ -27,35 +27,25 @@ def show_status(cluster: Cluster, name: str | None, output: OutputFormat) -> Non
         emit(output, documents, lambda: _render_list(ensembles, cluster.namespace))
 
 
-def find_condition(body: KubeObject, kind: str) -> Mapping[str, Any]:
-    """Return the condition of the given type, or an empty mapping."""
-    conditions = (body.get("status") or {}).get("conditions") or ()
-    return next((c for c in conditions if c["type"] == kind), {})
-
-
 def is_stale(body: KubeObject) -> bool:
     """Return whether the status is missing or describes an older generation."""
-    return bool((body.get("status") or {}).get("observedGeneration") != body["metadata"].get("generation"))
+    return bool(get_status(body).get("observedGeneration") != body["metadata"].get("generation"))
 
 
 def _document(body: KubeObject) -> dict[str, Any]:
-    metadata = body["metadata"]
-    return {
-        "namespace": metadata["namespace"],
-        "name": metadata["name"],
-        "stale": is_stale(body),
-        "status": body.get("status") or {},
-    }
+    identity = {key: body["metadata"][key] for key in ("namespace", "name")}
+    return identity | {"stale": is_stale(body), "status": get_status(body)}
 
 
 def _render_list(ensembles: list[KubeObject], namespace: str) -> RenderableType:
     columns = ["name", "ready", "reason", "members", "replicas", "devices", "nodes", "planned rows/s", "observed"]
-    rows = [_summary_row(body, body.get("status") or {}) for body in ensembles]
+    rows = [_summary_row(body, get_status(body)) for body in ensembles]
     return titled_table(f"Ensembles in namespace {namespace}", columns, rows, left=3)
 
 
 def _summary_row(body: KubeObject, status: Mapping[str, Any]) -> list[str]:
-    ready = "stale" if is_stale(body) else find_condition(body, "Ready").get("status", "Unknown")
+    conditions = {c["type"]: c["status"] for c in status.get("conditions") or ()}
+    ready = "stale" if is_stale(body) else conditions.get("Ready", "Unknown")
     replicas = f"{status.get('readyReplicas', 0)}/{body['spec'].get('replicas', 1)}"
     counts = [str(status.get(field, _NONE)) for field in ("members", "devices", "nodes")]
     reason = status.get("reason") or ""
@@ -68,16 +58,13 @@ def _format_rates(status: Mapping[str, Any]) -> list[str]:
 
 def _render_details(body: KubeObject) -> RenderableType:
 
-    status = body.get("status") or {}
+    status = get_status(body)
     parts: list[RenderableType] = ["\n".join(_header_lines(body, status)), ""]
     conditions = [[c["type"], c["status"], c["reason"], c.get("message", "")] for c in status.get("conditions") or ()]
     parts.append(titled_table("Conditions", ["type", "status", "reason", "message"], conditions, left=4))
-    if status.get("matrix"):
-        parts.append(
-            titled_table(
-                "Devices", ["node", "device", "type", "UUID", "source", "members"], _matrix_rows(status), left=6
-            )
-        )
+    if matrix := status.get("matrix"):
+        rows = [_matrix_row(row) for row in matrix]
+        parts.append(titled_table("Devices", ["node", "device", "type", "UUID", "source", "members"], rows, left=6))
     if failure := status.get("lastFailure"):
         where = f"pod {failure['pod']}, container {failure['container']}"
         parts.append(f"last failure: {where}, exit code {failure['exitCode']}: {failure['message']}")
@@ -85,13 +72,12 @@ def _render_details(body: KubeObject) -> RenderableType:
 
 
 def _header_lines(body: KubeObject, status: Mapping[str, Any]) -> Iterator[str]:
-    name, predicted = body["metadata"]["name"], _format_rates(status)
-    yield f"{name}: {status.get('members', '0')} members, " + (
-        f"{status.get('readyReplicas', 0)} of {body['spec'].get('replicas', 1)} replicas ready"
-    )
+    predicted, observed = _format_rates(status)
+    replicas = f"{status.get('readyReplicas', 0)} of {body['spec'].get('replicas', 1)}"
+    yield f"{body['metadata']['name']}: {status.get('members', '0')} members, {replicas} replicas ready"
     if is_stale(body):
         yield "the operator has not observed the current spec yet; this status describes an earlier one"
-    yield f"plan {status.get('plan') or _NONE}: {predicted[0]} rows/s predicted, {predicted[1]} observed"
+    yield f"plan {status.get('plan') or _NONE}: {predicted} rows/s predicted, {observed} observed"
     if rollout := status.get("rollout"):
         yield from _rollout_lines(rollout)
     if status.get("bottleneck"):
@@ -114,15 +100,9 @@ def _rollout_lines(rollout: Mapping[str, Any]) -> Iterator[str]:
         yield f"not profiled yet, so memory and speed are a guess: {', '.join(members)}"
 
 
-def _matrix_rows(status: Mapping[str, Any]) -> list[list[str]]:
-    return [
-        [row["node"], row["device"], row["type"], row.get("uuid") or _NONE, row["source"], _format_cells(row)]
-        for row in status["matrix"]
-    ]
-
-
-def _format_cells(row: Mapping[str, Any]) -> str:
-    return ", ".join(f"{cell['member']} ({', '.join(_describe_cell(cell))})" for cell in row.get("cells") or ())
+def _matrix_row(row: Mapping[str, Any]) -> list[str]:
+    cells = ", ".join(f"{cell['member']} ({', '.join(_describe_cell(cell))})" for cell in row.get("cells") or ())
+    return [row["node"], row["device"], row["type"], row.get("uuid") or _NONE, row["source"], cells]
 
 
 def _describe_cell(cell: Mapping[str, Any]) -> list[str]:

@@ -6,7 +6,7 @@ import json
 import math
 import shlex
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -41,54 +41,47 @@ def serve(
     profiles: Sequence[Path],
     *,
     verbose: bool,
-    wait_for_profiles: bool,
+    quick: bool,
     output: OutputFormat,
-    data: SampleFile | None = None,
-    watch: bool = False,
-) -> int:
-    """Serve a manifest until Ctrl-C, SIGTERM or the runtime's exit, and return the exit code.
+    data: SampleFile | None,
+    watch: bool,
+) -> None:
+    """Serve a manifest until Ctrl-C, SIGTERM or the runtime's exit.
 
-    With `watch`, changes of the manifest are applied while it serves.
+    With `quick`, missing profiles are only estimated. With `watch`, changes of the manifest are applied live.
 
     Raises:
         EnsembleError: The manifest, a model or a device is invalid or missing, or the runtime failed to start.
     """
     require_free_port(host, port)
-    with raise_on_sigterm():
-        try:
-            prepared = prepare_planning(file, profiles, quick=not wait_for_profiles, data=data)
-            measured = load_measured_plan(prepared)
-            plan, rate = (measured.plan, measured.rate) if measured else (find_best_plans(prepared.problem)[0], None)
-            config = local_runtime_config(prepared, plan, Listen(host=host, port=port))
-            if output is OutputFormat.TABLE:
-                emit(output, None, lambda: render_plan(plan, rate))
-            fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
-            log_level = "INFO" if verbose else "WARNING"
-            with (
-                watch_manifest(file, prepared, plan, config) if watch else nullcontext() as watcher,
-                RuntimeProcess(
-                    config,
-                    log_level=log_level,
-                    is_provisional=bool(prepared.provisional),
-                    updates=watcher.updates if watcher else None,
-                ) as runtime,
-            ):
-                runtime.wait_until_ready()
-                if output is not OutputFormat.TABLE:
-                    document = {"url": runtime.url, "plan": plan.document(), "provisional": bool(prepared.provisional)}
-                    emit(output, document | ({"measuredRate": rate} if rate else {}), lambda: "")
-                refines = bool(prepared.provisional) and can_refine(prepared, plan)
-                if prepared.provisional:
-                    later = ", or leave the server idle" if refines else ""
-                    note(f"the plan is provisional; to refine it for the next start, run `ensemblectl profile`{later}")
-                note(ready_message(config, runtime.url))
-                with refine_when_idle(prepared, runtime.group) if refines else nullcontext():
-                    if watcher is not None:
-                        watcher.run(runtime)
-                    runtime.wait()
-                return 0
-        except Terminated:
-            return 0
+    with raise_on_sigterm(), suppress(Terminated):
+        prepared = prepare_planning(file, profiles, quick=quick, data=data)
+        measured = load_measured_plan(prepared)
+        plan, rate = (measured.plan, measured.rate) if measured else (find_best_plans(prepared.problem)[0], None)
+        config = local_runtime_config(prepared, plan, Listen(host=host, port=port))
+        if output is OutputFormat.TABLE:
+            emit(output, None, lambda: render_plan(plan, rate))
+        fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
+        log_level, is_provisional = "INFO" if verbose else "WARNING", bool(prepared.provisional)
+        with (
+            watch_manifest(file, prepared, plan, config) if watch else nullcontext() as watcher,
+            RuntimeProcess(
+                config, log_level=log_level, is_provisional=is_provisional, updates=watcher.updates if watcher else None
+            ) as runtime,
+        ):
+            runtime.wait_until_ready()
+            if output is not OutputFormat.TABLE:
+                document = {"url": runtime.url, "plan": plan.document(), "provisional": is_provisional}
+                emit(output, document | ({"measuredRate": rate} if rate else {}), lambda: "")
+            refines = is_provisional and can_refine(prepared, plan)
+            if is_provisional:
+                later = ", or leave the server idle" if refines else ""
+                note(f"the plan is provisional; to refine it for the next start, run `ensemblectl profile`{later}")
+            note(ready_message(config, runtime.url))
+            with refine_when_idle(prepared, runtime.group) if refines else nullcontext():
+                if watcher is not None:
+                    watcher.run(runtime)
+                runtime.wait()
 
 
 def ready_message(config: RuntimeConfig, url: str) -> str:
@@ -103,9 +96,8 @@ def ready_message(config: RuntimeConfig, url: str) -> str:
         f"  ensemblectl predict {url} --data ROWS.{suffix}",
     ]
     if (request := _example_request(config)) is not None:
-        lines.append(
-            f"  curl -s {_curl_options(config.serving)}{url}/v2/models/{config.name}/infer -d {shlex.quote(request)}"
-        )
+        endpoint = f"{url}/v2/models/{config.name}/infer"
+        lines.append(f"  curl -s {_curl_options(config.serving)}{endpoint} -d {shlex.quote(request)}")
     return "\n".join([*filter(None, [suggest_optimization(config)]), *lines])
 
 
@@ -119,9 +111,8 @@ def _example_request(config: RuntimeConfig) -> str | None:
     inputs: list[dict[str, Any]] = []
     for tensor in config.inputs:
         shape = [1, *(min(tensor.max_length, _EXAMPLE_LENGTH) if size == -1 else size for size in tensor.shape)]
-        zero = False if tensor.datatype is Datatype.BOOL else 0
-        inputs.append({"name": tensor.name, "datatype": tensor.datatype.value, "shape": shape})
-        if math.prod(shape) > _MAX_EXAMPLE_VALUES:
+        if (count := math.prod(shape)) > _MAX_EXAMPLE_VALUES:
             return None
-        inputs[-1]["data"] = tensor.texts(math.prod(shape)) if tensor.text else [zero] * math.prod(shape)
+        data = tensor.texts(count) if tensor.text else [False if tensor.datatype is Datatype.BOOL else 0] * count
+        inputs.append({"name": tensor.name, "datatype": tensor.datatype.value, "shape": shape, "data": data})
     return json.dumps({"inputs": inputs}, separators=(",", ":"))

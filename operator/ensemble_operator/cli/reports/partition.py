@@ -1,7 +1,8 @@
-"""Renders a partition schedule as a terminal Gantt chart and as a self-contained HTML report."""
+"""Renders a partition schedule as terminal tables with a Gantt chart, and as a self-contained HTML report."""
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -10,14 +11,18 @@ from itertools import cycle
 from string import ascii_uppercase
 from typing import TYPE_CHECKING, Any
 
-from rich.console import Console, ConsoleOptions, RenderableType
+from rich.console import Console, ConsoleOptions, Group, RenderableType
 from rich.text import Text
 
+from ensemble_operator.cli.output import format_number, titled_table
 from ensemble_operator.planner.page_parts import ACCENT, MUTED, PRIMARY, chart, html_page, round_figure, table
+from ensemble_operator.profiles.table import MIB
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
+
+Report = Mapping[str, Any]
 
 _MIN_COLUMNS, _MAX_COLUMNS = 20, 100
 """Bounds on the width of the time axis, in terminal columns."""
@@ -25,7 +30,6 @@ _COLOURS = ("#8db8e0", "#f6b26b", "#93cc88", "#cdaed2", "#f09a9a", "#9ed0cb", "#
 """Light enough for dark text."""
 
 _MAX_LEGEND_ROWS = 24
-_MIB = 2**20
 
 
 def _colour(name: str) -> str:
@@ -38,16 +42,66 @@ def _operator_name(name: str) -> str:
     return name.split("/")[0]
 
 
-def render_gantt(report: Mapping[str, Any]) -> RenderableType:
-    """Render a Gantt chart with one line per device and one for transfers."""
-    return _Gantt(report)
+def _list_devices(report: Report) -> list[str]:
+    return [f"{device['name']} ({device['type']})" for device in report["devices"]]
+
+
+def _list_schedules(report: Report) -> list[tuple[str, Report]]:
+    """Return the title and the figures of each feasible single-device baseline, and of the chosen schedule."""
+    baselines = zip(_list_devices(report), report["baselines"], strict=True)
+    return [*((f"all on {name}", base) for name, base in baselines if base is not None), ("chosen", report["choice"])]
+
+
+def render_partition(name: str, report: Report) -> RenderableType:
+    """Render the schedule, its baselines, and the trade-off between memory and latency."""
+    first, second = _list_devices(report)
+    columns = ["schedule", "time steps per chunk", "ms", f"MiB on {first}", f"MiB on {second}"]
+    rows = [_schedule_row(title, point) for title, point in _list_schedules(report)]
+    remarks = _describe_speedups(report) + ([_format_gap(report["gap"])] if "gap" in report else [])
+    curve = [[format_number(p["makespanMs"]), format_number(p["scarceBytes"] / MIB)] for p in report["curve"]]
+    parts = [
+        titled_table(f"{name}, {report['objective']}, {report['batchSize']} row(s)", columns, rows, left=2),
+        Text("; ".join(remarks)),
+        Text(),
+        GanttChart(report),
+        titled_table(f"Memory on {first} against latency", ["ms", "MiB"], curve, left=0),
+    ]
+    if report["simulated"]:
+        parts.append(Text(f"{first} is simulated: its costs are configured, not measured."))
+    return Group(*parts)
+
+
+def _describe_speedups(report: Report) -> list[str]:
+    """Compare the schedule with the faster single device, if either can run the whole model."""
+    best = min((base["makespanMs"] for base in report["baselines"] if base is not None), default=None)
+    first, second = (device["type"] for device in report["devices"])
+    max_speedup = 2 if first == second else math.inf  # operators timed in isolation can be slower
+
+    def speedup(milliseconds: float) -> str:
+        assert best is not None
+        return f"{min(max_speedup, best / milliseconds):.2f}x"
+
+    remarks = ["the model fits on neither device alone"]
+    if best is not None:
+        remarks = [f"{speedup(report['choice']['makespanMs'])} of the faster device alone"]
+    for key, title in (("measuredMs", "measured with this schedule"), ("threadsMs", "unpartitioned, on both")):
+        if key in report:
+            suffix = "" if best is None else f", {speedup(report[key])}"
+            remarks.append(f"{title}: {format_number(report[key])} ms{suffix}")
+    return remarks
+
+
+def _schedule_row(title: str, point: Report) -> list[str]:
+    steps = {None: "not split", 0: "split by direction"}.get(point["timeSteps"], str(point["timeSteps"]))
+    sizes = (point["makespanMs"], point["scarceBytes"] / MIB, point["otherBytes"] / MIB)
+    return [title, steps, *map(format_number, sizes)]
 
 
 @dataclass(frozen=True, slots=True)
-class _Gantt:
-    """A Gantt chart that adapts to the terminal width; without colours, letters identify the operators."""
+class GanttChart:
+    """A chart with one line per device and one for transfers. Without colours, letters identify the operators."""
 
-    report: Mapping[str, Any]
+    report: Report
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         report = self.report
@@ -74,7 +128,7 @@ class _Gantt:
         yield legend
 
 
-def _gantt_line(label: str, bars: Sequence[Mapping[str, Any]], end: float, width: int, marks: Mapping[str, str]) -> Any:
+def _gantt_line(label: str, bars: Sequence[Report], end: float, width: int, marks: Mapping[str, str]) -> Text:
     """Render one line. Each character shows its dominant operator; a half block marks the start of a bar."""
     cells: list[tuple[float, str, bool]] = [(0.0, "", False)] * width
     for bar in bars:
@@ -90,21 +144,16 @@ def _gantt_line(label: str, bars: Sequence[Mapping[str, Any]], end: float, width
     return line
 
 
-def render_partition_html(name: str, report: Mapping[str, Any]) -> str:
+def render_partition_html(name: str, report: Report) -> str:
     """Render a schedule as HTML."""
-    devices = [f"{device['name']} ({device['type']})" for device in report["devices"]]
-    schedules = [
-        (f"all on {device}", base)
-        for device, base in zip(devices, report["baselines"], strict=True)
-        if base is not None
-    ]
+    devices = _list_devices(report)
     lines = [
         (escape(title), round_figure(point["makespanMs"]), *_format_memory(point))
-        for title, point in [*schedules, ("chosen", report["choice"])]
+        for title, point in _list_schedules(report)
     ]
     measured = {"measuredMs": "chosen (measured)", "threadsMs": "unpartitioned, threads on both (measured)"}
     lines += [(title, round_figure(report[key]), "", "") for key, title in measured.items() if key in report]
-    remarks = [f"The schedule is {format_gap(report['gap'])}."] if "gap" in report else []
+    remarks = [f"The schedule is {_format_gap(report['gap'])}."] if "gap" in report else []
     if report["simulated"]:
         remarks.append(f"{devices[0]} is simulated: its costs are declared, not measured.")
     heads = ["schedule", "latency (ms)", f"MiB on {devices[0]}", f"MiB on {devices[1]}"]
@@ -121,11 +170,11 @@ def render_partition_html(name: str, report: Mapping[str, Any]) -> str:
     return html_page(f"Partition of {name}", intro, sections, remarks, _STYLE)
 
 
-def _format_memory(point: Mapping[str, Any]) -> tuple[str, str]:
-    return round_figure(point["scarceBytes"] / _MIB), round_figure(point["otherBytes"] / _MIB)
+def _format_memory(point: Report) -> tuple[str, str]:
+    return round_figure(point["scarceBytes"] / MIB), round_figure(point["otherBytes"] / MIB)
 
 
-def _legend(devices: Sequence[str], report: Mapping[str, Any]) -> str:
+def _legend(devices: Sequence[str], report: Report) -> str:
     """Render a table of the most expensive operators with their colours."""
     times: dict[str, list[float]] = {}
     for one in report["bars"]:
@@ -139,12 +188,12 @@ def _legend(devices: Sequence[str], report: Mapping[str, Any]) -> str:
     return table(["operator", *(f"ms on {device}" for device in devices)], lines) + rest
 
 
-def format_gap(gap: Mapping[str, Any]) -> str:
+def _format_gap(gap: Report) -> str:
     """Format a schedule's optimality gap."""
     return f"{gap['fraction']:.2%} above the {'proven best' if gap['proven'] else 'best that was found'}"
 
 
-def _schedule_chart(devices: Sequence[str], report: Mapping[str, Any]) -> str:
+def _schedule_chart(devices: Sequence[str], report: Report) -> str:
     bars, transfers = report["bars"], report["transfers"]
 
     def draw(axes: Axes) -> None:
@@ -164,7 +213,7 @@ def _schedule_chart(devices: Sequence[str], report: Mapping[str, Any]) -> str:
     return chart("Operators on each device over time", draw, (700, 200), tooltips)
 
 
-def _memory_chart(device: str, report: Mapping[str, Any]) -> str:
+def _memory_chart(device: str, report: Report) -> str:
     """Plot the memory on the first device against the makespan."""
 
     def draw(axes: Axes) -> None:
@@ -172,7 +221,7 @@ def _memory_chart(device: str, report: Mapping[str, Any]) -> str:
             (report["curve"], "o-", PRIMARY, "Pareto frontier"),
             ([report["choice"]], "D", ACCENT, "chosen schedule"),
         ):
-            latencies, sizes = [p["makespanMs"] for p in points], [p["scarceBytes"] / _MIB for p in points]
+            latencies, sizes = [p["makespanMs"] for p in points], [p["scarceBytes"] / MIB for p in points]
             axes.plot(latencies, sizes, marker, color=colour, label=label)
         axes.set(xlabel="Latency (ms)", ylabel=f"Memory on {report['devices'][0]['name']} (MiB)")
         axes.locator_params(nbins=5)
