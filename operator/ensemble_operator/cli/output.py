@@ -176,9 +176,7 @@ class _ResponsiveTable:
 
 def natural_width(renderable: RenderableType) -> int:
     """Return the width that a renderable needs without wrapping."""
-    from rich.console import Console
-
-    return Console(width=_PIPE_WIDTH).measure(renderable).maximum
+    return _plain_console(_PIPE_WIDTH).measure(renderable).maximum
 
 
 def fits_stdout(renderable: RenderableType) -> bool:
@@ -208,10 +206,15 @@ def format_names(names: Iterable[str]) -> str:
 
 
 def _stdout_console() -> Console:
+    console = _plain_console()
+    return console if console.is_terminal else _plain_console(_PIPE_WIDTH)
+
+
+def _plain_console(width: int | None = None) -> Console:
+    """Return a console that prints strings literally: messages and names may contain brackets and colons."""
     from rich.console import Console
 
-    console = Console(highlight=False)
-    return console if console.is_terminal else Console(highlight=False, width=_PIPE_WIDTH)
+    return Console(highlight=False, markup=False, emoji=False, width=width)
 
 
 def check_html_path(file: Path | None) -> Path | None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import io
 
 import pytest
-from rich.console import Console
+from rich.console import Console, Group
 
-from ensemble_operator.cli.output import titled_table
+from ensemble_operator.cli.output import OutputFormat, emit, titled_table
 
 MEMBERS = ("resnet-50-imagenet", "deit-small-distilled", "vgg-19")
 REASON = "without it the rate falls by 23.0%"
@@ -41,3 +41,9 @@ def test_headers_wrap_before_cells() -> None:
     console = Console(file=io.StringIO(), width=28)
     console.print(titled_table("Why", ["device", "share of time"], [["sim10", "100%"]]))
     assert "sim10" in console.file.getvalue()
+
+
+@pytest.mark.parametrize("text", ["pip install 'ensemblectl[xgboost]'", "not found: [/models/a.onnx]", "a:x:b"])
+def test_text_is_not_interpreted_as_markup(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    emit(OutputFormat.TABLE, None, lambda: Group(titled_table("Conditions", ["message"], [[text]]), text))
+    assert capsys.readouterr().out.count(text) == 2

@@ -163,15 +163,15 @@ def _list_profiles(cluster: Cluster) -> Iterator[tuple[ModelProfile, str | None]
 def _render(body: KubeObject, reasons: list[str], plans: Mapping[int, Plan], remedies: list[str]) -> RenderableType:
 
     name = body["metadata"]["name"]
-    parts: list[RenderableType] = [Text(reason) for reason in reasons]
+    parts: list[RenderableType] = [*reasons]
     if scaling := get_status(body).get("autoscaling"):
         scale = Scale(scaling["replicas"], scaling["devicesPerReplica"], scaling["idle"])
         parts += ["", Text(f"Autoscaling: {scale}, for {scaling['capacity']:,.0f} rows/s", style="bold")]
-        parts += [Text(f"- {x['time']} {x['reason']} {x['message']}") for x in scaling.get("decisions", ())]
+        parts += [f"- {x['time']} {x['reason']} {x['message']}" for x in scaling.get("decisions", ())]
     for replica, plan in plans.items():
         title = f"Plan {plan.digest} of {name}" + (f", replica {replica}" if len(plans) > 1 else "")
         gateway_limit = describe_gateway_bottleneck(_parse_spec(body), plan.rate)
         parts += ["", Text(title, style="bold"), "", render_explanation(plan, gateway_limit=gateway_limit)]
-    actions = [Text(f"- {remedy}") for remedy in remedies] or [Text("No action is needed.")]
+    actions = [f"- {remedy}" for remedy in remedies] or ["No action is needed."]
     parts += ["", Text("What to do", style="bold"), *actions]
     return Group(*parts)

@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 from rich.console import Group, RenderableType
-from rich.markup import escape
 
 from ensemble_operator.cli.client.inference import InferenceResult, mask_nan_labels, predict
 from ensemble_operator.cli.client.server import ServedModel, resolve_server
@@ -136,7 +135,7 @@ def _render(outputs: Arrays, names: Sequence[str], server: ServedModel) -> Rende
 
     total = len(next(iter(outputs.values())))
     rows = [
-        [escape(cell) for cell in (names[i] if names else str(i), *(format_cell(name, i) for name in outputs))]
+        [names[i] if names else str(i), *(format_cell(name, i) for name in outputs)]
         for i in range(min(total, _MAX_ROWS))
     ]
     table = titled_table(f"{total} rows", ["row", *outputs], rows)

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 from rich.console import Group, RenderableType
-from rich.text import Text
 
 from ensemble_operator.api.ensemble import API_VERSION
 from ensemble_operator.cli.data.sample import SampleFile
@@ -54,7 +53,7 @@ def _render(prepared: PlanningInput, known: Sequence[tuple[str, Profile]]) -> It
     rows = [[name, p.device_type, *_format_point(point)][: len(columns)] for name, p in known for point in p.points]
     yield titled_table(f"What the members of '{prepared.ensemble.metadata.name}' cost", columns, rows, left=2)
     if engines := [f"{name} on {profile.device_type}: {profile.engine}" for name, profile in known if profile.engine]:
-        yield Text(f"engines: {'; '.join(engines)}")
+        yield f"engines: {'; '.join(engines)}"
     names = {digest: name for name, digest in prepared.digests.items()}
     pairs = [
         [names.get(one, one[:12]), names.get(other, other[:12]), device_type, f"{factor:.2f}"]

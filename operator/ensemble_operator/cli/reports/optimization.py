@@ -8,8 +8,6 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from rich.console import Group, RenderableType
-from rich.markup import escape
-from rich.text import Text
 
 from ensemble_operator.cli.output import format_names, format_number, titled_table
 from ensemble_operator.cli.reports.evaluation import format_score, get_metric_title
@@ -45,7 +43,7 @@ def render_optimization(report: Report) -> RenderableType:
         columns = ["precisions", "result", "speedup", "agreement", "lower bound", *metric]
         rows = [_candidate_row(candidate)[: len(columns)] for candidate in report["candidates"]]
         tables.append(titled_table("Combinations, in the order of testing", columns, rows, left=2))
-    return Group(*tables, *map(Text, _list_conclusions(report)))
+    return Group(*tables, *_list_conclusions(report))
 
 
 def _variant_row(member: Report, variant: Report) -> list[str]:
@@ -53,7 +51,7 @@ def _variant_row(member: Report, variant: Report) -> list[str]:
     figures = ["", ""]
     if "secondsPerRow" in variant:
         figures = [format_number(1e3 * variant["secondsPerRow"]), f"{variant['memoryBytes'] >> 20:,}"]
-    remark = "chosen" if variant["name"] == member["variant"] else escape(variant.get("skipped", ""))
+    remark = "chosen" if variant["name"] == member["variant"] else variant.get("skipped", "")
     return [member["name"] if variant is member["variants"][0] else "", variant["name"], remark, *figures]
 
 
