@@ -96,6 +96,8 @@ def test_table_shows_gantt_chart_and_baselines(ensemblectl: Run, model: Path) ->
         (("--devices", "cpu"), 2, "expected two"),
         (("--devices", "tpu,cpu"), 69, "there is no device 'tpu' here"),
         ((*SIMULATED, "--simulated-gpu", "fast"), 65, "--simulated-gpu: got 'fast'"),
+        ((*SIMULATED, "--simulated-gpu", "latencyUs=15us"), 65, "--simulated-gpu: got 'latencyUs=15us'"),
+        ((*SIMULATED, "--simulated-gpu", "LSTM=0"), 65, "--simulated-gpu: got 'LSTM=0'"),
         ((*SIMULATED, "--shape", "x=a"), 65, "--shape: got 'x=a'"),
         ((*SIMULATED, "--shape", "z=4"), 65, "no input is named z"),
         (SIMULATED, 65, "input 'x' has shape [16, rows, 8]; specify its dimensions"),

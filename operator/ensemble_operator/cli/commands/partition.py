@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -82,12 +83,12 @@ def _parse_simulated_costs(text: str) -> dict[str, Any]:
     """Parse `speedup=8,LSTM=2,latencyUs=15`; an operator type as key sets that operator's speed-up."""
     costs: dict[str, Any] = {}
     for part in filter(None, text.split(",")):
-        name, equals, value = part.partition("=")
+        name, _, value = part.partition("=")
         try:
             number = float(value)
         except ValueError:
-            number = 0.0
-        if not equals or number < 0:
+            number = math.nan
+        if not (number >= 0 if name in ("launchUs", "latencyUs") else number > 0):
             raise ManifestError(f"--simulated-gpu: got '{part}', expected e.g. speedup=8,LSTM=3,latencyUs=15")
         if name in ("speedup", "launchUs", "latencyUs", "gibPerSecond"):
             costs[name] = number
