@@ -9,7 +9,7 @@ from pathlib import Path
 from rich.text import Text
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.cli.local.models import apply_length_limits, dump_config, restrict_to_working_gpus
+from ensemble_operator.cli.local.models import apply_length_limits, build_request, restrict_to_working_gpus
 from ensemble_operator.cli.local.planning import resolve_digests
 from ensemble_operator.cli.manifest_file import read_manifest
 from ensemble_operator.cli.output import OutputFormat, emit, progress
@@ -17,7 +17,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.local import discover_local_devices
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 from ensemble_operator.manifests.planning_problem import select_usable_devices
-from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
+from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime import config
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.gpu_support import Finding, explain_unsupported_system
@@ -94,11 +94,7 @@ def _check_engines(spec: EnsembleSpec, digests: dict[str, str], device: Device) 
         return
     limit = _GPU_BATCH_SIZE if device.kind is DeviceKind.GPU else _CPU_BATCH_SIZE
     started: list[str] = []
-    request = {
-        "members": [dump_config(to_runtime_member(member, digests[member.name])) for member in members],
-        "inputs": [dump_config(tensor) for tensor in spec.inputs],
-        "outputs": [dump_config(tensor) for tensor in spec.outputs],
-        "device": dump_config(to_runtime_device(device)),
+    request = build_request(spec, members, digests, device) | {
         "batchSize": min(limit, *(max(member.batch_sizes) for member in members)),
         "skip": started,
     }
