@@ -33,19 +33,13 @@ def distinct(attribute: str | None = None) -> AfterValidator:
     """Return a validator that rejects duplicate list items, or items that share the value of `attribute`."""
 
     def check(items: tuple[Any, ...]) -> tuple[Any, ...]:
-        refuse(_find_duplicates([item if attribute is None else getattr(item, attribute) for item in items], attribute))
+        first: dict[object, int] = {}
+        faults: list[tuple[Path, str]] = []
+        for i, item in enumerate(items):
+            value, path = (item, (i,)) if attribute is None else (getattr(item, attribute), (i, to_camel(attribute)))
+            if first.setdefault(value, i) != i:
+                faults.append((path, f"got '{value}', which entry {first[value]} has too; expected distinct ones"))
+        refuse(faults)
         return items
 
     return AfterValidator(check)
-
-
-def _find_duplicates(values: list[Any], attribute: str | None) -> Iterable[tuple[Path, str]]:
-    first: dict[object, int] = {}
-    for i, value in enumerate(values):
-        if value in first:
-            path: Path = (i,) if attribute is None else (i, to_camel(attribute))
-            yield (
-                path,
-                f"got '{getattr(value, 'value', value)}', which entry {first[value]} has too; expected distinct ones",
-            )
-        first.setdefault(value, i)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, ConfigDict, Field, StringConstraints, ValidationInfo, model_validator
@@ -27,11 +28,10 @@ from ensemble_runtime.config import (
     TensorSpec,
 )
 from ensemble_runtime.config.base import Choice
-from ensemble_runtime.config.combination import check_cascade, check_classes, check_inputs
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.gpu_support import list_frameworks
 from ensemble_runtime.config.member import with_short_labels
-from ensemble_runtime.config.outputs import check_declarations
+from ensemble_runtime.config.outputs import check_ensemble
 from ensemble_runtime.config.rules import rule_traits
 
 API_VERSION = "ensembles.dev/v1alpha1"
@@ -217,6 +217,11 @@ class EnsembleSpec(Schema):
         return sum(tensor.row_bytes for tensor in self.inputs)
 
     @property
+    def gpu_frameworks(self) -> frozenset[str]:
+        """The frameworks of the members that may run on GPUs."""
+        return list_frameworks(member for member in self.members if DeviceKind.GPU in member.device_kinds)
+
+    @property
     def custom_code_fields(self) -> tuple[str, ...]:
         """The paths of the fields that make pods run the author's code, which a cluster's administrator must allow."""
         sources = {"combination.model": self.combination.model}
@@ -229,60 +234,41 @@ class EnsembleSpec(Schema):
     def _check_consistency(self, info: ValidationInfo) -> Self:
         named = {"members", "outputs", "combination", "placement"}
         refuse(check_plugin_names(self.model_dump(mode="json", include=named, exclude_defaults=True)))
-        evaluated = TO_EVALUATE not in (info.context or ())
+        combined = sum(not member.shadow for member in self.members)
         refuse(
             [
-                *self._combination_faults(evaluated=evaluated),
-                *self._quorum_faults(),
-                *self._device_faults(),
-                *self._autoscaling_faults(),
-                *self._partition_faults(),
+                *self._check_combination(evaluated=TO_EVALUATE not in (info.context or ())),
+                *self.serving.contradictions(self.combination.rule, combined),
+                *self._check_devices(),
+                *self._check_partitions(),
             ]
         )
         return self
 
-    def _combination_faults(self, *, evaluated: bool) -> list[tuple[Path, str]]:
-        combined = [m for m in self.members if not m.shadow]
-        if not combined:
-            return [(("members",), "every member is a shadow; expected at least one that is combined")]
-        rule = self.combination.rule
-        if rule_traits(rule).needs_positive_weight and not any(m.weight for m in combined):
-            return [(("members",), f"all weights are 0; rule {rule} needs a positive one on a member that is combined")]
-        faults = [*check_inputs(self.inputs), *self.combination.contradictions(self.outputs)]
-        faults += self.combination.of_others(self.members, self.outputs)
-        faults += check_declarations(self)
-        faults += check_classes(self.outputs, self.members, self.combination)
-        staged = check_cascade(self.combination, self.outputs, self.members, evaluated=evaluated)
-        return [*faults, *staged]
+    def _check_combination(self, *, evaluated: bool) -> Iterator[tuple[Path, str]]:
+        rule, weights = self.combination.rule, [member.weight for member in self.members if not member.shadow]
+        if not weights:
+            yield ("members",), "every member is a shadow; expected at least one that is combined"
+        elif rule_traits(rule).needs_positive_weight and not any(weights):
+            yield ("members",), f"all weights are 0; rule {rule} needs a positive one on a member that is combined"
+        else:
+            yield from check_ensemble(self, evaluated=evaluated)
 
-    def _quorum_faults(self) -> list[tuple[Path, str]]:
-        return list(self.serving.contradictions(self.combination.rule, sum(not m.shadow for m in self.members)))
-
-    def _device_faults(self) -> list[tuple[Path, str]]:
+    def _check_devices(self) -> Iterator[tuple[Path, str]]:
         kinds = self.devices.effective_kinds
-        names = ", ".join(kind.value for kind in kinds)
-        return [
-            (("members", i, "deviceKinds"), f"none of these kinds is allowed; `spec.devices` allows {names}")
-            for i, member in enumerate(self.members)
-            if not set(kinds) & set(member.device_kinds)
-        ]
-
-    def _autoscaling_faults(self) -> list[tuple[Path, str]]:
+        for i, member in enumerate(self.members):
+            if not set(kinds) & set(member.device_kinds):
+                message = f"none of these kinds is allowed; `spec.devices` allows {', '.join(kinds)}"
+                yield ("members", i, "deviceKinds"), message
         if self.autoscaling is None:
-            return []
+            return
+        allows_cpu = DeviceKind.CPU in kinds and all(DeviceKind.CPU in member.device_kinds for member in self.members)
         if self.objective.goal is not Goal.GOODPUT:
-            return [(("objective",), "autoscaling needs a latency target; set `p99Ms`, without `goal` and `rate`")]
-        kinds = (self.devices.effective_kinds, *(member.device_kinds for member in self.members))
-        if self.autoscaling.idle is not None and not all(DeviceKind.CPU in allowed for allowed in kinds):
-            return [(("autoscaling", "idle"), "needs CPU in `devices.kinds` and in every member's `deviceKinds`")]
-        return []
+            yield ("objective",), "autoscaling needs a latency target; set `p99Ms`, without `goal` and `rate`"
+        elif self.autoscaling.idle is not None and not allows_cpu:
+            yield ("autoscaling", "idle"), "needs CPU in `devices.kinds` and in every member's `deviceKinds`"
 
-    @property
-    def gpu_frameworks(self) -> frozenset[str]:
-        """The frameworks of the members that may run on GPUs."""
-        return list_frameworks(member for member in self.members if DeviceKind.GPU in member.device_kinds)
-
-    def _partition_faults(self) -> list[tuple[Path, str]]:
+    def _check_partitions(self) -> list[tuple[Path, str]]:
         if any(tensor.text for tensor in (*self.inputs, *self.outputs)):
             message = "a member with text inputs or outputs cannot be split; remove it"
         elif any(tensor.kind is OutputKind.DETECTION or tensor.is_derived for tensor in self.outputs):

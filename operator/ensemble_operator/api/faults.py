@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -25,7 +25,7 @@ _PATTERNS = {
     r"^[0-9a-f]{64}$": "64 lower-case hexadecimal digits, as sha256sum prints them",
     r"^[a-z][a-z0-9+.-]*://.+": "a URI such as file://./model.onnx, https://host/model.pt2 or s3://bucket/model.pt",
 }
-_TYPE_NAMES = {
+_EXPECTED = {
     "string_type": "a string (quote it if it looks like a number or a date)",
     "int_type": "an integer",
     "int_from_float": "an integer",
@@ -36,7 +36,15 @@ _TYPE_NAMES = {
     "dict_type": "a mapping",
     "model_type": "a mapping",
     "finite_number": "a finite number",
+    "greater_than": "more than {gt:g}",
+    "greater_than_equal": "at least {ge}",
+    "less_than": "less than {lt:g}",
+    "less_than_equal": "at most {le}",
+    "string_too_long": "at most {max_length} characters",
+    "too_short": "at least {min_length} of them",
+    "too_long": "at most {max_length} of them",
 }
+"""The expected value by pydantic's error type, as a template for the error's context."""
 
 
 def explain(error: ValidationError, model: type[BaseModel]) -> Iterator[Fault]:
@@ -64,52 +72,33 @@ def _format_message(detail: Mapping[str, Any], path: Path, schema: Mapping[str, 
         purpose = _schema_at(schema, path).get("description")
         return "missing" + (f"; expected: {purpose}" if purpose else "")
     if kind == "extra_forbidden":
-        return _format_unknown_field(str(path[-1]), _schema_at(schema, path[:-1]))
+        known = _schema_at(schema, path[:-1]).get("properties", {})
+        near = _find_closest(str(path[-1]).replace("_", ""), known)
+        return "unknown field; " + (f"did you mean `{near}`?" if near else f"expected one of {', '.join(known)}")
     if kind in ("enum", "literal_error"):
-        return _format_choices(
-            detail["input"], [str(value) for value in _schema_at(schema, path).get("enum", [])], context["expected"]
-        )
+        if len(choices := [str(value) for value in _schema_at(schema, path).get("enum", [])]) > 1:
+            return format_unknown_choice(detail["input"], choices)
+        return f"got {got}, expected {context['expected']}"
     if kind == "string_pattern_mismatch":
         pattern = context["pattern"]
         return f"got {got}, expected {_PATTERNS.get(pattern, f'a string that matches {pattern}')}"
-    if kind in _TYPE_NAMES:
-        return f"got {got}, expected {_TYPE_NAMES[kind]}"
-    if kind in _BOUNDS:
-        return f"got {got}, expected {_BOUNDS[kind](context)}"
+    if kind in _EXPECTED:
+        return f"got {got}, expected {_EXPECTED[kind].format_map(context)}"
     if kind == "value_error":
         return str(context["error"])
     return f"got {got}: {detail['msg']}"
 
 
-_BOUNDS: dict[str, Callable[[Mapping[str, Any]], str]] = {
-    "greater_than": lambda c: f"more than {c['gt']:g}",
-    "greater_than_equal": lambda c: f"at least {c['ge']}",
-    "less_than": lambda c: f"less than {c['lt']:g}",
-    "less_than_equal": lambda c: f"at most {c['le']}",
-    "string_too_long": lambda c: f"at most {c['max_length']} characters",
-    "too_short": lambda c: f"at least {c['min_length']} of them",
-    "too_long": lambda c: f"at most {c['max_length']} of them",
-}
-
-
-def _format_choices(got: object, choices: list[str], expected: str) -> str:
-    return format_unknown_choice(got, choices) if len(choices) > 1 else f"got {_format_value(got)}, expected {expected}"
-
-
 def format_unknown_choice(got: object, choices: Sequence[str]) -> str:
     """Return an error message that lists the valid choices and suggests the closest one."""
-    by_lowercase = {choice.lower(): choice for choice in choices}
-    near = difflib.get_close_matches(str(got).lower(), by_lowercase, n=1)
-    hint = f"; did you mean {by_lowercase[near[0]]}?" if near else ""
+    hint = f"; did you mean {near}?" if (near := _find_closest(str(got), choices)) else ""
     return f"got {_format_value(got)}, expected one of {', '.join(choices)}{hint}"
 
 
-def _format_unknown_field(name: str, parent: Mapping[str, Any]) -> str:
-    known = list(parent.get("properties", {}))
-    same = {choice.lower(): choice for choice in known}
-    near = difflib.get_close_matches(name.lower().replace("_", ""), same, n=1)
-    hint = f"did you mean `{same[near[0]]}`?" if near else f"expected one of {', '.join(known)}"
-    return f"unknown field; {hint}"
+def _find_closest(word: str, choices: Iterable[str]) -> str | None:
+    """Return the choice that a word most likely misspells, ignoring case."""
+    by_lowercase = {choice.lower(): choice for choice in choices}
+    return next((by_lowercase[near] for near in difflib.get_close_matches(word.lower(), by_lowercase, n=1)), None)
 
 
 def _schema_at(schema: Mapping[str, Any], path: Path) -> Mapping[str, Any]:

@@ -18,11 +18,14 @@ from ensemble_operator.api.ensemble import TO_EVALUATE, EnsembleSpec, InferenceE
 from ensemble_operator.api.faults import explain
 from ensemble_operator.api.plugins import check_plugin_names
 from ensemble_operator.api.profile import ModelProfile
-from ensemble_runtime.config import ModelSource, Schema, Serving
+from ensemble_runtime.config import ModelSource, Serving
 from ensemble_runtime.config.prediction_log import PredictionLog
 from ensemble_runtime.errors import ManifestError
 
-_KINDS: dict[str, type[Schema]] = {"InferenceEnsemble": InferenceEnsemble, "ModelProfile": ModelProfile}
+_KINDS: dict[str, type[InferenceEnsemble | ModelProfile]] = {
+    "InferenceEnsemble": InferenceEnsemble,
+    "ModelProfile": ModelProfile,
+}
 _MAX_FAULTS = 50
 
 
@@ -38,7 +41,6 @@ def load_manifest(text: str, *, folder: str, source: str = "manifest", to_evalua
     """Parse a manifest: one InferenceEnsemble and any number of ModelProfiles, as YAML documents.
 
     Args:
-        text: The YAML text.
         folder: The absolute path against which ``file://./...`` is resolved.
         source: The name of the text in error messages.
         to_evaluate: Allow a cascade without thresholds, for the evaluation that finds them.
@@ -99,39 +101,26 @@ def _format_faults(faults: list[Fault], source: str) -> Iterator[str]:
 
 
 def _parse(document: Document, folder: str, context: Set[str]) -> InferenceEnsemble | ModelProfile | list[Fault]:
-    faults = list(document.faults)
-    model = _KINDS.get(_kind(document))
-    if model is None:
-        faults.append(Fault(("kind",), f"got {_kind(document) or 'nothing'}, expected one of {', '.join(_KINDS)}"))
+    """Return the resource in a document, or else its faults with their line numbers."""
+    faults, value = list(document.faults), document.value if isinstance(document.value, dict) else {}
+    kind = str(value.get("kind", ""))
+    if (model := _KINDS.get(kind)) is None:
+        faults.append(Fault(("kind",), f"got {kind or 'nothing'}, expected one of {', '.join(_KINDS)}"))
         return _with_line_numbers(faults, document)
-    parsed = _validate(model, document.value, faults, context)
-    if isinstance(parsed, InferenceEnsemble):
-        spec = _resolve_files(parsed.spec, folder, faults)
-        parsed = parsed.model_copy(update={"spec": spec})
-    if faults or parsed is None:
-        return _with_line_numbers(faults, document)
-    assert isinstance(parsed, InferenceEnsemble | ModelProfile)
-    return parsed
-
-
-def _kind(document: Document) -> str:
-    return str(document.value.get("kind", "")) if isinstance(document.value, dict) else ""
-
-
-_Model = TypeVar("_Model", bound=Schema)
-
-
-def _validate(model: type[_Model], value: object, faults: list[Fault], context: Set[str]) -> _Model | None:
-    # Validate as strict JSON with aliases, to reject what the API server would reject, e.g. "3" for a number.
     try:
-        return model.model_validate_json(json.dumps(value), strict=True, context=context, by_alias=True, by_name=False)
+        # Validate as strict JSON with aliases, to reject what the API server would reject, e.g. "3" for a number.
+        parsed = model.model_validate_json(
+            json.dumps(value), strict=True, context=context, by_alias=True, by_name=False
+        )
     except ValidationError as error:
         # The spec's own validator checks plug-in names only if all its fields are valid, so check them here too.
-        names = check_plugin_names(value.get("spec") if isinstance(value, dict) else None)
-        unknown = {("spec", *path): message for path, message in names}
+        unknown = {("spec", *path): message for path, message in check_plugin_names(value.get("spec"))}
         faults += (fault for fault in explain(error, model) if fault.path not in unknown)
         faults += (Fault(path, message) for path, message in unknown.items())
-        return None
+        return _with_line_numbers(faults, document)
+    if isinstance(parsed, InferenceEnsemble):
+        parsed = parsed.model_copy(update={"spec": _resolve_files(parsed.spec, folder, faults)})
+    return _with_line_numbers(faults, document) or parsed
 
 
 def _with_line_numbers(faults: list[Fault], document: Document) -> list[Fault]:

@@ -11,6 +11,9 @@ from ensemble_operator.api.ensemble import MAX_BATCH_SIZES, DeviceType, Metadata
 from ensemble_operator.api.schema import keyed_list
 from ensemble_runtime.config import MAX_MEMBERS, BatchSize, Partition, Precision, Schema, Sha256
 
+_Seconds = Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)]
+_Mebibytes = Annotated[float, Field(ge=0, le=2**24, allow_inf_nan=False)]
+
 
 class ProfiledModel(Schema):
     """The model that was profiled."""
@@ -23,48 +26,24 @@ class ProfilePoint(Schema):
 
     batch_size: BatchSize = Field(description="Rows in the batch.")
     seconds: float = Field(gt=0, le=3600, allow_inf_nan=False, description="Median time of one batch, in seconds.")
-    upload_seconds: float = Field(
-        0,
-        ge=0,
-        le=3600,
-        allow_inf_nan=False,
-        description="Host-to-device copy time, which overlaps with compute and is not part of `seconds`.",
+    upload_seconds: _Seconds = Field(
+        0, description="Host-to-device copy time, which overlaps with compute and is not part of `seconds`."
     )
-    download_seconds: float = Field(
-        0,
-        ge=0,
-        le=3600,
-        allow_inf_nan=False,
-        description="Device-to-host copy time, which overlaps with compute and is not part of `seconds`.",
+    download_seconds: _Seconds = Field(
+        0, description="Device-to-host copy time, which overlaps with compute and is not part of `seconds`."
     )
-    memory_mib: float = Field(
-        ge=0,
-        le=2**24,
-        allow_inf_nan=False,
-        description="Peak memory of a worker: the model plus the batch's working memory.",
-    )
-    second_memory_mib: float = Field(
+    memory_mib: _Mebibytes = Field(description="Peak memory of a worker: the model plus the batch's working memory.")
+    second_memory_mib: _Mebibytes = Field(
         0,
-        ge=0,
-        le=2**24,
-        allow_inf_nan=False,
         description=(
             "For a device pair, e.g. A100:cpu-1: peak memory on the second device. `memoryMib` applies to the first."
         ),
     )
-    context_mib: float = Field(
-        0,
-        ge=0,
-        le=2**24,
-        allow_inf_nan=False,
-        description="Part of `memoryMib` that workers in one process share: the CUDA context.",
+    context_mib: _Mebibytes = Field(
+        0, description="Part of `memoryMib` that workers in one process share: the CUDA context."
     )
-    further_seconds: float = Field(
-        0,
-        ge=0,
-        le=3600,
-        allow_inf_nan=False,
-        description="Additional time for each further member of a fused group. 0 means unknown.",
+    further_seconds: _Seconds = Field(
+        0, description="Additional time for each further member of a fused group. 0 means unknown."
     )
 
 

@@ -13,16 +13,7 @@ from pydantic.config import JsonDict
 SET: JsonDict = {"x-kubernetes-list-type": "set"}
 """Marks a list field as a set: its items are distinct, and server-side apply merges them."""
 
-_DROPPED = (
-    "title",
-    "additionalProperties",
-    "patternProperties",
-    "propertyNames",
-    "default",
-    "$ref",
-    "$defs",
-    "const",
-)
+_DROPPED = ("title", "additionalProperties", "patternProperties", "propertyNames", "default", "$ref", "$defs", "const")
 _BOUNDS = {
     "minimum": (">=", "at least"),
     "exclusiveMinimum": (">", "more than"),
@@ -63,7 +54,6 @@ def structural(model: type[BaseModel], validations: Validations | None = None) -
     server fills in the defaults of its fields. Unknown fields are left to pruning.
 
     Args:
-        model: The root model.
         validations: CEL rules by model name. They apply wherever that model occurs.
 
     Raises:

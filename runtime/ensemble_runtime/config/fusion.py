@@ -62,8 +62,7 @@ def summed_groups(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
         return ()
     plain = all(is_plain_mean(spec, config.combination.of(spec, config.outputs)) for spec in config.outputs)
     exact = all(spec.datatype in (Datatype.FP32, Datatype.FP64) for spec in config.outputs)
-    fixed = all(spec.fixed for spec in (*config.inputs, *config.outputs))
-    if not (plain and exact and fixed):
+    if not (plain and exact and config.has_fixed_shapes):
         return ()
     indices = {member.name: index for index, member in enumerate(config.members)}
     return tuple(tuple(indices[name] for name in group) for group in config.folds)

@@ -48,7 +48,7 @@ _ClassName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z_][A-Za-z0-9_]*$
 TEXT_BYTES, LABEL_BYTES = 4096, 256
 """Default `maxBytes` of a text input and of a text output."""
 
-_CLASSIFYING_KINDS = (OutputKind.MULTI_CLASS, OutputKind.BINARY, OutputKind.MULTI_LABEL, OutputKind.SEGMENTATION)
+CLASSIFYING_KINDS = (OutputKind.MULTI_CLASS, OutputKind.BINARY, OutputKind.MULTI_LABEL, OutputKind.SEGMENTATION)
 
 
 class ModelSource(Schema):
@@ -211,7 +211,7 @@ class TensorSpec(Schema):
     @property
     def has_probabilities(self) -> bool:
         """Whether `kind` declares class probabilities."""
-        return self.kind in _CLASSIFYING_KINDS and not self.labels
+        return self.kind in CLASSIFYING_KINDS and not self.labels
 
     @property
     def class_axis(self) -> int | None:
@@ -381,6 +381,11 @@ class Member(Schema):
     def can_fuse(self) -> bool:
         """Whether the member's settings allow it to run in a fused group."""
         return self.columns is None and not self.dropout and self.calibration is None
+
+    @property
+    def fusion_key(self) -> tuple[object, ...]:
+        """The settings that all members of a fused group must share."""
+        return self.model.format, self.precision, self.engines, self.prepare and self.prepare.identity
 
     @property
     def can_quantize(self) -> bool:

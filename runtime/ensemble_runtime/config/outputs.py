@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
 from ensemble_runtime.config.base import Datatype, OutputKind, Predictions
-from ensemble_runtime.config.combination import Combination, FieldError
-from ensemble_runtime.config.member import Detection, Member, TensorSpec
+from ensemble_runtime.config.combination import Combination, FieldError, check_cascade, check_classes, check_inputs
+from ensemble_runtime.config.member import CLASSIFYING_KINDS, Detection, Member, TensorSpec
 from ensemble_runtime.config.rules import builtin_rules, is_installed, rule_traits
 from ensemble_runtime.config.serving import Serving
 
@@ -15,11 +15,10 @@ BOX_COLUMNS = 6
 """The columns of a detection: x1, y1, x2, y2, score and class."""
 
 _Kind = OutputKind
-_CLASSIFYING = (_Kind.MULTI_CLASS, _Kind.BINARY, _Kind.MULTI_LABEL, _Kind.SEGMENTATION)
 _GAUSSIAN = (_Kind.VARIANCE, _Kind.MEAN_VARIANCE)
 _KINDS_OF_FIELD: Mapping[str, tuple[OutputKind, ...]] = {
-    "predictions": _CLASSIFYING,
-    "axis": (*_CLASSIFYING, _Kind.MEAN_VARIANCE, _Kind.QUANTILES),
+    "predictions": CLASSIFYING_KINDS,
+    "axis": (*CLASSIFYING_KINDS, _Kind.MEAN_VARIANCE, _Kind.QUANTILES),
     "of": (_Kind.LABEL, _Kind.UNCERTAINTY, _Kind.VARIANCE),
     "threshold": (_Kind.LABEL,),
     "spread": _GAUSSIAN,
@@ -113,7 +112,19 @@ def find_warnings(outputs: Sequence[TensorSpec], combination: Combination) -> It
             yield ("outputs", i, "kind"), message
 
 
-def check_declarations(ensemble: Declarations) -> Iterator[FieldError]:
+def check_ensemble(ensemble: Declarations, *, evaluated: bool = True, is_shard: bool = False) -> Iterator[FieldError]:
+    """Yield the errors in the tensors, the members and their combination. For `evaluated` see `check_cascade`."""
+    outputs, members, combination = ensemble.outputs, ensemble.members, ensemble.combination
+    yield from check_inputs(ensemble.inputs)
+    yield from combination.contradictions(outputs)
+    yield from combination.of_others(members, outputs)
+    if not is_shard:
+        yield from _check_declarations(ensemble)
+    yield from check_classes(outputs, members, combination)
+    yield from check_cascade(combination, outputs, members, evaluated=evaluated)
+
+
+def _check_declarations(ensemble: Declarations) -> Iterator[FieldError]:
     """Yield the errors in the outputs' kinds, and in the members' settings that depend on inputs and outputs."""
     for i, spec in enumerate(ensemble.outputs):
         for check in (_check_fields, _check_shape, _check_source, _check_rule):
@@ -177,7 +188,7 @@ def _check_shape(spec: TensorSpec, _: Declarations) -> Iterator[tuple[str, str]]
 def _check_source(spec: TensorSpec, ensemble: Declarations) -> Iterator[tuple[str, str]]:
     if spec.of is None:
         return
-    kinds = (_Kind.REGRESSION,) if spec.kind is _Kind.VARIANCE else _CLASSIFYING
+    kinds = (_Kind.REGRESSION,) if spec.kind is _Kind.VARIANCE else CLASSIFYING_KINDS
     sources = {other.name: other for other in ensemble.outputs if other.kind in kinds}
     if (source := sources.get(spec.of)) is None or (source.labels and spec.kind is _Kind.LABEL):
         yield "of", f"got '{spec.of}', expected an output of kind {' or '.join(kinds)} that is not a label mask"

@@ -8,18 +8,10 @@ from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, StringConstraints, model_validator
 
-from ensemble_runtime.config.base import (
-    MAX_MEMBERS,
-    BatchSize,
-    DeviceKind,
-    Name,
-    Predictions,
-    Schema,
-    format_path,
-)
-from ensemble_runtime.config.combination import Combination, check_cascade, check_classes, check_inputs
+from ensemble_runtime.config.base import MAX_MEMBERS, BatchSize, DeviceKind, Name, Predictions, Schema, format_path
+from ensemble_runtime.config.combination import Combination
 from ensemble_runtime.config.member import Member, TensorSpec, with_short_labels
-from ensemble_runtime.config.outputs import check_declarations, combined_spec
+from ensemble_runtime.config.outputs import check_ensemble, combined_spec
 from ensemble_runtime.config.serving import Serving
 
 IN_FLIGHT = 3
@@ -170,18 +162,11 @@ class RuntimeConfig(Schema):
             if cell.device not in devices:
                 raise ValueError(f"cells[{i}].device: no device is named '{cell.device}', nor a remote")
             self._check_second_device(f"cells[{i}].secondDevice", cell)
-        combined = sum(not member.shadow for member in self.members)
-        if not combined:
+        if not (combined := len(self.combined_members)):
             raise ValueError("members: every member is a shadow; expected at least one that is combined")
-        rule = self.combination.rule
         for path, message in (
-            *check_inputs(self.inputs),
-            *self.combination.contradictions(self.outputs),
-            *self.combination.of_others(self.members, self.outputs),
-            *(() if self.shard else check_declarations(self)),
-            *check_classes(self.outputs, self.members, self.combination),
-            *check_cascade(self.combination, self.outputs, self.members),
-            *self.serving.contradictions(rule, combined),
+            *check_ensemble(self, is_shard=self.shard is not None),
+            *self.serving.contradictions(self.combination.rule, combined),
         ):
             raise ValueError(f"{format_path(path)}: {message}")
         if unserved := members - {c.member for c in self.cells}:
@@ -200,11 +185,21 @@ class RuntimeConfig(Schema):
             raise ValueError(f"{where}: member '{cell.member}' has no `partition`")
 
     @property
+    def combined_members(self) -> list[int]:
+        """The indices of the members that are not shadows."""
+        return [i for i, member in enumerate(self.members) if not member.shadow]
+
+    @property
+    def has_fixed_shapes(self) -> bool:
+        """Whether no input or output has a variable dimension."""
+        return all(spec.fixed for spec in (*self.inputs, *self.outputs))
+
+    @property
     def combined_outputs(self) -> tuple[TensorSpec, ...]:
         """The outputs of the response. They equal the members' `outputs`, unless the rule declares other shapes."""
         if self.shard is not None:
             return self.outputs
-        members = sum(not member.shadow for member in self.members)
+        members = len(self.combined_members)
         return tuple(combined_spec(spec, self.combination, members) for spec in self.outputs)
 
     def second_device(self, cell: int) -> Device | None:
@@ -219,10 +214,6 @@ class RuntimeConfig(Schema):
     def cells_of(self, member: str) -> tuple[int, ...]:
         """Return the indices of the cells that run a member."""
         return tuple(i for i, cell in enumerate(self.cells) if cell.member == member)
-
-
-def _fusion_key(member: Member) -> tuple[object, ...]:
-    return member.model.format, member.precision, member.engines, member.prepare and member.prepare.identity
 
 
 def check_fused_groups(config: RuntimeConfig) -> Iterator[str]:
@@ -242,7 +233,7 @@ def check_fused_groups(config: RuntimeConfig) -> Iterator[str]:
         ]
         if any(own != cells[0] for own in cells) or any(second for _, _, second in cells[0]):
             yield f"folds[{i}]: expected cells on the same devices, at the same batch sizes, each on one device"
-        if len({_fusion_key(members[name]) for name in group}) > 1:
+        if len({members[name].fusion_key for name in group}) > 1:
             yield f"folds[{i}]: expected members of one format, precision, `engines` and `prepare`"
         if any(not members[name].can_fuse for name in group):
             yield f"folds[{i}]: members with `columns` or `dropout` cannot be fused"

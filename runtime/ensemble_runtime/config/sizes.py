@@ -135,7 +135,7 @@ def _overlaps_batches(config: RuntimeConfig, device: Device) -> bool:
     names = {cell.member for cell in cells}
     return (
         device.overlaps
-        and all(spec.fixed for spec in (*config.inputs, *config.outputs))
+        and config.has_fixed_shapes
         and all(cell.second_device is None for cell in cells)
         and (device.kind is not DeviceKind.GPU or can_share_gpu_process([m for m in config.members if m.name in names]))
     )
@@ -153,12 +153,8 @@ def can_share_gpu_process(members: Sequence[Member]) -> bool:
 def shared_memory_bound(config: RuntimeConfig) -> int:
     """Return an upper bound of the arena's size in bytes. A test checks it against the actual layout."""
     config = expand_config(config)
-    own_rows, gateways, members, cells = (
-        queue_rows(config),
-        config.serving.gateway_count,
-        len(config.members),
-        len(config.cells),
-    )
+    own_rows, gateways = queue_rows(config), config.serving.gateway_count
+    members, cells = len(config.members), len(config.cells)
     own_slots = min(config.serving.queue_requests, own_rows)
     rows, slots = own_rows * gateways, own_slots * gateways
     shapes = 4 * MAX_DIMENSIONS * (len(config.inputs) + members * len(config.outputs))
