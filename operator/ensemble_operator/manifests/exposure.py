@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.objects import Object, Owner, make_token_name
+from ensemble_operator.manifests.objects import Object, Owner, make_token_name, mount_secret
 from ensemble_operator.manifests.prediction_log import resolve_log_in_pod
 from ensemble_runtime.config import ApiKeys, Serving, Tls
 from ensemble_runtime.errors import ManifestError
@@ -71,24 +71,12 @@ def configure_shard_serving(serving: Serving) -> Serving:
     return serving.model_copy(update={**closed, "grpc_port": None, "metrics_port": None, "page_port": None})
 
 
-def mount_serving_secrets(spec: Object, serving: Serving) -> Object:
+def mount_serving_secrets(spec: Object, serving: Serving) -> None:
     """Mount the TLS and API key Secrets in the spec of a head pod."""
-    stated = {
-        "tls": (_TLS_FOLDER, serving.tls and serving.tls.secret_name),
-        "api-keys": (_API_KEYS_FOLDER, serving.api_keys and serving.api_keys.secret_name),
-    }
-    found = {name: (folder, secret) for name, (folder, secret) in stated.items() if secret}
-    if not found:
-        return spec
-    container, *others = spec["containers"]
-    mounts = [{"name": name, "mountPath": folder, "readOnly": True} for name, (folder, _) in found.items()]
-    volumes = [
-        {"name": name, "secret": {"secretName": secret, "defaultMode": 0o440}} for name, (_, secret) in found.items()
-    ]
-    return spec | {
-        "containers": [container | {"volumeMounts": [*container["volumeMounts"], *mounts]}, *others],
-        "volumes": [*spec["volumes"], *volumes],
-    }
+    if serving.tls and serving.tls.secret_name:
+        mount_secret(spec, "tls", serving.tls.secret_name, _TLS_FOLDER)
+    if serving.api_keys and serving.api_keys.secret_name:
+        mount_secret(spec, "api-keys", serving.api_keys.secret_name, _API_KEYS_FOLDER)
 
 
 def _require_secret(secret: str | None, field: str) -> None:

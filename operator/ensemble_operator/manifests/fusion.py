@@ -53,7 +53,6 @@ def add_missing_fusion_costs(
     Profiles of the first release have no fusion costs, and neither do those of members that had no similar member.
 
     Args:
-        spec: The ensemble.
         digests: The model digest of each member.
         devices: The devices that the ensemble may use.
         missing: The profile points that planning needs.
@@ -82,7 +81,6 @@ def find_fusion_groups(
     """Return the groups of members that the planner may fuse, in manifest order.
 
     Args:
-        spec: The ensemble.
         digests: The model digest of each member.
         devices: The devices that the ensemble may use.
         profiles: The profiles, which record each member's architecture.
@@ -107,32 +105,23 @@ def equalize_latencies(members: Sequence[PlanMember], folds: Iterable[Sequence[s
     Their profiles differ only by noise, except for forests with more trees. Without this step the planner would pick
     the luckiest batch size of each unfused member, and the fused group, which has one batch size, would appear slower.
     """
-    of_member = {name: [member for member in members if member.name in fold] for fold in folds for name in fold}
-    return tuple(
-        replace(
-            member,
-            profiles={
-                type_: replace(
-                    own, points=tuple(_use_median_latency(point, type_, of_member[member.name]) for point in own.points)
-                )
+    equalized = {}
+    for names in folds:
+        group = [member for member in members if member.name in names]
+        for member in group:
+            profiles = {
+                type_: replace(own, points=tuple(_use_median_latency(point, type_, group) for point in own.points))
                 for type_, own in member.profiles.items()
-            },
-        )
-        if member.name in of_member
-        else member
-        for member in members
-    )
+            }
+            equalized[member.name] = replace(member, profiles=profiles)
+    return tuple(equalized.get(member.name, member) for member in members)
 
 
 def _use_median_latency(point: Point, type_: str, members: Sequence[PlanMember]) -> Point:
     """Return the point with the median latency of the members that are about as fast."""
     profiles = (member.profiles[type_] for member in members if type_ in member.profiles)
-    every = [known for profile in profiles if (known := profile.at(point.batch_size))]
-    found = [
-        known
-        for known in every
-        if point.seconds / _MAX_TIMING_NOISE < known.seconds < point.seconds * _MAX_TIMING_NOISE
-    ]
+    points = (known for profile in profiles if (known := profile.at(point.batch_size)))
+    found = [p for p in points if point.seconds / _MAX_TIMING_NOISE < p.seconds < point.seconds * _MAX_TIMING_NOISE]
     seconds = median(known.seconds for known in found)
     if not point.further_seconds:
         return replace(point, seconds=seconds)
@@ -160,5 +149,4 @@ def _allows_fusion(member: MemberSpec, kind: DeviceKind) -> bool:
 
 def _get_fusion_key(member: MemberSpec) -> tuple[object, ...]:
     """Return the settings that all members of a fused group must share."""
-    prepared_by = member.prepare.identity if member.prepare else None
-    return member.model.format, member.precision, member.engines, prepared_by, member.batch_sizes, member.device_kinds
+    return *member.fusion_key, member.batch_sizes, member.device_kinds

@@ -21,7 +21,6 @@ def describe_gateway_bottleneck(spec: EnsembleSpec, rate: float, gateways: int |
     """Describe the bottleneck if the gateways cannot sustain a rate, or return None.
 
     Args:
-        spec: The ensemble.
         rate: Rows per second of one replica.
         gateways: The number of gateways per replica. The default is the number used in a cluster.
     """

@@ -66,11 +66,6 @@ def select_heads(ensemble: str) -> Labels:
     return {ENSEMBLE: ensemble, ROLE: HEAD}
 
 
-def label_metrics_port(port: int | None) -> Labels:
-    """Return the label with a pod's metrics port, if that differs from its HTTP port."""
-    return {} if port is None else {METRICS_PORT: str(port)}
-
-
 def format_selector(labels: Mapping[str, str]) -> str:
     """Format labels as a selector string, for example for `status.selector`."""
     return ",".join(f"{key}={value}" for key, value in sorted(labels.items()))
@@ -149,8 +144,8 @@ def parse_model_bytes(annotations: Mapping[str, str]) -> int:
 
 def parse_row_bytes(annotations: Mapping[str, str]) -> int | None:
     """Return the row size of a profiling pod, or None for pods of the first release."""
-    said = annotations.get(ROW_BYTES, "")
-    return int(said) if said.isdecimal() else None
+    text = annotations.get(ROW_BYTES, "")
+    return int(text) if text.isdecimal() else None
 
 
 def parse_stage_ratios(annotations: Mapping[str, str]) -> tuple[float, ...]:
@@ -165,7 +160,6 @@ def parse_devices(annotations: Mapping[str, str], node: str = "") -> tuple[Devic
     """Return the devices that one of our pods holds.
 
     Args:
-        annotations: The pod's annotations.
         node: The node that the pod is bound to. It replaces the planned node of devices from a node pool.
 
     Raises:

@@ -6,11 +6,12 @@ that serves or profiles the models finds them there by digest and never sees a c
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.manifests.objects import Object, dump_without_defaults
 from ensemble_runtime.config import Member, ModelSource
 
 CACHE = "/var/cache/ensembles"
@@ -26,11 +27,8 @@ class FetchStep:
     file: str
     """The key of its request in the ConfigMap."""
     secret: str | None
-    members: tuple[Member, ...]
-
-    def document(self) -> dict[str, Any]:
-        """Return the request for `ensemble-runtime fetch`."""
-        return {"members": [m.model_dump(mode="json", by_alias=True, exclude_defaults=True) for m in self.members]}
+    request: str
+    """The JSON request for `ensemble-runtime fetch`."""
 
 
 def resolve_source_in_pod(source: ModelSource) -> ModelSource:
@@ -56,14 +54,23 @@ def plan_fetch_steps(members: Iterable[Member], *, unpinned: bool = False) -> tu
         unpinned: Whether to include sources without a digest. The main container can find them in the cache only if
             the init containers record their digests.
     """
-    groups: dict[str | None, list[Member]] = {}
+    groups: dict[str | None, list[Object]] = {}
     for member in members:
         for source in member.sources:
             if (unpinned or source.sha256 is not None) and not source.uri.startswith((_PVC, "file://")):
                 plain = member.model_copy(update={"model": resolve_source_in_pod(source), "prepare": None})
-                groups.setdefault(source.secret_name, []).append(plain)
+                groups.setdefault(source.secret_name, []).append(dump_without_defaults(plain))
     ordered = sorted(groups.items(), key=lambda group: group[0] or "")
-    return tuple(FetchStep(f"fetch-{i}.json", secret, tuple(found)) for i, (secret, found) in enumerate(ordered))
+    return tuple(
+        FetchStep(f"fetch-{i}.json", secret, json.dumps({"members": files}))
+        for i, (secret, files) in enumerate(ordered)
+    )
+
+
+def resolve_member_in_pod(member: Member) -> Member:
+    """Return the member with its sources as the pod sees them."""
+    prepare = resolve_source_in_pod(member.prepare) if member.prepare else None
+    return member.model_copy(update={"model": resolve_source_in_pod(member.model), "prepare": prepare})
 
 
 def list_claims(sources: Iterable[ModelSource]) -> tuple[str, ...]:
@@ -82,7 +89,7 @@ def list_sources(spec: EnsembleSpec) -> list[ModelSource]:
     return [source for member in spec.members for source in member.sources] + ([stacking] if stacking else [])
 
 
-def build_claim_volumes(claims: Iterable[str]) -> list[dict[str, Any]]:
+def build_claim_volumes(claims: Iterable[str]) -> list[Object]:
     """Return the claims as read-only volumes, which pods can share and whose ownership the kubelet leaves alone."""
     return [
         {"name": f"claim-{i}", "persistentVolumeClaim": {"claimName": claim, "readOnly": True}}
@@ -90,7 +97,7 @@ def build_claim_volumes(claims: Iterable[str]) -> list[dict[str, Any]]:
     ]
 
 
-def build_claim_mounts(claims: Iterable[str]) -> list[dict[str, Any]]:
+def build_claim_mounts(claims: Iterable[str]) -> list[Object]:
     """Return the volume mounts of the claims."""
     return [
         {"name": f"claim-{i}", "mountPath": f"{_CLAIMS}/{claim}", "readOnly": True} for i, claim in enumerate(claims)

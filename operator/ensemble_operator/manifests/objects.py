@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ensemble_operator.api.ensemble import API_VERSION, InferenceEnsemble
-from ensemble_runtime.config import Partition
+from ensemble_runtime.config import Partition, Schema
 
 MAX_NAME = 63
 """The length limit of label values, Service names and host names, which all names here respect."""
@@ -102,6 +102,18 @@ def build_config_map(metadata: Object, data: Mapping[str, str]) -> Object:
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "immutable": True, "data": dict(data)}
 
 
-def hash_config_data(data: Mapping[str, str]) -> str:
-    """Hash the content of a ConfigMap for its name."""
-    return hash_json(dict(data), 10)
+def add_volume(spec: Object, source: Object, mount: Object) -> None:
+    """Add a volume to a pod spec, and mount it in the main container. The volume takes its name from `mount`."""
+    spec["volumes"].append({"name": mount["name"], **source})
+    spec["containers"][0]["volumeMounts"].append(mount)
+
+
+def mount_secret(spec: Object, volume: str, secret: str, folder: str) -> None:
+    """Mount a Secret read-only in the main container of a pod spec."""
+    source = {"secret": {"secretName": secret, "defaultMode": 0o440}}
+    add_volume(spec, source, {"name": volume, "mountPath": folder, "readOnly": True})
+
+
+def dump_without_defaults(model: Schema, **options: Any) -> Object:
+    """Return a model as JSON data without default values, so that a field added later changes no hash."""
+    return model.model_dump(mode="json", by_alias=True, exclude_defaults=True, **options)

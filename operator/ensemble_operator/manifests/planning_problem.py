@@ -12,7 +12,7 @@ from ensemble_operator.planner.fold_parts import as_one
 from ensemble_operator.planner.open_stages import OpenStages
 from ensemble_operator.planner.pairs import pair_types, possible_pair_types
 from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import Fold, PlanMember, Problem
+from ensemble_operator.planner.problem import PlanMember, Problem
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable
 from ensemble_runtime.config import Combination, DeviceKind, Hosting, Partition
@@ -59,8 +59,8 @@ def apply_planned_stages(combination: Combination, weights: Mapping[str, float],
         stages = tuple(names for _, names in plan.stages)
     elif not stages:
         stages = default_stages(combination.rule, weights, plan.seconds_per_row)
-    asked = {name for stage in stages for name in stage}
-    firsts = (*(stage[0] for stage in stages), *([name for name in loads if name not in asked][:1]))
+    staged = {name for stage in stages for name in stage}
+    firsts = (*(stage[0] for stage in stages), *([name for name in loads if name not in staged][:1]))
     reached = tuple(loads[name] for name in firsts) if known else ()
     return combination.model_copy(update={"cascade": cascade.model_copy(update={"stages": stages, "reached": reached})})
 
@@ -124,7 +124,7 @@ def list_required_pair_profiles(
 ) -> Iterator[ProfileRequest]:
     """Yield the profiles of members with `partition` on each type of device pair."""
     for member in spec.members:
-        for device_type in _list_pair_types(member, devices):
+        for device_type in pair_types(_filter_devices(member, devices)) if member.partition is not None else ():
             digest, precision = digests[member.name], member.precision.value
             yield ProfileRequest(digest, device_type, precision, member.batch_sizes, member.partition)
 
@@ -141,7 +141,6 @@ def build_problem(
     """Build the planner's problem.
 
     Args:
-        spec: The ensemble.
         digests: The model digest of each member.
         devices: The devices that the ensemble may use (see `select_usable_devices`).
         profiles: All known profiles. Batch sizes that a member does not allow are ignored.
@@ -151,45 +150,35 @@ def build_problem(
     Raises:
         ManifestError: A member has no profile on any device that it may use.
     """
-    members: Sequence[PlanMember] = ()
-    apart, loads = _find_isolated_device_types(spec, devices), get_member_loads(spec)
+    members = []
+    isolated, loads = _find_isolated_device_types(spec, devices), get_member_loads(spec)
     for i, member in enumerate(spec.members):
-        types = _list_device_types(member, devices)
-        known = {t: p for t in types if (p := _get_allowed_profile(member, digests[member.name], t, profiles))}
-        for device_type in known.keys() & apart:
-            points = tuple(point.one_by_one() for point in known[device_type].points)
-            known[device_type] = replace(known[device_type], points=points)
-        over_types = (
-            possible_pair_types(_filter_devices(member, devices)) if pairs and member.partition is not None else ()
-        )
-        split = (
-            (t, _get_allowed_profile(member, digests[member.name], t, profiles, member.partition)) for t in over_types
-        )
-        over = {t: p for t, p in split if p}
-        if not known and not over:
+        digest, types = digests[member.name], _list_device_types(member, devices)
+        whole = _select_profiles(member, digest, types, profiles)
+        for device_type in whole.keys() & isolated:
+            points = tuple(point.one_by_one() for point in whole[device_type].points)
+            whole[device_type] = replace(whole[device_type], points=points)
+        split_types = possible_pair_types(_filter_devices(member, devices)) if pairs and member.partition else ()
+        split = _select_profiles(member, digest, split_types, profiles, member.partition)
+        if not whole and not split:
             raise ManifestError(
-                f"spec.members[{i}]: no profile of '{member.name}' (sha256 {digests[member.name]}, {member.precision}) "
+                f"spec.members[{i}]: no profile of '{member.name}' (sha256 {digest}, {member.precision}) "
                 f"on {', '.join(types)}; add a ModelProfile for it"
             )
-        members = (*members, PlanMember(member.name, known, over, loads.get(member.name, 1.0)))
-    alike = find_fusion_groups(spec, digests, devices, profiles) if folds else ()
-    members, objective = equalize_latencies(members, alike), spec.objective
+        members.append(PlanMember(member.name, whole, split, loads.get(member.name, 1.0)))
+    groups = find_fusion_groups(spec, digests, devices, profiles) if folds else ()
+    equalized, objective = equalize_latencies(members, groups), spec.objective
+    fused = (as_one([member for member in equalized if member.name in names]) for names in groups)
     return Problem(
         tuple(devices),
-        tuple(members),
+        equalized,
         objective,
         _collect_interference(spec, digests, profiles, devices),
         node_cost=objective.node_cost,
         move_cost=objective.move_cost,
         open_stages=build_open_stages(spec),
-        folds=tuple(_build_fused_groups(members, alike)),
+        folds=tuple(fold for fold in fused if fold is not None),
     )
-
-
-def _build_fused_groups(members: Sequence[PlanMember], names: Iterable[Sequence[str]]) -> Iterator[Fold]:
-    for alike in names:
-        if (fold := as_one([member for member in members if member.name in alike])) is not None:
-            yield fold
 
 
 def _find_isolated_device_types(spec: EnsembleSpec, devices: Sequence[Device]) -> set[str]:
@@ -205,21 +194,20 @@ def _list_device_types(member: MemberSpec, devices: Sequence[Device]) -> tuple[s
     return tuple(dict.fromkeys(device.type for device in devices if device.kind in member.device_kinds))
 
 
-def _list_pair_types(member: MemberSpec, devices: Sequence[Device]) -> tuple[str, ...]:
-    """Return the types of device pairs that a member may be partitioned over."""
-    return pair_types(_filter_devices(member, devices)) if member.partition is not None else ()
-
-
 def _filter_devices(member: MemberSpec, devices: Sequence[Device]) -> tuple[Device, ...]:
     return tuple(device for device in devices if device.kind in member.device_kinds)
 
 
-def _get_allowed_profile(
-    member: MemberSpec, digest: str, device_type: str, profiles: ProfileTable, partition: Partition | None = None
-) -> Profile | None:
-    profile = profiles.get(digest, device_type, member.precision.value, partition)
-    points = tuple(p for p in profile.points if p.batch_size in member.batch_sizes) if profile else ()
-    return replace(profile, points=points) if profile and points else None
+def _select_profiles(
+    member: MemberSpec, digest: str, types: Iterable[str], profiles: ProfileTable, partition: Partition | None = None
+) -> dict[str, Profile]:
+    """Return a member's profiles by device type, with only the batch sizes that it allows."""
+    selected = {}
+    for device_type in types:
+        profile = profiles.get(digest, device_type, member.precision.value, partition)
+        if profile and (points := tuple(p for p in profile.points if p.batch_size in member.batch_sizes)):
+            selected[device_type] = replace(profile, points=points)
+    return selected
 
 
 def _collect_interference(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from dataclasses import replace
 
 from ensemble_operator.api.placement import Placement, Spot
 from ensemble_operator.inventory.device import Device
@@ -15,7 +15,14 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.manifests import model_volumes as models
 from ensemble_operator.manifests.exposure import TOKEN_FOLDER
 from ensemble_operator.manifests.model_volumes import CACHE, FetchStep
-from ensemble_operator.manifests.objects import Object, hash_json, make_shards_name, make_token_name
+from ensemble_operator.manifests.objects import (
+    Object,
+    add_volume,
+    hash_json,
+    make_shards_name,
+    make_token_name,
+    mount_secret,
+)
 from ensemble_operator.manifests.resources import Resources, format_memory
 from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_operator.manifests.settings import PodSettings
@@ -26,12 +33,13 @@ CONFIG_FOLDER = "/etc/ensemble"
 CONFIG_FILE = "config.json"
 _UPDATE_FOLDER, _UPDATE_FILE = "/etc/ensemble-update", "update.json"
 TERMINATION_LOG = "/dev/termination-log"
+FILE_OPTIONS = ("--cache", CACHE, "--termination-message", TERMINATION_LOG)
+"""The arguments of `ensemble-runtime` that name the files of every serving or profiling pod."""
 PRE_STOP_SECONDS = 5
 """The time for endpoint updates to propagate, after which a terminating pod gets no new requests."""
 _PRE_STOP_COMMAND = f"kill -s USR1 1; sleep {PRE_STOP_SECONDS}"
 """The signal makes each response close its connection, so that clients do not reuse one that is about to close."""
 _SLACK_SECONDS = 5
-_STARTUP_PERIOD = 1
 GPU_TAINT = {"key": "nvidia.com/gpu", "operator": "Exists"}
 DISPOSABLE_VOLUMES = {"cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes": "tmp,shm,cache"}
 """The annotation that tells Cluster Autoscaler that the pod's emptyDir volumes hold nothing worth keeping."""
@@ -57,24 +65,51 @@ def build_pod_spec(
     Args:
         node: The node that the plan names, or None to let the scheduler choose.
         devices: The pod's devices. If their node is only planned, the pod selects its pool, which an autoscaler grows.
-        resources: The container's resource requests.
         image: The image of all containers.
         command: The arguments of `ensemble-runtime`.
         config_map: The ConfigMap to mount at CONFIG_FOLDER.
-        placement: The ensemble's placement settings.
-        settings: The installation's settings.
         claims: PersistentVolumeClaims that hold models.
         fetches: The downloads of the init containers.
         pins: The file in which the init containers record the digests of their downloads.
         claim_template: The ResourceClaimTemplate for GPUs that are claimed by UUID.
     """
-    user = settings.user
-    claim = {"resourceClaimTemplateName": claim_template} if claim_template else None
-    if devices[0].share is not None and devices[0].driver is not None:
-        claim = {"resourceClaimName": make_shared_claim_name(devices[0])}
-    own = _override_resources(resources.container(settings.rules), placement) | (
-        {"claims": [{"name": "gpus"}]} if claim else {}
-    )
+
+    def build_container(name: str, arguments: list[str], amounts: Object, secret: str | None, *, gpus: bool) -> Object:
+        # The user ID has no passwd entry, and libraries look up the user's name and home.
+        environment = {"HOME": "/tmp", "USER": "ensembles"}  # noqa: S108  # in the container, a volume of its own
+        if not gpus:
+            # If the NVIDIA container runtime is the default, it would otherwise expose all GPUs of the node.
+            environment["NVIDIA_VISIBLE_DEVICES"] = "void"
+        return {
+            "name": name,
+            "image": image,
+            "imagePullPolicy": settings.pull_policy,
+            "command": ["ensemble-runtime", *arguments],
+            "env": [{"name": variable, "value": value} for variable, value in environment.items()],
+            **({"envFrom": [{"secretRef": {"name": secret}}]} if secret else {}),
+            "resources": _override_resources(amounts, placement),
+            "securityContext": {
+                "allowPrivilegeEscalation": False,
+                "capabilities": {"drop": ["ALL"]},
+                "readOnlyRootFilesystem": True,
+            },
+            "terminationMessagePolicy": "FallbackToLogsOnError",
+            "volumeMounts": [
+                {"name": "config", "mountPath": CONFIG_FOLDER, "readOnly": True},
+                {"name": "tmp", "mountPath": "/tmp"},  # noqa: S108  # in the container
+                {"name": "shm", "mountPath": "/dev/shm"},  # noqa: S108  # in the container
+                {"name": "cache", "mountPath": CACHE},
+                *models.build_claim_mounts(claims),
+            ],
+        }
+
+    user, cache_claim = settings.user, settings.model_cache_claim
+    cache = {"emptyDir": {}} if cache_claim is None else {"persistentVolumeClaim": {"claimName": cache_claim}}
+    shm = {"medium": "Memory", "sizeLimit": format_memory(resources.shared_memory_bytes)}
+    tolerations = [each.model_dump(mode="json", by_alias=True, exclude_none=True) for each in placement.tolerations]
+    uses_gpus = any(device.kind is DeviceKind.GPU for device in devices)
+    arguments = ["--log-level", settings.log_level, *command]
+    main = build_container(CONTAINER, arguments, resources.container(settings.rules), None, gpus=uses_gpus)
     spec: Object = {
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
@@ -84,27 +119,13 @@ def build_pod_spec(
             "fsGroupChangePolicy": "OnRootMismatch",
             "seccompProfile": {"type": "RuntimeDefault"},
         },
-        "tolerations": [dict(GPU_TAINT), *(_dump_toleration(t) for t in placement.tolerations)],
-        "containers": [
-            _build_container(
-                CONTAINER,
-                image,
-                settings,
-                ["--log-level", settings.log_level, *command],
-                claims,
-                resources=own,
-                secret=None,
-                uses_gpus=any(device.kind is DeviceKind.GPU for device in devices),
-            )
-        ],
+        "tolerations": [dict(GPU_TAINT), *tolerations],
+        "containers": [main],
         "volumes": [
             {"name": "config", "configMap": {"name": config_map}},
             {"name": "tmp", "emptyDir": {}},
-            {
-                "name": "shm",
-                "emptyDir": {"medium": "Memory", "sizeLimit": format_memory(resources.shared_memory_bytes)},
-            },
-            {"name": "cache", **_build_cache_volume(settings)},
+            {"name": "shm", "emptyDir": shm},
+            {"name": "cache", **cache},
             *models.build_claim_volumes(claims),
         ],
     }
@@ -112,138 +133,59 @@ def build_pod_spec(
         spec["nodeSelector"] = selector
     if node is not None and not devices[0].awaits:
         spec["affinity"] = _build_node_affinity(node, devices, placement)
+    claim = {"resourceClaimTemplateName": claim_template} if claim_template else None
+    if devices[0].share is not None and devices[0].driver is not None:
+        claim = {"resourceClaimName": make_shared_claim_name(devices[0])}
     if claim:
         spec["resourceClaims"] = [{"name": "gpus", **claim}]
-    init = [
-        _build_container(
-            f"fetch-{i}",
-            image,
-            settings,
-            ["fetch", *settings.cache_options, *(["--pins", pins] if pins else []), f"{CONFIG_FOLDER}/{fetch.file}"],
-            claims,
-            resources=_override_resources(resources.without_gpus().container(settings.rules), placement),
-            secret=fetch.secret,
-            uses_gpus=False,
-        )
-        for i, fetch in enumerate(fetches)
-    ]
-    if init:
-        spec["initContainers"] = init
+        main["resources"]["claims"] = [{"name": "gpus"}]
+    cache_limit = ["--cache-mib", str(settings.model_cache_mib)] if settings.model_cache_mib else []
+    for i, fetch in enumerate(fetches):
+        arguments = ["fetch", "--cache", CACHE, *cache_limit, *(["--pins", pins] if pins else [])]
+        arguments.append(f"{CONFIG_FOLDER}/{fetch.file}")
+        amounts = replace(resources, gpus=()).container(settings.rules)
+        container = build_container(f"fetch-{i}", arguments, amounts, fetch.secret, gpus=False)
+        spec.setdefault("initContainers", []).append(container)
     return spec | _collect_placement_fields(placement, settings)
 
 
-def add_serving_settings(spec: Object, limits: Serving) -> Object:
+def add_serving_settings(spec: Object, serving: Serving) -> None:
     """Add ports, probes and a termination grace period for requests in flight."""
-    container, *others = spec["containers"]
-    drain = math.ceil(limits.drain_ms / 1000)
-    startup = math.ceil(limits.startup_timeout_ms / 1000) + 2 * _SLACK_SECONDS  # the runtime's timeout fires first
-    ports = {"http": PORT, "grpc": limits.grpc_port, "metrics": limits.metrics_port, "page": limits.page_port}
-    scheme: Object = {} if limits.tls is None else {"scheme": "HTTPS"}
-    container = container | {
+    drain = math.ceil(serving.drain_ms / 1000)
+    startup = math.ceil(serving.startup_timeout_ms / 1000) + 2 * _SLACK_SECONDS  # the runtime's timeout fires first
+    ports = {"http": PORT, "grpc": serving.grpc_port, "metrics": serving.metrics_port, "page": serving.page_port}
+    scheme: Object = {} if serving.tls is None else {"scheme": "HTTPS"}
+    spec["containers"][0] |= {
         "ports": [{"name": n, "containerPort": port, "protocol": "TCP"} for n, port in ports.items() if port],
-        "startupProbe": _build_probe(
-            "ready", scheme, period=_STARTUP_PERIOD, failures=math.ceil(startup / _STARTUP_PERIOD)
-        ),
+        "startupProbe": _build_probe("ready", scheme, period=1, failures=startup),
         "readinessProbe": _build_probe("ready", scheme, period=2, failures=2),
         "livenessProbe": _build_probe("live", scheme, period=10, failures=3),
         "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", _PRE_STOP_COMMAND]}}},
     }
-    grace = PRE_STOP_SECONDS + drain + _SLACK_SECONDS
-    return spec | {
-        "containers": [container, *others],
-        "restartPolicy": "Always",
-        "terminationGracePeriodSeconds": grace,
-    }
+    spec |= {"restartPolicy": "Always", "terminationGracePeriodSeconds": PRE_STOP_SECONDS + drain + _SLACK_SECONDS}
 
 
-def add_update_volume(spec: Object) -> Object:
+def add_update_volume(spec: Object) -> None:
     """Let the runtime read the pod's `Update` annotation. Unlike a ConfigMap, the kubelet refreshes it at once.
 
     The path is in the environment, because a custom image with an older runtime would reject an unknown flag.
     """
-    container, *others = spec["containers"]
-    mount = {"name": "update", "mountPath": _UPDATE_FOLDER, "readOnly": True}
-    variable = {"name": UPDATE_FILE_VARIABLE, "value": f"{_UPDATE_FOLDER}/{_UPDATE_FILE}"}
-    container = container | {"volumeMounts": [*container["volumeMounts"], mount], "env": [*container["env"], variable]}
     item = {"path": _UPDATE_FILE, "fieldRef": {"fieldPath": f"metadata.annotations['{labels.UPDATE}']"}}
-    volume = {"name": "update", "downwardAPI": {"items": [item]}}
-    return spec | {"containers": [container, *others], "volumes": [*spec["volumes"], volume]}
+    mount = {"name": "update", "mountPath": _UPDATE_FOLDER, "readOnly": True}
+    add_volume(spec, {"downwardAPI": {"items": [item]}}, mount)
+    spec["containers"][0]["env"].append({"name": UPDATE_FILE_VARIABLE, "value": f"{_UPDATE_FOLDER}/{_UPDATE_FILE}"})
 
 
-def add_shard_settings(spec: Object, ensemble: str, pod: str) -> Object:
+def add_shard_settings(spec: Object, ensemble: str, pod: str) -> None:
     """Add the DNS name and the shared token that a replica with several pods needs."""
-    container, *others = spec["containers"]
-    mount = {"name": "token", "mountPath": TOKEN_FOLDER, "readOnly": True}
-    token = {"secretName": make_token_name(ensemble), "defaultMode": 0o440}
-    return spec | {
-        "hostname": pod,
-        "subdomain": make_shards_name(ensemble),
-        "containers": [container | {"volumeMounts": [*container["volumeMounts"], mount]}, *others],
-        "volumes": [
-            *spec["volumes"],
-            {"name": "token", "secret": token},
-        ],
-    }
-
-
-def _build_container(
-    name: str,
-    image: str,
-    settings: PodSettings,
-    command: list[str],
-    claims: Iterable[str],
-    *,
-    resources: Object,
-    secret: str | None,
-    uses_gpus: bool,
-) -> Object:
-    return {
-        "name": name,
-        "image": image,
-        "imagePullPolicy": settings.pull_policy,
-        "command": ["ensemble-runtime", *command],
-        "env": _build_environment(uses_gpus=uses_gpus),
-        **({"envFrom": [{"secretRef": {"name": secret}}]} if secret else {}),
-        "resources": resources,
-        "securityContext": {
-            "allowPrivilegeEscalation": False,
-            "capabilities": {"drop": ["ALL"]},
-            "readOnlyRootFilesystem": True,
-        },
-        "terminationMessagePolicy": "FallbackToLogsOnError",
-        "volumeMounts": _build_mounts(claims),
-    }
+    spec |= {"hostname": pod, "subdomain": make_shards_name(ensemble)}
+    mount_secret(spec, "token", make_token_name(ensemble), TOKEN_FOLDER)
 
 
 def _override_resources(resources: Object, placement: Placement) -> Object:
     """Override a container's resources with those in `placement.resources`."""
     stated = {"requests": placement.resources.requests, "limits": placement.resources.limits}
     return resources | {side: {**resources.get(side, {}), **given} for side, given in stated.items() if given}
-
-
-def _build_environment(*, uses_gpus: bool) -> list[Object]:
-    # The user ID has no passwd entry, and libraries look up the user's name and home.
-    environment = {"HOME": "/tmp", "USER": "ensembles"}  # noqa: S108  # in the container, a volume of its own
-    if not uses_gpus:
-        # If the NVIDIA container runtime is the default, it would otherwise expose all GPUs of the node.
-        environment["NVIDIA_VISIBLE_DEVICES"] = "void"
-    return [{"name": name, "value": value} for name, value in environment.items()]
-
-
-def _build_mounts(claims: Iterable[str]) -> list[Object]:
-    return [
-        {"name": "config", "mountPath": CONFIG_FOLDER, "readOnly": True},
-        {"name": "tmp", "mountPath": "/tmp"},  # noqa: S108  # in the container
-        {"name": "shm", "mountPath": "/dev/shm"},  # noqa: S108  # in the container
-        {"name": "cache", "mountPath": CACHE},
-        *models.build_claim_mounts(claims),
-    ]
-
-
-def _build_cache_volume(settings: PodSettings) -> Object:
-    if settings.model_cache_claim is None:
-        return {"emptyDir": {}}
-    return {"persistentVolumeClaim": {"claimName": settings.model_cache_claim}}
 
 
 def _build_node_affinity(node: str, devices: Iterable[Device], placement: Placement) -> Object:
@@ -257,11 +199,6 @@ def _build_node_affinity(node: str, devices: Iterable[Device], placement: Placem
     if wanted:
         term["matchExpressions"] = [{"key": key, "operator": how, "values": [value]} for key, how, value in wanted]
     return {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}}
-
-
-def _dump_toleration(toleration: Any) -> Object:
-    document: Object = toleration.model_dump(mode="json", by_alias=True, exclude_none=True)
-    return document
 
 
 def _build_probe(path: str, scheme: Object, *, period: int, failures: int) -> Object:
@@ -292,7 +229,6 @@ def build_claim_template(metadata: Object, devices: Sequence[Device], settings: 
     Args:
         metadata: The metadata, with the pod's name.
         devices: GPUs published by DRA drivers. A claim holds at most 32.
-        settings: The settings that describe the drivers.
     """
     requests = [
         {"name": f"slot-{i}", "exactly": _build_device_request(device, settings)} for i, device in enumerate(devices)
@@ -325,11 +261,11 @@ def build_shared_claim(namespace: str, share: Device, pods: Mapping[str, str], s
 
 def _build_device_request(device: Device, settings: PodSettings) -> Object:
     assert device.driver is not None
-    words, driver = settings.drivers[device.driver], json.dumps(device.driver)
+    schema, driver = settings.drivers[device.driver], json.dumps(device.driver)
     # Reading an attribute that a device lacks is a CEL error, which would abort the allocation for all devices.
-    attribute = f"device.attributes[{driver}].{words.uuid}"
+    attribute = f"device.attributes[{driver}].{schema.uuid}"
     selects = f"device.driver == {driver} && has({attribute}) && {attribute} == {json.dumps(device.uuid)}"
     return {
-        "deviceClassName": device.device_class or words.device_class or device.driver,
+        "deviceClassName": device.device_class or schema.device_class or device.driver,
         "selectors": [{"cel": {"expression": selects}}],
     }

@@ -6,10 +6,8 @@ files. The container that runs the models therefore never sees the credentials, 
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from ensemble_operator.inventory.usage import UPLOAD_CONTAINER
-from ensemble_operator.manifests.objects import Object
+from ensemble_operator.manifests.objects import Object, add_volume
 from ensemble_runtime.config import Serving
 from ensemble_runtime.config.prediction_log import PredictionLog
 from ensemble_runtime.errors import ManifestError
@@ -54,45 +52,30 @@ def compute_writer_bytes(serving: Serving) -> int:
 def compute_uploader_requests(serving: Serving) -> tuple[int, int]:
     """Return the millicores and bytes that the sidecar requests, or zeros if there is none."""
     log = serving.prediction_log
-    return (
-        (0, 0)
-        if log is None or log.secret_name is None
-        else (_UPLOAD_MILLIS, (_LIBRARY_MIB + 2 * log.buffer_mib) << 20)
-    )
+    if log is None or log.secret_name is None:
+        return 0, 0
+    return _UPLOAD_MILLIS, (_LIBRARY_MIB + 2 * log.buffer_mib) << 20
 
 
-def add_log_destination(spec: Object, serving: Serving) -> Object:
+def add_log_destination(spec: Object, serving: Serving) -> None:
     """Add the volume of the prediction log to the spec of a head pod, and the sidecar if the log has a Secret.
 
     Raises:
         ManifestError: The claim also holds models or the model cache.
     """
     log, claims = serving.prediction_log, list_log_claims(serving)
-    if log is None or not (claims or log.secret_name):
-        return spec
-    container, *others = spec["containers"]
     mount: Object = {"name": _VOLUME, "mountPath": _FOLDER}
-    if claims:
-        if claims[0] in _list_mounted_claims(spec):
+    if log is not None and claims:
+        if any(volume.get("persistentVolumeClaim", {}).get("claimName") == claims[0] for volume in spec["volumes"]):
             raise ManifestError(f"{_FIELD}: claim '{claims[0]}' holds models; use another claim for the log")
-        volume: Object = {"persistentVolumeClaim": {"claimName": claims[0]}}
         if path := "/".join(log.uri.split("/")[3:]).strip("/"):
             mount["subPath"] = path  # hides the rest of the volume
-    else:
+        add_volume(spec, {"persistentVolumeClaim": {"claimName": claims[0]}}, mount)
+    elif log is not None and log.secret_name:
         # No `sizeLimit`, at which the kubelet would evict the pod. The server limits the spool.
-        volume = {"emptyDir": {}}
-        spec = spec | {
-            "initContainers": [*spec.get("initContainers", ()), _build_uploader(container, serving, log, mount)],
-            "terminationGracePeriodSeconds": spec["terminationGracePeriodSeconds"] + _UPLOAD_SECONDS,
-        }
-    return spec | {
-        "containers": [container | {"volumeMounts": [*container["volumeMounts"], mount]}, *others],
-        "volumes": [*spec["volumes"], {"name": _VOLUME, **volume}],
-    }
-
-
-def _list_mounted_claims(spec: Object) -> Collection[str]:
-    return {volume.get("persistentVolumeClaim", {}).get("claimName") for volume in spec["volumes"]}
+        add_volume(spec, {"emptyDir": {}}, mount)
+        spec.setdefault("initContainers", []).append(_build_uploader(spec["containers"][0], serving, log, mount))
+        spec["terminationGracePeriodSeconds"] += _UPLOAD_SECONDS
 
 
 def _build_uploader(server: Object, serving: Serving, log: PredictionLog, spool: Object) -> Object:

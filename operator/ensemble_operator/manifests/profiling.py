@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
 from ensemble_operator.api.profile import ModelProfile
@@ -14,10 +13,15 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import get_resource_name
 from ensemble_operator.manifests import labels, model_volumes
 from ensemble_operator.manifests.fusion import can_be_fused
-from ensemble_operator.manifests.model_volumes import CACHE
-from ensemble_operator.manifests.objects import Object, Owner, build_config_map, make_profiling_name
-from ensemble_operator.manifests.objects import hash_json as hashed
-from ensemble_operator.manifests.pod import CONFIG_FOLDER, TERMINATION_LOG, build_claim_template, build_pod_spec
+from ensemble_operator.manifests.objects import (
+    Object,
+    Owner,
+    build_config_map,
+    dump_without_defaults,
+    hash_json,
+    make_profiling_name,
+)
+from ensemble_operator.manifests.pod import CONFIG_FOLDER, FILE_OPTIONS, build_claim_template, build_pod_spec
 from ensemble_operator.manifests.resource_limits import MEMORY, ResourceLimits
 from ensemble_operator.manifests.resources import MIB, TORCH_BYTES, Resources
 from ensemble_operator.manifests.runtime_config import to_runtime_device
@@ -97,10 +101,7 @@ def build_profiling_objects(
 
     Args:
         ensemble: The owner of the objects, which also declares the member's inputs and outputs.
-        uid: The ensemble's UID.
-        member: The member to profile.
         device: The device that the pod holds while it runs.
-        settings: The installation's settings.
         second: A CPU device on the same node, to profile the member partitioned over both.
         digest: The model's digest. If it is None, the pod computes it.
         node_kind: Distinguishes kinds of nodes on which one device type performs differently.
@@ -111,59 +112,57 @@ def build_profiling_objects(
     owner = Owner.of(ensemble, uid)
     type_ = device.type if second is None else pair_type(device.type, second.type)
     partition = None if second is None else member.partition
-    what = digest or member.model.uri, type_, member.precision.value, node_kind
-    name = make_profiling_name(*what, partition, hash_profiling_inputs(ensemble.spec, member))
-    marks = labels.build_common_labels(owner.name, labels.PROFILER)
-    single = device.driver is not None
-    image = settings.image(ensemble, [device])
+    subject = digest or member.model.uri, type_, member.precision.value, node_kind
+    name = make_profiling_name(*subject, partition, hash_profiling_inputs(ensemble.spec, member))
+    placement, common_labels = ensemble.spec.placement, labels.build_common_labels(owner.name, labels.PROFILER)
+    is_claimed = device.driver is not None
     # Without a Secret, the container downloads the files itself.
-    private = any(source.secret_name for source in member.sources)
-    files = Member(name=member.name, model=_pin_model(member, digest), prepare=member.prepare)
-    fetches = model_volumes.plan_fetch_steps([files] if private else [], unpinned=True)
+    is_private = any(source.secret_name for source in member.sources)
+    fields = {field: getattr(member, field) for field in (*_MODEL_FIELDS, "name", "precision", "prepare")}
+    pinned = Member(model=_pin_model(member, digest), **fields)
+    files = Member(name=member.name, model=pinned.model, prepare=member.prepare)
+    fetches = model_volumes.plan_fetch_steps([files] if is_private else [], unpinned=True)
+    options = [*FILE_OPTIONS, *(["--pins", _PINS_FILE] if fetches else [])]
     spec = build_pod_spec(
         node=device.node,
         devices=[device],
         resources=_compute_device_resources(device, settings.rules)
         if second is None
         else _compute_pair_resources(device, second, settings.rules),
-        image=image,
-        command=[
-            "profile" if second is None else "partition",
-            "--cache",
-            CACHE,
-            "--termination-message",
-            TERMINATION_LOG,
-            *(["--pins", _PINS_FILE] if fetches else []),
-            f"{CONFIG_FOLDER}/{REQUEST_FILE}",
-        ],
+        image=settings.image(ensemble, [device]),
+        command=["profile" if second is None else "partition", *options, f"{CONFIG_FOLDER}/{REQUEST_FILE}"],
         config_map=name,
-        placement=ensemble.spec.placement,
+        placement=placement,
         settings=settings,
         claims=model_volumes.list_claims(member.sources),
         fetches=fetches,
         pins=_PINS_FILE,
-        claim_template=name if single else None,
+        claim_template=name if is_claimed else None,
     )
-    pod = {
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": owner.metadata(
-            name,
-            {**ensemble.spec.placement.labels, **marks},
-            {
-                **ensemble.spec.placement.annotations,
-                **labels.annotate_devices([device, *([second] if second else [])], []),
-                labels.ROW_BYTES: str(ensemble.spec.row_bytes),
-            },
-        ),
-        "spec": spec | {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_seconds},
-    }
-    sizes = tuple(point.batch_size for point in known) or tuple(batch_sizes or member.batch_sizes)
-    wanted = _build_request(ensemble, member, digest, device, second, sizes, known)
-    data = {REQUEST_FILE: wanted} | {fetch.file: json.dumps(fetch.document()) for fetch in fetches}
-    request = build_config_map(owner.metadata(name, marks), data)
-    claim = [build_claim_template(owner.metadata(name, marks), [device], settings)] if single else []
-    return [request, *claim, pod]
+    spec |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_seconds}
+    devices = [device] if second is None else [device, second]
+    annotations = placement.annotations | labels.annotate_devices(devices, [])
+    annotations[labels.ROW_BYTES] = str(ensemble.spec.row_bytes)
+    metadata = owner.metadata(name, placement.labels | common_labels, annotations)
+
+    profiled = model_volumes.resolve_member_in_pod(pinned).model_copy(update={"partition": partition})
+    inputs = [_dump_tensor(tensor) for tensor in ensemble.spec.inputs]
+    sizes = [point.batch_size for point in known] or list(batch_sizes or member.batch_sizes)
+    extent = {"devices": [_dump_device_slot(each) for each in devices], "batchSizes": sizes}
+    request: Object
+    if second is None:
+        outputs = [_dump_tensor(tensor) for tensor in ensemble.spec.outputs]
+        request = {"members": [dump_without_defaults(profiled)], "inputs": inputs, "outputs": outputs, **extent}
+        if can_be_fused(ensemble.spec, member, device.kind):
+            request |= {"folds": True, **({"known": [dump_known_point(point) for point in known]} if known else {})}
+    else:
+        request = {"member": dump_without_defaults(profiled), "inputs": inputs, **extent, "chart": False}
+    data = {REQUEST_FILE: json.dumps(request)} | {fetch.file: fetch.request for fetch in fetches}
+    return [
+        build_config_map(owner.metadata(name, common_labels), data),
+        *([build_claim_template(owner.metadata(name, common_labels), [device], settings)] if is_claimed else []),
+        {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec},
+    ]
 
 
 def hash_profiling_inputs(spec: EnsembleSpec, member: MemberSpec) -> str:
@@ -171,17 +170,12 @@ def hash_profiling_inputs(spec: EnsembleSpec, member: MemberSpec) -> str:
 
     Ensembles share a profiling pod only if this hash is equal, so that a mistake in one does not affect the others.
     """
-    said = spec.model_dump(
-        mode="json",
-        by_alias=True,
-        exclude_defaults=True,
-        include={"inputs": True, "outputs": True, "placement": True},
-        exclude={"placement": _NODE_SELECTION_FIELDS},
+    fields = dump_without_defaults(
+        spec, include={"inputs", "outputs", "placement"}, exclude={"placement": _NODE_SELECTION_FIELDS}
     )
-    if own := member.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=_MODEL_FIELDS):
-        said["member"] = own
-    files = [source.model_dump(mode="json", by_alias=True, exclude_defaults=True) for source in member.sources]
-    return hashed([*files, said], 8)
+    if member_fields := dump_without_defaults(member, include=_MODEL_FIELDS):
+        fields["member"] = member_fields
+    return hash_json([*map(dump_without_defaults, member.sources), fields], 8)
 
 
 _MODEL_FIELDS = {
@@ -233,47 +227,16 @@ def _pin_model(member: MemberSpec, digest: str | None) -> ModelSource:
     return member.model.model_copy(update={"sha256": member.model.sha256 or digest})
 
 
-def _build_request(
-    ensemble: InferenceEnsemble,
-    member: MemberSpec,
-    digest: str | None,
-    device: Device,
-    second: Device | None,
-    sizes: tuple[int, ...],
-    known: Sequence[Point],
-) -> str:
-    model = model_volumes.resolve_source_in_pod(_pin_model(member, digest))
-    prepare = model_volumes.resolve_source_in_pod(member.prepare) if member.prepare else None
-    said = {field: getattr(member, field) for field in _MODEL_FIELDS}
-    plain = Member(name=member.name, model=model, precision=member.precision, prepare=prepare, **said)
-    spec = ensemble.spec
-    inputs = [_dump_tensor(tensor) for tensor in spec.inputs]
-    both: dict[str, Any] = {
-        "devices": [_dump_device_slot(each) for each in (device, second) if each is not None],
-        "batchSizes": list(sizes),
-    }
-    if second is None:
-        members = [plain.model_dump(mode="json", by_alias=True, exclude_defaults=True)]
-        outputs = [_dump_tensor(tensor) for tensor in spec.outputs]
-        folds: dict[str, Any] = {}
-        if can_be_fused(spec, member, device.kind):
-            folds = {"folds": True, **({"known": [dump_known_point(point) for point in known]} if known else {})}
-        return json.dumps({"members": members, "inputs": inputs, "outputs": outputs, **both, **folds})
-    split = plain.model_copy(update={"partition": member.partition})
-    wanted = split.model_dump(mode="json", by_alias=True, exclude_defaults=True)
-    return json.dumps({"member": wanted, "inputs": inputs, **both, "chart": False})
+def _dump_tensor(tensor: TensorSpec) -> Object:
+    empty = {field for field in ("classes", "examples") if not getattr(tensor, field)}
+    return tensor.model_dump(mode="json", by_alias=True, exclude_none=True, exclude=empty)
 
 
-def _dump_tensor(tensor: TensorSpec) -> dict[str, Any]:
-    unsaid = {field for field in ("classes", "examples") if not getattr(tensor, field)}
-    return tensor.model_dump(mode="json", by_alias=True, exclude_none=True, exclude=unsaid)
-
-
-def _dump_device_slot(device: Device) -> dict[str, Any]:
+def _dump_device_slot(device: Device) -> Object:
     slot = to_runtime_device(device)
     if device.kind is DeviceKind.CPU:
         slot = slot.model_copy(update={"cores": (), "memory_bytes": 1})  # profiling determines the memory need
-    return slot.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+    return dump_without_defaults(slot)
 
 
 def _compute_device_resources(device: Device, rules: ResourceLimits) -> Resources:

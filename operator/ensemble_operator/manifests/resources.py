@@ -6,7 +6,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from ensemble_operator.inventory.cpu import MILLIS, compute_pod_millis
@@ -44,16 +44,14 @@ class PodPlan:
 
 def split_plan_by_pod(plan: Plan) -> tuple[PodPlan, ...]:
     """Split a replica's plan by node. The first part, which has the most cells, is the head."""
-    by_home: dict[str, list[Cell]] = {}
+    by_pod: dict[str, list[Cell]] = {}
     for cell in plan.cells:
-        by_home.setdefault(get_pod_group(cell[0]), []).append(cell)
-    ordered = sorted(by_home.items(), key=lambda item: (-len(item[1]), item[0]))
+        by_pod.setdefault(get_pod_group(cell[0]), []).append(cell)
+    ordered = sorted(by_pod.items(), key=lambda item: (-len(item[1]), item[0]))
     devices = sorted(plan.devices, key=lambda device: _make_natural_sort_key(device.name))
     return tuple(
-        PodPlan(
-            index, cells[0][0].node, tuple(device for device in devices if get_pod_group(device) == place), tuple(cells)
-        )
-        for index, (place, cells) in enumerate(ordered)
+        PodPlan(index, cells[0][0].node, tuple(d for d in devices if get_pod_group(d) == group), tuple(cells))
+        for index, (group, cells) in enumerate(ordered)
     )
 
 
@@ -99,10 +97,6 @@ class Resources:
     memory_limited: bool = True
     """False if the memory need is not known yet."""
 
-    def without_gpus(self) -> Resources:
-        """Return the resources for an init container."""
-        return replace(self, gpus=())
-
     def container(self, rules: ResourceLimits = NO_LIMITS) -> dict[str, Any]:
         """Return the container's `resources` field under the namespace's constraints."""
         memory = {"memory": format_memory(self.memory_bytes)}
@@ -125,7 +119,6 @@ def compute_resources(part: PodPlan, plan: Plan, config: RuntimeConfig, *, torch
     """Compute the resource requests of a pod.
 
     Args:
-        part: The pod's devices and cells.
         plan: The plan, whose profiles give the memory of each cell.
         config: The pod's configuration, which determines the size of the arena.
         torch: Whether the image contains torch.
@@ -209,13 +202,10 @@ def _get_point(cell: Cell, plan: Plan) -> Point:
 
 def get_host_bytes(cell: Cell, plan: Plan) -> int:
     """Return the host memory of a cell. The weights of a GPU cell pass through host memory."""
-    match cell[0].kind:
-        case DeviceKind.CPU:
-            return get_cell_bytes(cell, plan) + get_second_device_bytes(cell, plan)
-        case DeviceKind.GPU:
-            return GPU_CELL_BYTES + get_cell_bytes(cell, plan) + get_second_device_bytes(cell, plan)
-        case DeviceKind.SIMULATED:
-            return SIMULATED_CELL_BYTES
+    if cell[0].kind is DeviceKind.SIMULATED:
+        return SIMULATED_CELL_BYTES
+    process = GPU_CELL_BYTES if cell[0].kind is DeviceKind.GPU else 0
+    return process + get_cell_bytes(cell, plan) + get_second_device_bytes(cell, plan)
 
 
 def format_cpu(millis: int) -> str:

@@ -21,30 +21,15 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.api.status import RolloutPhase
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.objects import Object, Owner, append_suffix, hash_json
+from ensemble_operator.manifests.objects import Object, Owner, append_suffix, dump_without_defaults, hash_json
 from ensemble_operator.planner.plan import Plan
-from ensemble_runtime.config import Schema
+from ensemble_runtime.config import Member, Schema
 from ensemble_runtime.config.analysis import Verdict
 
 POD_TEMPLATE_VERSION = 1
 """Increase this only if the pods of older operators must be replaced, because it restarts every ensemble."""
 
-_MEMBER_FIELDS = {"name", "model", "weight", "precision", "shadow", "partition"} | {
-    *(
-        "inputs",
-        "outputs",
-        "predictions",
-        "classes",
-        "rows_interact",
-        "prepare",
-        "columns",
-        "detection",
-        "dropout",
-        "engines",
-        "calibration",
-    ),
-}
-_WHOLE = ("restarted_at", "inputs", "outputs", "combination", "serving")
+_POD_FIELDS = ("restarted_at", "inputs", "outputs", "combination", "serving")
 _PLACEMENT_FIELDS = {
     "tolerations",
     "priority_class_name",
@@ -65,32 +50,15 @@ def hash_pod_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
     Fields with their default value are omitted, so that a field added by a later version does not change the hash.
 
     Args:
-        spec: The ensemble's spec.
         digests: The model digest of each member. A new file at the same URI is a new revision.
     """
     # Batch sizes, device kinds and the objective affect pods only through the plan.
-    fields = spec.model_dump(
-        mode="json",
-        by_alias=True,
-        exclude_defaults=True,
-        include={
-            "restarted_at": True,
-            "inputs": True,
-            "outputs": True,
-            "combination": True,
-            "serving": True,
-            "placement": _PLACEMENT_FIELDS,
-        },
-    )
+    fields = dump_without_defaults(spec, include=dict.fromkeys(_POD_FIELDS, True) | {"placement": _PLACEMENT_FIELDS})
     # The same is true of a cascade's stage ratios.
     fields.get("combination", {}).get("cascade", {}).pop("reached", None)
-    members = [
-        member.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=_MEMBER_FIELDS)
-        for member in spec.members
-    ]
     intent: dict[str, Any] = {
         "template": POD_TEMPLATE_VERSION,
-        "members": members,
+        "members": [dump_without_defaults(member, include=set(Member.model_fields)) for member in spec.members],
         "digests": {member.name: digests[member.name] for member in spec.members},
         **{name: value for name, value in fields.items() if value != {}},
     }
@@ -154,23 +122,17 @@ class RolloutState(Schema):
 
 def dump_versioned_fields(spec: EnsembleSpec) -> Object:
     """Return the fields that make up a spec revision, without those that have their default value."""
-    content: Object = spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, exclude=_UNVERSIONED_FIELDS)
-    return content
+    return dump_without_defaults(spec, exclude=_UNVERSIONED_FIELDS)
 
 
 def hash_spec_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
-    """Hash a spec revision into 10 hexadecimal digits.
-
-    Args:
-        spec: The ensemble's spec.
-        digests: The model digest of each member. A new file at the same URI is a new revision.
-    """
+    """Hash a spec revision into 10 hexadecimal digits. See `hash_pod_revision` for `digests`."""
     return hash_json([dump_versioned_fields(spec), dict(digests)], 10)
 
 
 def hash_desired_spec(spec: EnsembleSpec) -> str:
     """Hash the whole spec except `replicas`, which autoscalers write."""
-    return hash_json(spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, exclude={"replicas"}), 10)
+    return hash_json(dump_without_defaults(spec, exclude={"replicas"}), 10)
 
 
 def restore_spec(content: Mapping[str, Any], present: EnsembleSpec) -> str:
@@ -178,17 +140,11 @@ def restore_spec(content: Mapping[str, Any], present: EnsembleSpec) -> str:
 
     Args:
         content: The result of `dump_versioned_fields`.
-        present: The current spec.
     """
-    unversioned = present.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=_UNVERSIONED_FIELDS)
+    unversioned = dump_without_defaults(present, include=_UNVERSIONED_FIELDS)
     if content.get("objective", {}).get("goal") != Goal.GOODPUT:  # that revision has no latency target to scale by
         unversioned.pop("autoscaling", None)
     return json.dumps({**content, **unversioned}, sort_keys=True, separators=(",", ":"))
-
-
-def make_revision_name(ensemble: str, spec_hash: str) -> str:
-    """Return the name of the ControllerRevision that stores a spec revision."""
-    return append_suffix(ensemble, f"-{spec_hash}")
 
 
 def build_controller_revision(
@@ -206,8 +162,6 @@ def build_controller_revision(
     """Build the ControllerRevision that stores a spec revision.
 
     Args:
-        owner: The ensemble.
-        spec: Its spec.
         digests: The model digest of each member.
         ordinal: The sequence number of the revision.
         served: Whether all replicas of the revision have been ready.
@@ -217,30 +171,23 @@ def build_controller_revision(
         state: The state of its rollout.
     """
     spec_hash = hash_spec_revision(spec, digests)
-    marks = {labels.REVISION: revision or hash_pod_revision(spec, digests), SPEC_REVISION_LABEL: spec_hash}
+    hashes = {labels.REVISION: revision or hash_pod_revision(spec, digests), SPEC_REVISION_LABEL: spec_hash}
     notes = {FORMAT_ANNOTATION: "v1alpha1"} | ({SERVED_ANNOTATION: "true"} if served else {})
     if failure is not None:
         notes[FAILURE_ANNOTATION] = json.dumps({"asked": failure.asked, "message": failure.message})
     if state is not None and state != RolloutState():
         notes[STATE_ANNOTATION] = state.model_dump_json(by_alias=True, exclude_defaults=True)
     if accelerated:
-        notes[ON_GPUS_ANNOTATION] = json.dumps(
-            _group_replicas_by_members(accelerated), sort_keys=True, separators=(",", ":")
-        )
+        replicas: dict[str, list[int]] = {}  # by members: most replicas are alike, so this keeps the annotation small
+        for replica, members in sorted(accelerated.items()):
+            replicas.setdefault(",".join(sorted(members)), []).append(replica)
+        notes[ON_GPUS_ANNOTATION] = json.dumps(replicas, sort_keys=True, separators=(",", ":"))
     return {
         "apiVersion": "apps/v1",
         "kind": "ControllerRevision",
         "metadata": owner.metadata(
-            make_revision_name(owner.name, spec_hash), labels.build_common_labels(owner.name) | marks, notes
+            append_suffix(owner.name, f"-{spec_hash}"), labels.build_common_labels(owner.name) | hashes, notes
         ),
         "revision": ordinal,
         "data": {"spec": dump_versioned_fields(spec), "digests": dict(digests)},
     }
-
-
-def _group_replicas_by_members(accelerated: Mapping[int, frozenset[str]]) -> dict[str, list[int]]:
-    """Invert the mapping. Most replicas are alike, so this keeps the annotation small."""
-    found: dict[str, list[int]] = {}
-    for copy, members in sorted(accelerated.items()):
-        found.setdefault(",".join(sorted(members)), []).append(copy)
-    return found

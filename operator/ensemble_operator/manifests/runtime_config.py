@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 from ensemble_operator.api.ensemble import InferenceEnsemble, MemberSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.exposure import TOKEN_FILE, configure_head_serving, configure_shard_serving
 from ensemble_operator.manifests.fusion import split_groups_by_stage
-from ensemble_operator.manifests.model_volumes import resolve_source_in_pod
+from ensemble_operator.manifests.model_volumes import resolve_member_in_pod, resolve_source_in_pod
 from ensemble_operator.manifests.planning_problem import apply_planned_stages
 from ensemble_operator.manifests.resources import (
     PodPlan,
@@ -21,41 +21,12 @@ from ensemble_operator.manifests.resources import (
 )
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime import config
-from ensemble_runtime.config import (
-    Combination,
-    DeviceKind,
-    Listen,
-    Member,
-    Predictions,
-    Remote,
-    RuntimeConfig,
-    Serving,
-)
+from ensemble_runtime.config import Combination, DeviceKind, Listen, Member, Predictions, Remote, RuntimeConfig, Serving
 from ensemble_runtime.config.serving import MAX_DURATION_MS
 
 PORT = 8000
 _TIMEOUT_FACTOR = 3
 """Unless the manifest sets a timeout, a member counts as hung after this multiple of the plan's slowest batch."""
-
-
-@dataclass(frozen=True, slots=True)
-class RemotePart:
-    """A shard, as it appears in the configuration of its head."""
-
-    part: PodPlan
-    url: str
-
-    @property
-    def name(self) -> str:
-        """The name that the head's cells use in place of a device name."""
-        return f"remote-{self.part.index}"
-
-    def cells(self) -> list[config.Cell]:
-        """Return one cell for each member of the shard, with the sum of that member's batch sizes."""
-        rows: dict[str, int] = {}
-        for _, member, size in self.part.cells:
-            rows[member] = rows.get(member, 0) + size
-        return [config.Cell(device=self.name, member=member, batch_size=size) for member, size in rows.items()]
 
 
 def build_local_config(
@@ -64,10 +35,8 @@ def build_local_config(
     """Build the configuration of a single runtime that serves the whole plan on this machine.
 
     Args:
-        ensemble: The ensemble to serve.
         digests: The model digest of each member. It pins the file that was profiled.
         plan: The plan. Devices without a cell are omitted.
-        listen: The address to listen on.
     """
     spec = ensemble.spec
     combination = _build_combination(ensemble, plan)
@@ -96,33 +65,33 @@ def build_head_config(
     digests: Mapping[str, str],
     plan: Plan,
     part: PodPlan,
-    others: Sequence[RemotePart] = (),
+    shards: Sequence[tuple[PodPlan, str]],
 ) -> RuntimeConfig:
     """Build the configuration of a head pod. Its devices are slots, which the runtime resolves at startup.
 
     Args:
-        ensemble: The ensemble to serve.
-        digests: The model digest of each member.
-        plan: The replica's plan.
-        part: This pod's part of the plan.
-        others: The replica's shards.
+        part: This pod's part of the replica's plan.
+        shards: The part and the URL of each shard.
     """
     spec, combination = ensemble.spec, _build_combination(ensemble, plan)
     stacking = spec.combination.model
+    cells, remotes = [_build_cell(*cell, plan) for cell in part.cells], []
+    for shard, url in shards:
+        remote = Remote(name=f"remote-{shard.index}", url=url, token_file=TOKEN_FILE)
+        rows = Counter[str]()  # a shard has one cell for each member, with the sum of that member's batch sizes
+        for _, member, size in shard.cells:
+            rows[member] += size
+        cells += (config.Cell(device=remote.name, member=member, batch_size=size) for member, size in rows.items())
+        remotes.append(remote)
     return RuntimeConfig(
         name=ensemble.metadata.name,
-        members=tuple(
-            _resolve_member_in_pod(to_runtime_member(member, digests[member.name])) for member in spec.members
-        ),
+        members=tuple(resolve_member_in_pod(to_runtime_member(m, digests[m.name])) for m in spec.members),
         inputs=spec.inputs,
         outputs=spec.outputs,
         combination=combination.model_copy(update={"model": resolve_source_in_pod(stacking) if stacking else None}),
-        devices=_build_slots(part, plan),
-        cells=(
-            *(_build_cell(*cell, plan) for cell in part.cells),
-            *(cell for other in others for cell in other.cells()),
-        ),
-        remotes=tuple(Remote(name=other.name, url=other.url, token_file=TOKEN_FILE) for other in others),
+        devices=tuple(_build_slot(device, part, plan) for device in part.devices),
+        cells=tuple(cells),
+        remotes=tuple(remotes),
         serving=configure_head_serving(_extend_member_timeout(spec.serving, plan)),
         listen=_ALL_ADDRESSES,
         folds=split_groups_by_stage(plan.problem.folded, combination),
@@ -151,12 +120,10 @@ def build_shard_config(
     predictions, has_kinds = spec.combination.predictions, any(output.kind for output in spec.outputs)
     return RuntimeConfig(
         name=ensemble.metadata.name,
-        members=tuple(
-            _to_shard_member(_resolve_member_in_pod(member), None if has_kinds else predictions) for member in members
-        ),
+        members=tuple(_to_shard_member(m, None if has_kinds else predictions) for m in members),
         inputs=spec.inputs,
         outputs=spec.outputs,
-        devices=_build_slots(part, plan),
+        devices=tuple(_build_slot(device, part, plan) for device in part.devices),
         cells=tuple(_build_cell(*cell, plan) for cell in part.cells),
         shard=config.Shard(
             token_file=TOKEN_FILE,
@@ -172,25 +139,9 @@ def build_shard_config(
 
 def to_runtime_member(member: MemberSpec, digest: str) -> Member:
     """Convert a member for the runtime and pin its digest. With `prepare`, the manifest already pins both files."""
-    return Member(
-        name=member.name,
-        model=member.model.model_copy(update={"sha256": member.model.sha256 or digest}),
-        weight=member.weight,
-        precision=member.precision,
-        calibration=member.calibration,
-        shadow=member.shadow,
-        partition=member.partition,
-        inputs=member.inputs,
-        outputs=member.outputs,
-        predictions=member.predictions,
-        classes=member.classes,
-        rows_interact=member.rows_interact,
-        prepare=member.prepare,
-        columns=member.columns,
-        detection=member.detection,
-        dropout=member.dropout,
-        engines=member.engines,
-    )
+    fields = {name: getattr(member, name) for name in Member.model_fields}
+    fields["model"] = member.model.model_copy(update={"sha256": member.model.sha256 or digest})
+    return Member(**fields)
 
 
 def to_runtime_device(device: Device) -> config.Device:
@@ -206,18 +157,16 @@ def to_runtime_device(device: Device) -> config.Device:
 
 
 def _build_combination(ensemble: InferenceEnsemble, plan: Plan) -> Combination:
-    return apply_planned_stages(
-        ensemble.spec.combination, {member.name: member.weight for member in ensemble.spec.members}, plan
-    )
+    weights = {member.name: member.weight for member in ensemble.spec.members}
+    return apply_planned_stages(ensemble.spec.combination, weights, plan)
 
 
 def _extend_member_timeout(serving: Serving, plan: Plan) -> Serving:
     """Raise the default member timeout if a planned batch could exceed it."""
     profiles = {member.name: member.profiles for member in plan.problem.members}
     points = [profiles[member][device.type].at(size) for device, member, size in plan.cells]
-    seconds = math.ceil(
-        _TIMEOUT_FACTOR * max((point.whole_seconds for point in points if point is not None), default=0)
-    )
+    slowest = max((point.whole_seconds for point in points if point is not None), default=0)
+    seconds = math.ceil(_TIMEOUT_FACTOR * slowest)
     if serving.member_timeout_ms is not None or seconds <= serving.patience:
         return serving
     return Serving.model_validate(serving.model_dump() | {"member_timeout_ms": min(seconds * 1000, MAX_DURATION_MS)})
@@ -227,15 +176,10 @@ _ALL_ADDRESSES = Listen(host="::", port=PORT)
 """All IPv4 and IPv6 addresses, because those of a pod are unknown until it runs."""
 
 
-def _resolve_member_in_pod(member: Member) -> Member:
-    prepare = resolve_source_in_pod(member.prepare) if member.prepare else None
-    return member.model_copy(update={"model": resolve_source_in_pod(member.model), "prepare": prepare})
-
-
 def _to_shard_member(member: Member, combined: Predictions | None) -> Member:
     """Convert a member for a shard. It keeps `predictions` only if its outputs need converting."""
     differing = None if member.predictions is combined else member.predictions
-    return member.model_copy(update={"shadow": False, "predictions": differing})
+    return resolve_member_in_pod(member).model_copy(update={"shadow": False, "predictions": differing})
 
 
 def _build_cell(device: Device, member: str, size: int, plan: Plan) -> config.Cell:
@@ -252,10 +196,6 @@ def _build_cell(device: Device, member: str, size: int, plan: Plan) -> config.Ce
     )
 
 
-def _build_slots(part: PodPlan, plan: Plan) -> tuple[config.Device, ...]:
-    return tuple(_add_simulated_latencies(_build_slot(device, part, plan), plan) for device in part.devices)
-
-
 def _build_slot(device: Device, part: PodPlan, plan: Plan) -> config.Device:
     """Build a device slot. A CPU slot gets the memory planned for its cells, and a GPU slot all of its own."""
     slot = to_runtime_device(device)
@@ -263,7 +203,7 @@ def _build_slot(device: Device, part: PodPlan, plan: Plan) -> config.Device:
         planned = sum(get_cell_bytes(cell, plan) for cell in part.cells if cell[0].name == device.name)
         planned += sum(get_second_device_bytes(cell, plan) for cell in part.cells if plan.second(*cell[:2]) == device)
         return slot.model_copy(update={"cores": (), "memory_bytes": max(1, planned)})
-    return slot
+    return _add_simulated_latencies(slot, plan)
 
 
 def _add_simulated_latencies(device: config.Device, plan: Plan) -> config.Device:
@@ -274,15 +214,10 @@ def _add_simulated_latencies(device: config.Device, plan: Plan) -> config.Device
     points = {
         member.name: member.profiles[device.type].points for member in plan.problem.members if member.name in present
     }
-    stages = {
-        stage: {name: {p.batch_size: getattr(p, stage) for p in known} for name, known in points.items()}
-        for stage in ("seconds", "upload_seconds", "download_seconds")
-    }
-    # Transfers that take no time are omitted. A device without transfers runs one batch at a time.
-    return device.model_copy(
-        update={
-            stage: stated
-            for stage, stated in stages.items()
-            if stage == "seconds" or any(any(each.values()) for each in stated.values())
-        }
-    )
+    stages = {}
+    for stage in ("seconds", "upload_seconds", "download_seconds"):
+        seconds = {name: {p.batch_size: getattr(p, stage) for p in known} for name, known in points.items()}
+        # Transfers that take no time are omitted. A device without transfers runs one batch at a time.
+        if stage == "seconds" or any(any(each.values()) for each in seconds.values()):
+            stages[stage] = seconds
+    return device.model_copy(update=stages)

@@ -6,7 +6,6 @@ Its pods are not managed by the operator. They get devices only through resource
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -20,7 +19,7 @@ from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.static import SPOT_LABELS
 from ensemble_operator.manifests import model_volumes as volumes
 from ensemble_operator.manifests.labels import COMPONENT, CONFIG, GROUP
-from ensemble_operator.manifests.objects import Object, hash_json
+from ensemble_operator.manifests.objects import Object, dump_without_defaults, hash_json
 from ensemble_operator.manifests.pod import CONFIG_FOLDER, DISPOSABLE_VOLUMES, GPU_TAINT, build_pod_spec
 from ensemble_operator.manifests.resources import MIB, Resources
 from ensemble_operator.manifests.settings import PodSettings
@@ -99,7 +98,7 @@ def build_scoring_job(
         claims=tuple(claims),
         fetches=fetches,
     )
-    files = {_MANIFEST_FILE: _dump_manifest(ensemble, profiles)} | {x.file: json.dumps(x.document()) for x in fetches}
+    files = {_MANIFEST_FILE: _dump_manifest(ensemble, profiles)} | {x.file: x.request for x in fetches}
     if (size := sum(len(text.encode()) for text in files.values())) > _MAX_ANNOTATION_BYTES:
         raise ManifestError(
             f"the manifest and its profiles have {size:,} bytes, expected at most {_MAX_ANNOTATION_BYTES:,}; pin the "
@@ -170,7 +169,7 @@ def _dump_manifest(ensemble: InferenceEnsemble, profiles: Sequence[ModelProfile]
             source["uri"] = volumes.resolve_uri_in_pod(source["uri"])
             source.pop("secretName", None)
     sources: list[InferenceEnsemble | ModelProfile] = [ensemble, *profiles]
-    specs = [spec, *(x.spec.model_dump(mode="json", by_alias=True, exclude_defaults=True) for x in profiles)]
+    specs = [spec, *(dump_without_defaults(x.spec) for x in profiles)]
     documents = [
         {"apiVersion": x.api_version, "kind": x.kind, "metadata": {"name": x.metadata.name}, "spec": dumped}
         for x, dumped in zip(sources, specs, strict=True)

@@ -18,7 +18,6 @@ def build_service(
     """Build the client-facing Service. It is never recreated, so its address is stable.
 
     Args:
-        owner: The ensemble.
         revision: The pod revision that receives requests, or None for all. All plans of one revision return the same
             predictions, so they replace each other replica by replica.
         serving: The TLS settings and additional ports of the selected pods.
@@ -94,8 +93,6 @@ def build_disruption_budget(owner: Owner, replicas: int, pods: int = 0, *, held:
     A single replica gets none unless it is held, because its node could never be drained.
 
     Args:
-        owner: The ensemble.
-        replicas: The number of replicas.
         pods: The total number of pods, if replicas have several. A replica that loses any of its pods is down.
         held: The number of pods to protect from any eviction, while a replacement is possible.
     """

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
-from ensemble_operator.manifests.model_volumes import CACHE
 from ensemble_operator.manifests.resource_limits import ResourceLimits
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.formats import format_info
@@ -44,11 +43,6 @@ class PodSettings:
     gpu_images: Mapping[CudaBuild, str] = field(default_factory=dict)
     """The images to choose from for GPUs, in order of preference. Without a match, they get `image_full`."""
     find_gpu_platform: Callable[[Device], GpuPlatform] = field(default=lambda _: GpuPlatform(), compare=False)
-
-    @property
-    def cache_options(self) -> list[str]:
-        """The model cache arguments of `ensemble-runtime fetch`."""
-        return ["--cache", CACHE, *(["--cache-mib", str(self.model_cache_mib)] if self.model_cache_mib else [])]
 
     def image(self, ensemble: InferenceEnsemble, devices: Sequence[Device]) -> str:
         """Return the ensemble's own image, or else the smallest one that can serve the members on these devices."""

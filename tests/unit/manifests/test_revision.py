@@ -110,7 +110,7 @@ def test_prepare_file_reaches_pods_and_changes_profile_key() -> None:
     plain = to_runtime_member(member, member.digest)
     assert (plain.model.sha256, plain.prepare, plain.digest) == ("a" * 64, member.prepare, member.digest)
     (fetch,) = plan_fetch_steps([plain])
-    assert [one["model"]["sha256"] for one in fetch.document()["members"]] == ["a" * 64, "e" * 64]
+    assert [one["model"]["sha256"] for one in json.loads(fetch.request)["members"]] == ["a" * 64, "e" * 64]
 
     request, _ = build_profiling_objects(ensemble, UID, member, cpu("cpu0"), SETTINGS, digest=member.digest)
     (requested,) = json.loads(next(iter(request["data"].values())))["members"]
