@@ -89,14 +89,13 @@ class Combiner:
     def __init__(self, arena: Arena, models: Mapping[str, FetchedModel]) -> None:
         self._arena = arena
         config, geometry = arena.config, arena.geometry
-        combined = [i for i, member in enumerate(config.members) if not member.shadow]
         self._ring_members = [
             [geometry.member_of[each] for each in geometry.computed[reporter]] for reporter in geometry.reporters
         ]
         remotes = {remote.name for remote in config.remotes}
         self._shared_rings = {i for i, cell in enumerate(config.cells) if cell.device in remotes} | {len(config.cells)}
         """The report rings of remotes and of the supervisor, in which every entry names its member."""
-        accumulators = OutputAccumulators(arena, combined, models)
+        accumulators = OutputAccumulators(arena, models)
         self.streaming = accumulators.streaming
         """Whether rows are accumulated as they arrive."""
         self._completions = CompletionTracker(arena, accumulators)
@@ -415,21 +414,12 @@ def gateways_with_unread_completions(arena: Arena) -> list[int]:
 class OutputAccumulators:
     """Applies the ensemble's rules to rows of the arena. On a shard it does nothing, because the head combines."""
 
-    def __init__(
-        self, arena: Arena, combined: list[int], models: Mapping[str, FetchedModel], row_rule: PerRowRule | None = None
-    ) -> None:
-        """Instantiate the rules.
-
-        Args:
-            arena: The ensemble's arena.
-            combined: The members that are not shadows.
-            models: Holds the rule's model, if it has one, as `COMBINATION_MODEL`.
-            row_rule: The per-row rule, if it is already loaded.
-        """
+    def __init__(self, arena: Arena, models: Mapping[str, FetchedModel], row_rule: PerRowRule | None = None) -> None:
+        """`models` holds the rule's model, if any, as `COMBINATION_MODEL`. `row_rule` is the rule, if it is loaded."""
         self._arena = arena
         self._config = config = arena.config
         self.version_number = arena.version_number
-        self.combined = combined
+        self.combined = combined = config.combined_members
         self.positions = {member: position for position, member in enumerate(combined)}
         self.shadows = frozenset(range(len(config.members))).difference(combined)
         self._compared = compared_output(config.outputs)
@@ -460,9 +450,8 @@ class OutputAccumulators:
 
     def at(self, version: LiveVersion) -> OutputAccumulators:
         """Return the accumulators of another version. They share the rule's model, which no version changes."""
-        combined = [i for i, member in enumerate(version.config.members) if not member.shadow]
         row_rule = self._row_rule if version.config.combination.model else None
-        return OutputAccumulators(self._arena.at(version), combined, {}, row_rule)
+        return OutputAccumulators(self._arena.at(version), {}, row_rule)
 
     def add(self, rows: Rows, first: bool | Mask, member: int, position: int) -> None:
         """Add a member's rows to the outputs. `position` is its index among the combined members."""

@@ -13,12 +13,11 @@ With weights w that sum to 1, member distributions p_m, their mean q = sum(w_m p
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.combine.rules.base import member_shares
+from ensemble_runtime.combine.rules.base import Array, member_shares
 from ensemble_runtime.config import OutputKind, Predictions, TensorSpec
 from ensemble_runtime.members.labels import DEFAULT_THRESHOLD, entropy, to_two_classes
 from ensemble_runtime.members.postprocess import softmax
@@ -28,7 +27,7 @@ SIGNALS = ("variance", "predictive_entropy", "mutual_information", "vote_margin"
 
 
 def output_disagreement(
-    spec: TensorSpec, members: NDArray[Any], weights: Sequence[float], predictions: Predictions
+    spec: TensorSpec, members: Array, weights: Sequence[float], predictions: Predictions
 ) -> NDArray[np.float32]:
     """Return the signals of an output according to its kind; see `disagreement` for the arguments."""
     if spec.text or (spec.kind is not None and spec.labels):
@@ -42,7 +41,7 @@ def output_disagreement(
     return disagreement(members, weights, predictions)
 
 
-def predicted_classes(spec: TensorSpec, predictions: Predictions) -> Callable[[NDArray[Any]], NDArray[Any]] | None:
+def predicted_classes(spec: TensorSpec, predictions: Predictions) -> Callable[[Array], Array] | None:
     """Return the function that maps a batch of an output to its classes, or None if it holds plain values."""
     if spec.text or (spec.kind is not None and spec.labels):
         return lambda labels: labels
@@ -54,7 +53,7 @@ def predicted_classes(spec: TensorSpec, predictions: Predictions) -> Callable[[N
 
 
 def disagreement(
-    members: NDArray[Any], weights: Sequence[float], predictions: Predictions = Predictions.PROBABILITIES
+    members: Array, weights: Sequence[float], predictions: Predictions = Predictions.PROBABILITIES
 ) -> NDArray[np.float32]:
     """Return the signals of each row, averaged over any axes between the batch and the classes.
 

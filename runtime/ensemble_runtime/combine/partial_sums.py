@@ -37,7 +37,7 @@ def fused_sum_terms(config: RuntimeConfig, group: Sequence[int]) -> list[tuple[t
     The terms have the combiner's shares and order, so that both give bit-identical results. The combiner ignores
     the sum of a group with a shadow.
     """
-    combined = [index for index, member in enumerate(config.members) if not member.shadow]
+    combined = config.combined_members
     weights = [config.members[member].weight for member in combined]
     terms = []
     for output, spec in enumerate(config.outputs):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -41,6 +42,11 @@ _WAKE_LATENCY = 0.001
 _COMPUTE_STAGE = STAGES.index("seconds")
 
 
+def list_members(arena: Arena, cell: int) -> list[int]:
+    """Return the members that a cell computes: its own, or all of a fused group."""
+    return [arena.geometry.member_of[each] for each in arena.geometry.computed[cell]]
+
+
 class ComputeFunction(Protocol):
     """Computes a batch synchronously."""
 
@@ -48,9 +54,18 @@ class ComputeFunction(Protocol):
         """See `BatchAdapter.compute`."""
 
 
-class ModelInstance(Protocol):
-    """Executes the batches of some cells of one device."""
+class ModelInstance(ABC):
+    """Executes the batches of some cells of one device.
 
+    It holds models by key. A key is a cell, or stands for a cell's model in another version.
+    """
+
+    def __init__(self, adapters: Mapping[int, BatchAdapter]) -> None:
+        self.adapters = dict(adapters)
+        self._tables: list[dict[int, Any]] = [self.adapters]
+        """Every mapping by key."""
+
+    @abstractmethod
     def compute_function(self, cell: int) -> ComputeFunction:
         """Return the function that computes a cell's batches.
 
@@ -59,6 +74,17 @@ class ModelInstance(Protocol):
 
     def model(self, cell: int) -> Model:
         """Return a cell's model, for use with variable shapes."""
+        return self.adapters[cell].model
+
+    def merge(self, other: ModelInstance, offset: int) -> None:
+        """Take over the models of another instance of the same class, and add `offset` to their keys."""
+        for own, theirs in zip(self._tables, other._tables, strict=True):
+            own.update({cell + offset: value for cell, value in theirs.items()})
+
+    def remove(self, key: int) -> None:
+        """Drop a model that has no batch in flight."""
+        for table in self._tables:
+            table.pop(key, None)
 
 
 class BatchFuture(Protocol):
@@ -71,7 +97,7 @@ class BatchFuture(Protocol):
         """Wait until the outputs are written; returns and raises like `BatchAdapter.compute`."""
 
 
-class AsyncInstance(ModelInstance, Protocol):
+class AsyncInstance(ModelInstance):
     """An instance that has several batches in flight: its device copies some while it computes others."""
 
     batches: int
@@ -79,11 +105,11 @@ class AsyncInstance(ModelInstance, Protocol):
     in_order: bool
     """Whether batches finish in start order across all cells, not only within each cell."""
 
+    @abstractmethod
     def begin(self, cell: int, rows: Rows, requests: RequestIds, *, individually: bool = True) -> BatchFuture:
         """Start a batch.
 
         Args:
-            cell: The cell that it belongs to.
             rows: Its rows in the arena.
             requests: The generation of each row's request, so that rows uploaded for another cell are reused.
             individually: See `BatchAdapter.compute`.
@@ -92,9 +118,11 @@ class AsyncInstance(ModelInstance, Protocol):
             Exception: Anything the model raises synchronously.
         """
 
+    @abstractmethod
     def idle(self, cell: int) -> bool:
         """Return whether the device could start a batch of this cell now. Until then a partial batch keeps growing."""
 
+    @abstractmethod
     def sleep(self, doorbell: int, seconds: float) -> None:
         """Sleep until the doorbell rings, a batch finishes, the device becomes idle or the timeout expires.
 
@@ -102,34 +130,7 @@ class AsyncInstance(ModelInstance, Protocol):
         """
 
 
-class ModelStore:
-    """The models of an instance, by key. A key is a cell, or stands for a cell's model in another version."""
-
-    def __init__(self, adapters: Mapping[int, BatchAdapter]) -> None:
-        self.adapters = dict(adapters)
-        self._tables: list[dict[int, Any]] = [self.adapters]
-        """Every mapping by key."""
-
-    def compute_function(self, cell: int) -> ComputeFunction:
-        """See `ModelInstance.compute_function`."""
-        raise NotImplementedError
-
-    def model(self, cell: int) -> Model:
-        """See `ModelInstance.model`."""
-        raise NotImplementedError
-
-    def merge(self, other: ModelStore, offset: int) -> None:
-        """Take over the models of another instance of the same class, and add `offset` to their keys."""
-        for own, theirs in zip(self._tables, other._tables, strict=True):
-            own.update({cell + offset: value for cell, value in theirs.items()})
-
-    def remove(self, key: int) -> None:
-        """Drop a model that has no batch in flight."""
-        for table in self._tables:
-            table.pop(key, None)
-
-
-class SyncInstance(ModelStore):
+class SyncInstance(ModelInstance):
     """Executes one batch at a time, as on a CPU, where concurrent batches would only compete for the cores."""
 
     def __init__(self, models: Mapping[int, Model], adapters: Mapping[int, BatchAdapter]) -> None:
@@ -139,11 +140,9 @@ class SyncInstance(ModelStore):
         self._tables.append(self._models)
 
     def compute_function(self, cell: int) -> ComputeFunction:
-        """See `ModelInstance.compute_function`."""
         return self.adapters[cell].compute if self.adapters else _reject_variable_shapes
 
     def model(self, cell: int) -> Model:
-        """See `ModelInstance.model`."""
         return self._models[cell]
 
 
@@ -204,13 +203,13 @@ class CellModel(NamedTuple):
     @staticmethod
     def of(arena: Arena, cell: int, instance: ModelInstance, key: int) -> CellModel:
         """Return the model that an instance holds under `key` for a cell."""
-        model, members = instance.model(key), [arena.geometry.member_of[each] for each in arena.geometry.computed[cell]]
-        is_fixed = all(spec.fixed for spec in (*arena.config.inputs, *arena.config.outputs))
-        variable = None if is_fixed else VariableShapeAdapter(arena, members, model, arena.prepared.get(cell))
+        model, variable = instance.model(key), None
+        if not arena.config.has_fixed_shapes:
+            variable = VariableShapeAdapter(arena, list_members(arena, cell), model, arena.prepared.get(cell))
         return CellModel(key, instance.compute_function(key), model, variable)
 
 
-class GpuInstance(ModelStore):
+class GpuInstance(AsyncInstance):
     """Runs all cells of a GPU in one process, each with one thread that launches batches and one that awaits them.
 
     While one member waits for a transfer or for the GIL, the others compute.
@@ -230,8 +229,6 @@ class GpuInstance(ModelStore):
         """Create each cell's executor in the cell's own thread, one after the other.
 
         Args:
-            adapters: The adapter of each cell.
-            create_executor: Creates the executor of a cell.
             doorbell: Rung whenever a batch finishes.
             create_guard: Creates the guard of a cell's executor, or returns None if it needs none.
         """
@@ -248,7 +245,6 @@ class GpuInstance(ModelStore):
         self._tables += [self._launch_threads, self._result_threads, self._executors, self._guards, self._last]
 
     def begin(self, cell: int, rows: Rows, requests: RequestIds, *, individually: bool = True) -> BatchFuture:
-        """See `AsyncInstance.begin`."""
         guard, started = self._guards[cell], time.perf_counter()
         if guard is not None and guard.is_demoted:
             guard, self._executors[cell] = None, SyncExecutor(self.adapters[cell])
@@ -295,22 +291,20 @@ class GpuInstance(ModelStore):
         return non_finite
 
     def compute_function(self, cell: int) -> ComputeFunction:
-        """See `ModelInstance.compute_function`. It bypasses the executor, on which the batch has often just failed."""
+        """Return a function that bypasses the executor, on which the batch has often just failed."""
         thread, adapter = self._launch_threads[cell], self.adapters[cell]
         return lambda rows, *, individually=True: thread.submit(
             adapter.compute, rows, individually=individually
         ).result()
 
     def model(self, cell: int) -> Model:
-        """See `ModelInstance.model`."""
         return ThreadBoundModel(self.adapters[cell].model, self._launch_threads[cell])
 
     def idle(self, cell: int) -> bool:
-        """See `AsyncInstance.idle`. Members run concurrently, so only the cell's own batches count."""
+        """Members run concurrently, so only the cell's own batches count."""
         return cell not in self._last or self._last[cell].done()
 
     def sleep(self, doorbell: int, seconds: float) -> None:
-        """See `AsyncInstance.sleep`."""
         wait_for_ring_timeout(seconds, doorbell)
 
     def _notify(self, _: object) -> None:
@@ -327,7 +321,7 @@ class _PendingBatch(NamedTuple):
     end: float
     adapter: BatchAdapter
     rows: Rows
-    answers: list[Array]
+    outputs: list[Array]
 
     def done(self) -> bool:
         """See `BatchFuture.done`."""
@@ -337,10 +331,10 @@ class _PendingBatch(NamedTuple):
         """See `BatchFuture.result`."""
         if (rest := self.end - time.monotonic()) > 0:
             time.sleep(rest)
-        return self.adapter.put(self.rows, self.answers, len(self.answers[0]))
+        return self.adapter.put(self.rows, self.outputs, len(self.outputs[0]))
 
 
-class SimulatedInstance(ModelStore):
+class SimulatedInstance(AsyncInstance):
     """A simulated device that pipelines upload, compute and download; each stage handles one batch at a time."""
 
     batches = IN_FLIGHT
@@ -353,8 +347,9 @@ class SimulatedInstance(ModelStore):
         """Time at which each stage becomes free."""
         self._ends: deque[float] = deque()
 
-    def begin(self, cell: int, rows: Rows, _: RequestIds | None = None, *, individually: bool = True) -> BatchFuture:
-        """See `AsyncInstance.begin`."""
+    def begin(
+        self, cell: int, rows: Rows, requests: RequestIds | None = None, *, individually: bool = True
+    ) -> BatchFuture:
         adapter = self.adapters[cell]
         model = adapter.model
         assert isinstance(model, SimulatedModel), "nothing else is simulated"
@@ -366,19 +361,12 @@ class SimulatedInstance(ModelStore):
         return _PendingBatch(end, adapter, rows, model.answers(inputs))
 
     def compute_function(self, cell: int) -> ComputeFunction:
-        """See `ModelInstance.compute_function`."""
         return lambda rows, *, individually=True: self.begin(cell, rows, individually=individually).result()
 
-    def model(self, cell: int) -> Model:
-        """See `ModelInstance.model`."""
-        return self.adapters[cell].model
-
-    def idle(self, _: int) -> bool:
-        """See `AsyncInstance.idle`."""
+    def idle(self, cell: int) -> bool:
         return time.monotonic() >= self._free[_COMPUTE_STAGE]
 
     def sleep(self, doorbell: int, seconds: float) -> None:
-        """See `AsyncInstance.sleep`."""
         now = time.monotonic()
         if self._ends and self._ends[0] <= now:
             self._ends.popleft()

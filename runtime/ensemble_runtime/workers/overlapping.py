@@ -44,7 +44,6 @@ class OverlappingWorker(Worker):
     """A worker with a journal for each batch that it may have in flight."""
 
     def __init__(self, arena: Arena, cell: int, doorbells: Doorbells, instance: AsyncInstance) -> None:
-        """Create the worker for one cell of the instance."""
         super().__init__(arena, cell, doorbells, instance)
         self._instance = instance
         more = range(1, arena.geometry.in_flight[cell])
@@ -97,7 +96,7 @@ class OverlappingWorker(Worker):
         for times in self._times:
             times.taken(words)
         if not self._in_flight:
-            self._arena.batch_started[self._cell] = now
+            self._arena.batch_started[self.cell] = now
         running: BatchFuture | Exception | None = None
         model = self._find_model(words[SLOT::WORDS])
         # Leaving cancelled requests out would send the others to the reference model, which stalls the whole device.
@@ -127,7 +126,7 @@ class OverlappingWorker(Worker):
 
     def reset_hang_timer(self) -> None:
         """Restart the hang timer of this cell's batches, because an earlier batch has finished."""
-        self._arena.batch_started[self._cell] = time.monotonic_ns() if self._in_flight else 0
+        self._arena.batch_started[self.cell] = time.monotonic_ns() if self._in_flight else 0
 
     def _outcome(self, batch: _InFlightBatch) -> Entries | None:
         """Return a batch's entries with a code each, or None if all rows succeeded."""

@@ -28,14 +28,19 @@ from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import FAILED, LOADING, WARMING
 from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, spin_wait
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
-from ensemble_runtime.workers.instances import GpuInstance, SimulatedInstance, SyncInstance
+from ensemble_runtime.workers.instances import (
+    AsyncInstance,
+    GpuInstance,
+    ModelInstance,
+    SimulatedInstance,
+    SyncInstance,
+    list_members,
+)
 from ensemble_runtime.workers.overlapping import OverlappingWorker, serve_overlapping
 from ensemble_runtime.workers.versions import VersionLoader, claim_tuning_caches
 from ensemble_runtime.workers.worker import Worker, wait_for_work
 
 logger = logging.getLogger(__name__)
-
-_Instance = SyncInstance | SimulatedInstance | GpuInstance
 
 
 def create_instance(
@@ -44,16 +49,13 @@ def create_instance(
     device: Device,
     models: Mapping[str, FetchedModel],
     doorbells: Doorbells,
-    beside: _Instance | None = None,
-) -> _Instance:
+    beside: ModelInstance | None = None,
+) -> ModelInstance:
     """Load and warm up the cells' models, and return the instance that executes them.
 
     Args:
-        arena: The ensemble's arena.
-        cells: The cells of this process.
         device: The device that this process is bound to.
         models: Model file of each member; simulated devices need none.
-        doorbells: The doorbells of all processes.
         beside: The instance that already serves on the device, and that will take over these models.
 
     Raises:
@@ -66,9 +68,9 @@ def create_instance(
     limit_torch(arena.config, planned)
     if device.kind is not DeviceKind.SIMULATED:
         trim_heap()
-    fixed = all(spec.fixed for spec in (*arena.config.inputs, *arena.config.outputs))
-    adapters = {cell: _create_adapter(arena, cell, model) for cell, model in loaded.items()} if fixed else {}
-    instance: _Instance
+    is_fixed = arena.config.has_fixed_shapes
+    adapters = {cell: _create_adapter(arena, cell, model) for cell, model in loaded.items()} if is_fixed else {}
+    instance: ModelInstance
     if max(arena.geometry.in_flight[cell] for cell in cells) == 1:
         instance = SyncInstance(loaded, adapters)
     elif device.kind is DeviceKind.SIMULATED:
@@ -133,12 +135,9 @@ def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, Fet
     config, cells = arena.config, arena.geometry.computed[cell]
     device = limit_device(device, (config.cells[each] for each in cells))
     loaded = [_load_member(arena, each, device, models) for each in cells]
-    members = [config.members[arena.geometry.member_of[each]] for each in cells]
-    batch_size, cache, overlaps = (
-        config.cells[cell].batch_size,
-        arena.tuning_caches[cell],
-        arena.geometry.in_flight[cell] > 1,
-    )
+    members = [config.members[member] for member in list_members(arena, cell)]
+    batch_size, cache = config.cells[cell].batch_size, arena.tuning_caches[cell]
+    overlaps = arena.geometry.in_flight[cell] > 1
     if len(cells) == 1 and device.kind is DeviceKind.GPU and config.second_device(cell) is None:
         from ensemble_runtime.members.gpu_graphs import compile_blocking
 
@@ -165,8 +164,8 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
     member = config.members[arena.geometry.member_of[cell]]
     if device.kind is DeviceKind.SIMULATED:
         return SimulatedModel(device, member.name, config.outputs, arena.geometry.member_of[cell])
-    # Imported here, so that simulated devices need no model library.
     second, batch_size = config.second_device(cell), config.cells[cell].batch_size
+    # Imported here, so that simulated devices need no model library.
     from ensemble_runtime.members.loader import load_member
     from ensemble_runtime.members.postprocess import add_postprocessing, check_class_axis
 
@@ -202,32 +201,18 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
 
 
 def _create_adapter(arena: Arena, cell: int, model: Model) -> BatchAdapter:
-    config = arena.config
-    members = [arena.geometry.member_of[each] for each in arena.geometry.computed[cell]]
-    inputs = [arena.input_rows(i) for i in range(len(config.inputs))]
-    outputs = [arena.member_rows(member, o) for member in members for o in range(len(config.outputs))]
-    names = ", ".join(config.members[member].name for member in members)
-    sums = _create_sums(arena, members) if tuple(members) in summed_groups(config) else None
+    config, members = arena.config, list_members(arena, cell)
+    inputs, indices = [arena.input_rows(i) for i in range(len(config.inputs))], range(len(config.outputs))
+    outputs = [arena.member_rows(member, o) for member in members for o in indices]
+    names, leader, sums = ", ".join(config.members[member].name for member in members), members[0], None
+    if tuple(members) in summed_groups(config):  # a group of all members writes directly to the combined output
+        tables = [arena.partial_rows(leader, o) if leader in arena.partials else arena.output_rows(o) for o in indices]
+        sums = FusedSums(fused_sum_terms(config, members), tables)
     return BatchAdapter(names, model, inputs, outputs, config.outputs * len(members), arena.prepared.get(cell), sums)
 
 
-def _create_sums(arena: Arena, group: Sequence[int]) -> FusedSums:
-    """Create a fused group's summation. A group of all members writes directly to the combined output."""
-    config, first = arena.config, group[0]
-    outputs = range(len(config.outputs))
-    tables = [arena.partial_rows(first, o) if first in arena.partials else arena.output_rows(o) for o in outputs]
-    return FusedSums(fused_sum_terms(config, group), tables)
-
-
 def run_prediction(arena: Arena, doorbells: Doorbells, process: int, models: Mapping[str, FetchedModel]) -> int:
-    """Run one prediction process; returns an exit code only if it cannot serve.
-
-    Args:
-        arena: The ensemble's arena.
-        doorbells: One for each process that sleeps.
-        process: Which of the geometry's processes this is.
-        models: Model file of each member; simulated devices need none.
-    """
+    """Run one of the geometry's prediction processes; returns an exit code only if it cannot serve."""
     config = arena.config
     cells = arena.geometry.processes[process]
     device = next(d for d in config.devices if d.name == config.cells[cells[0]].device)
@@ -251,15 +236,13 @@ def _run_workers(
         DeviceUnavailableError: this process has lost its GPU.
     """
     current = arena.versions.read().current
-    arena, cells = (
-        arena.at(current),
-        [cell for cell in arena.geometry.processes[process] if arena.geometry.computed[cell]],
-    )
+    arena = arena.at(current)
+    cells = [cell for cell in arena.geometry.processes[process] if arena.geometry.computed[cell]]
     for cell in cells:
         claim_tuning_caches(arena, current, cell)
     instance = create_instance(arena, arena.geometry.processes[process], device, current.models or models, doorbells)
 
-    def load(view: Arena, changed: Sequence[int], files: Mapping[str, FetchedModel]) -> _Instance:
+    def load(view: Arena, changed: Sequence[int], files: Mapping[str, FetchedModel]) -> ModelInstance:
         return create_instance(view, changed, device, files, doorbells, instance)
 
     def mark_ready(workers: Sequence[Worker]) -> None:
@@ -267,14 +250,14 @@ def _run_workers(
         for worker in workers:
             worker.mark_ready()
 
-    if isinstance(instance, SyncInstance):
-        workers = [Worker(arena, cell, doorbells, instance) for cell in cells]
-        mark_ready(workers)
-        _serve_sequentially(arena, process, doorbells.workers[process], workers, spins=doorbells.spins)
-    else:
+    if isinstance(instance, AsyncInstance):
         overlapping = [OverlappingWorker(arena, cell, doorbells, instance) for cell in cells]
         mark_ready(overlapping)
         serve_overlapping(arena, process, doorbells.descriptor(process), overlapping, instance)
+    else:
+        workers = [Worker(arena, cell, doorbells, instance) for cell in cells]
+        mark_ready(workers)
+        _serve_sequentially(arena, process, doorbells.workers[process], workers, spins=doorbells.spins)
 
 
 def _serve_sequentially(arena: Arena, process: int, doorbell: Doorbell, workers: list[Worker], *, spins: bool) -> None:

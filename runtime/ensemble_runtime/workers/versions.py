@@ -20,12 +20,12 @@ from ensemble_runtime.shm.doorbells import Doorbell, ring
 from ensemble_runtime.shm.rings import SharedText
 from ensemble_runtime.shm.versions import LiveVersion, Versions
 from ensemble_runtime.storage.cache import FetchedModel
-from ensemble_runtime.workers.instances import CellModel, ModelStore, NonFiniteRows, SyncInstance
+from ensemble_runtime.workers.instances import CellModel, ModelInstance, NonFiniteRows, SyncInstance, list_members
 from ensemble_runtime.workers.worker import Worker
 
 logger = logging.getLogger(__name__)
 
-LoadCells = Callable[[Arena, Sequence[int], Mapping[str, FetchedModel]], ModelStore]
+LoadCells = Callable[[Arena, Sequence[int], Mapping[str, FetchedModel]], ModelInstance]
 """Loads and warms up the models of some cells, given the arena of their version."""
 _Load = tuple[LiveVersion, list[int], Arena]
 _ORIGIN = "origin"
@@ -34,7 +34,7 @@ _ORIGIN = "origin"
 
 def find_origin(arena: Arena, version: LiveVersion, cell: int) -> int:
     """Return the number of the version that introduced the model that a cell runs in `version`."""
-    return max((version.origins[arena.geometry.member_of[each]] for each in arena.geometry.computed[cell]), default=0)
+    return max((version.origins[member] for member in list_members(arena, cell)), default=0)
 
 
 def claim_tuning_caches(arena: Arena, version: LiveVersion, cell: int, source: Arena | None = None) -> None:
@@ -55,18 +55,19 @@ class VersionLoader:
         arena: Arena,
         first: LiveVersion,
         workers: Sequence[Worker],
-        store: ModelStore,
+        instance: ModelInstance,
         load: LoadCells,
         doorbell: Doorbell,
     ) -> None:
-        """`store` holds the models of the version `first`. Those of other versions with clients are loaded at once."""
-        self._arena, self._workers, self._store, self._load, self._doorbell = arena, workers, store, load, doorbell
+        """`instance` holds the models of the version `first`. Other versions with clients are loaded at once."""
+        self._arena, self._workers, self._instance = arena, workers, instance
+        self._load, self._doorbell = load, doorbell
         self._cells = [worker.cell for worker in workers]
         self._process = arena.geometry.hosts[self._cells[0]]
         self._loaded = {(cell, find_origin(arena, first, cell)): (cell, arena) for cell in self._cells}
-        """The key in the store and the arena with the tuning cache of each model, by cell and origin."""
+        """The key in the instance and the arena with the tuning cache of each model, by cell and origin."""
         self._thread = ThreadPoolExecutor(1, "load")
-        self._running: tuple[_Load, Future[ModelStore]] | None = None
+        self._running: tuple[_Load, Future[ModelInstance]] | None = None
         self._failed: set[int] = set()
         for version in arena.versions.read().live.values():
             if version.has_served and self._start(version):
@@ -132,7 +133,7 @@ class VersionLoader:
             self._arena.versions.errors[self._process].set(f"{version.number} {error.exit_code} {error}")
             return
         offset = (version.number + 1) * self._arena.geometry.cells
-        self._store.merge(future.result(), offset)
+        self._instance.merge(future.result(), offset)
         self._loaded |= {(cell, find_origin(view, version, cell)): (cell + offset, view) for cell in cells}
 
     def _unload(self, versions: Versions) -> bool:
@@ -140,30 +141,32 @@ class VersionLoader:
         used = {(cell, find_origin(self._arena, each, cell)) for each in versions.live.values() for cell in self._cells}
         if unused := self._loaded.keys() - used:
             for model in unused:
-                self._store.remove(self._loaded.pop(model)[0])
+                self._instance.remove(self._loaded.pop(model)[0])
             logger.info("unloaded unused models", extra={"count": len(unused)})
         return bool(unused)
 
     def _bind(self, cell: int, versions: Versions) -> dict[int, CellModel]:
         """Return a cell's model for each version that it has loaded. Versions that compute alike share one object."""
-        members = [self._arena.geometry.member_of[each] for each in self._arena.geometry.computed[cell]]
         distinct: dict[object, CellModel] = {}
         models = {}
         for number, version in versions.live.items():
-            if (loaded := self._loaded.get((cell, find_origin(self._arena, version, cell)))) is not None:
-                key, view = loaded
-                model, adapter, terms = CellModel.of(view, cell, self._store, key), self._store.adapters.get(key), None
-                if adapter is not None and adapter.sums is not None:
-                    terms = tuple(fused_sum_terms(version.config, members))
-                    if terms != tuple(adapter.sums.terms):
-                        reweighted = replace(adapter, sums=replace(adapter.sums, terms=terms))
-                        is_sync = isinstance(self._store, SyncInstance)
-                        model = (
-                            model._replace(compute=reweighted.compute)
-                            if is_sync
-                            else _sum_after(model, reweighted.add_up)
-                        )
-                models[number] = distinct.setdefault((key, terms), model)
+            if (loaded := self._loaded.get((cell, find_origin(self._arena, version, cell)))) is None:
+                continue
+            key, view = loaded
+            model, adapter, terms = (
+                CellModel.of(view, cell, self._instance, key),
+                self._instance.adapters.get(key),
+                None,
+            )
+            if adapter is not None and adapter.sums is not None:
+                terms = tuple(fused_sum_terms(version.config, list_members(self._arena, cell)))
+                if terms != tuple(adapter.sums.terms):
+                    reweighted = replace(adapter, sums=replace(adapter.sums, terms=terms))
+                    if isinstance(self._instance, SyncInstance):
+                        model = model._replace(compute=reweighted.compute)
+                    else:
+                        model = _sum_after(model, reweighted.add_up)
+            models[number] = distinct.setdefault((key, terms), model)
         return models
 
 

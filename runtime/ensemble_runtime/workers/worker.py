@@ -10,7 +10,6 @@ import logging
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
@@ -57,7 +56,7 @@ from ensemble_runtime.shm.rings import (
 )
 from ensemble_runtime.shm.versions import Versions
 from ensemble_runtime.workers.device_turns import DeviceLock, is_device_shared
-from ensemble_runtime.workers.instances import CellModel, ModelInstance
+from ensemble_runtime.workers.instances import CellModel, ModelInstance, list_members
 
 _CHEAP_ROW_NS = 8e4
 """A row is cheap below this time, which is about what the gateway spends on a request."""
@@ -114,11 +113,10 @@ class Worker:
     """Takes, executes and reports the batches of one cell."""
 
     def __init__(self, arena: Arena, cell: int, doorbells: Doorbells, instance: ModelInstance) -> None:
-        """Create the worker for one cell of the instance."""
         config = arena.config
         self._arena = arena
         self._doorbells = doorbells
-        self.cell = self._cell = cell
+        self.cell = cell
         self._cells = arena.geometry.computed[cell]
         """The cells whose members it computes: its own, or all of a fused group."""
         self._current = CellModel.of(arena, cell, instance, cell)
@@ -132,7 +130,7 @@ class Worker:
         self._batch_size = config.cells[cell].batch_size
         self._consumer = QueueConsumer(arena, cell)
         self._member = self._consumer.member
-        self._members = [arena.geometry.member_of[each] for each in self._cells]
+        self._members = list_members(arena, cell)
         self._name = ", ".join(config.members[member].name for member in self._members)
         self._combiner = doorbells.combiner
         self._process = arena.geometry.hosts[cell]
@@ -140,7 +138,7 @@ class Worker:
         self._delay = config.serving.batch_delay_ms / 1000
         self._counters = [arena.counters[each].data for each in self._cells]  # written one word at a time; see `Arena`
         self._flags = arena.requests.flags.data
-        self._fixed = all(spec.fixed for spec in (*config.inputs, *config.outputs))
+        self._fixed = config.has_fixed_shapes
         self._times = [found for each in self._cells if (found := BatchTimeRecorder.of(arena, each)) is not None]
         self._backoff = FailureBackoff(arena, doorbells, cell)
         self._inline_combiner = InlineCombiner.of(arena, doorbells, cell)
@@ -164,12 +162,12 @@ class Worker:
         arena = self._arena
         self._set_error("")
         # The supervisor drains the queues of members without a worker under this lock.
-        with MemberLock(arena, self._member, self._cell):
+        with MemberLock(arena, self._member, self.cell):
             for cell in self._cells:
                 arena.state[cell] = READY
         for cell in self._cells:
             arena.was_ready[cell], arena.exits_since_ready[cell] = 1, 0
-        logger.info("cell ready", extra={"member": self._name, "device": self._arena.config.cells[self._cell].device})
+        logger.info("cell ready", extra={"member": self._name, "device": self._arena.config.cells[self.cell].device})
 
     def check_versions(self) -> None:
         """Catch up with the published versions."""
@@ -183,7 +181,7 @@ class Worker:
         self._models = None if all(models.get(number) is self._current for number in versions.live) else models
         if current.number != self._arena.version_number:
             self._arena = self._arena.at(current)
-            self._inline_combiner = InlineCombiner.of(self._arena, self._doorbells, self._cell)
+            self._inline_combiner = InlineCombiner.of(self._arena, self._doorbells, self.cell)
 
     def _find_model(self, slots: list[int]) -> CellModel | None:
         """Return the model of these requests; None if they need different ones, or one that is not loaded."""
@@ -237,14 +235,14 @@ class Worker:
                 self._run_batch(count)
 
     def _run_batch(self, count: int) -> None:
-        self._arena.batch_started[self._cell] = started = time.monotonic_ns()
+        self._arena.batch_started[self.cell] = started = time.monotonic_ns()
         words = self._consumer.words(count)
         for times in self._times:
             times.taken(words)
         entries = self._compute_all(count, words)
         spent = time.monotonic_ns() - started
         # Before the report, which wakes other processes that may preempt this one and search for an idle cell.
-        self._arena.batch_started[self._cell] = 0
+        self._arena.batch_started[self.cell] = 0
         self._arena.idle[self._process] = 1
         self._report(self._consumer, count, words, entries, spent)
 
@@ -345,7 +343,7 @@ class Worker:
     def _compute_part(self, entries: Entries, part: Entries) -> None:
         """Compute part of a batch, and write its report codes to `entries`."""
         # Restart the hang timer: many requests that fail one by one are not a hang.
-        self._arena.batch_started[self._cell] = time.monotonic_ns()
+        self._arena.batch_started[self.cell] = time.monotonic_ns()
         if (model := self._find_model([int(part[0, SLOT])])) is None:  # a candidate that died with the last process
             self._mark(entries, part, SKIPPED)
             return
@@ -499,8 +497,6 @@ def split_reports_by_member(arena: Arena, members: list[int], entries: Entries) 
     """Split a fused group's NOT_FINITE reports by member, so that one member's NaN does not fail the others.
 
     Args:
-        arena: The ensemble's arena.
-        members: The members of the fused group.
         entries: Entries with a code each; NOT_FINITE means that at least one member returned NaN or infinity.
 
     Returns:
@@ -520,36 +516,17 @@ def split_reports_by_member(arena: Arena, members: list[int], entries: Entries) 
 
 def _has_non_finite_output(arena: Arena, member: int, entry: Entries) -> bool:
     """Return whether a member's output has NaN or infinity although the inputs have none."""
-    requests, geometry = arena.requests, arena.geometry
-    slot = entry[SLOT]
-    outputs = _row_readers(
-        arena.member_outputs[member],
-        geometry.output_strides,
-        arena.config.outputs,
-        requests.output_shapes[slot, member],
-    )
-    inputs = _row_readers(arena.inputs, geometry.input_strides, arena.config.inputs, requests.input_shapes[slot])
-    place = int(requests.base[slot]), int(entry[FIRST_ROW]), int(entry[ROW_COUNT])
-    return (
-        exclude_nan_inputs(find_non_finite_rows([at(*place) for at in outputs]), [at(*place) for at in inputs])
-        is not None
-    )
+    requests, geometry, config, slot = arena.requests, arena.geometry, arena.config, entry[SLOT]
+    extent = int(requests.base[slot]), int(entry[FIRST_ROW]), int(entry[ROW_COUNT])
 
+    def view(area: memoryview, stride: int, spec: TensorSpec, variable_shape: Array) -> Array:
+        shape = spec.shape if spec.fixed else tuple(variable_shape[: len(spec.shape)].tolist())
+        return view_packed_rows(area, stride, spec.numpy, shape, *extent)
 
-def _row_readers(
-    areas: Sequence[memoryview], strides: Sequence[int], specs: Sequence[TensorSpec], shapes: Array
-) -> list[Callable[[int, int, int], Array]]:
-    """Return a row accessor for each tensor; `shapes` holds the request's variable shapes."""
-    return [
-        partial(view_packed_rows, area, stride, spec.numpy, spec.shape if spec.fixed else tuple(shape.tolist()))
-        for area, stride, spec, shape in zip(
-            areas,
-            strides,
-            specs,
-            [shape[: len(spec.shape)] for shape, spec in zip(shapes, specs, strict=True)],
-            strict=True,
-        )
-    ]
+    shapes = requests.output_shapes[slot, member]
+    outputs = list(map(view, arena.member_outputs[member], geometry.output_strides, config.outputs, shapes))
+    inputs = list(map(view, arena.inputs, geometry.input_strides, config.inputs, requests.input_shapes[slot]))
+    return exclude_nan_inputs(find_non_finite_rows(outputs), inputs) is not None
 
 
 class BatchConsolidator:

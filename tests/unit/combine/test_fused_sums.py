@@ -77,7 +77,7 @@ def test_fused_sum_equals_combiner_result(
         for member, name in enumerate(NAMES):
             for output, answer in enumerate(values[name]):
                 arena.member_rows(member, output)[rows] = answer
-        accumulators, selected = OutputAccumulators(arena, list(range(4)), {}), np.arange(12)[rows]
+        accumulators, selected = OutputAccumulators(arena, {}), np.arange(12)[rows]
         for member in range(4):
             accumulators.add(selected, member == 0, member, member)
         assert accumulators.finalise(selected)
@@ -150,6 +150,6 @@ def test_any_subset_gives_same_result_fused_and_unfused(
             whole = {member for fold in sums if set(fold) <= set(arrived) for member in fold}
             for member in range(4):
                 arena.member_rows(member, 0)[0] = np.nan if member in whole else values[member]
-            OutputAccumulators(arena, list(range(4)), {}).accumulate_again(0, arrived)
+            OutputAccumulators(arena, {}).accumulate_again(0, arrived)
             found.append(arena.output_rows(0)[0].copy())
     np.testing.assert_allclose(found[1], found[0], rtol=1e-5, atol=1e-6)

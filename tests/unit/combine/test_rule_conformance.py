@@ -129,7 +129,7 @@ def test_per_row_rule_writes_its_own_shape(monkeypatch: pytest.MonkeyPatch) -> N
     with arena_of(config_with("Range")) as (arena, _):
         for member, values in enumerate(VALUES):
             arena.member_rows(member, 0)[:ROWS] = values
-        accumulators = OutputAccumulators(arena, [0, 1, 2], {})
+        accumulators = OutputAccumulators(arena, {})
         assert accumulators.finalise(slice(0, ROWS))
         np.testing.assert_array_equal(arena.output_rows(0)[:ROWS, 1], VALUES.max(axis=0))
         arena.requests.row_count[0] = 2

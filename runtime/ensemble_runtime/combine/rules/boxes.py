@@ -27,7 +27,6 @@ class _BoxRule(ElementwiseRule):
     """Pools the members' boxes of each image, with their scores multiplied by the members' relative weights."""
 
     def accumulator(self, shares: Shares) -> Accumulator:
-        """See `ElementwiseRule.accumulator`."""
         threshold = self.combination.iou_threshold or DEFAULT_IOU_THRESHOLD
 
         def reduce(values: Array, positions: NDArray[np.intp]) -> Array:
@@ -56,7 +55,6 @@ class NonMaximumSuppression(_BoxRule):
     traits = BUILTIN_TRAITS[Rule.NMS]
 
     def merge(self, boxes: Array, shares: Shares, threshold: float) -> Array:
-        """See `_BoxRule.merge`."""
         return suppress_overlaps(boxes, threshold)
 
 
@@ -70,7 +68,6 @@ class WeightedBoxesFusion(_BoxRule):
     traits = BUILTIN_TRAITS[Rule.WEIGHTED_BOXES_FUSION]
 
     def merge(self, boxes: Array, shares: Shares, threshold: float) -> Array:
-        """See `_BoxRule.merge`."""
         terms = np.vstack((boxes[:, :SCORE].T * boxes[:, SCORE], boxes[:, SCORE]))
         clusters = _cluster(boxes, terms, threshold)
         counts = np.bincount(clusters)

@@ -33,7 +33,6 @@ class WeightedMean(ElementwiseRule):
     traits = BUILTIN_TRAITS[Rule.WEIGHTED_MEAN]
 
     def accumulator(self, shares: Shares) -> WeightedSum:
-        """See `ElementwiseRule.accumulator`."""
         term_range = 1.0 if self.to_probabilities else 1.0 + _SUM_TOLERANCE
         return WeightedSum(normalise_shares(shares), self.to_probabilities, term_range=term_range)
 
@@ -44,7 +43,6 @@ class Mean(WeightedMean):
     traits = BUILTIN_TRAITS[Rule.MEAN]
 
     def accumulator(self, shares: Shares) -> WeightedSum:
-        """See `ElementwiseRule.accumulator`."""
         return super().accumulator(np.ones_like(shares))
 
 
@@ -58,7 +56,6 @@ class GeometricMean(ElementwiseRule):
     traits = BUILTIN_TRAITS[Rule.GEOMETRIC_MEAN]
 
     def accumulator(self, shares: Shares) -> WeightedSum:
-        """See `ElementwiseRule.accumulator`."""
         if self.on_values:
             return WeightedSum(normalise_shares(shares), _log_values, np.exp)
         return WeightedSum(normalise_shares(shares), self._log_probabilities, softmax, -math.log(EPSILON))
@@ -75,7 +72,6 @@ class Concatenate(ElementwiseRule):
     traits = BUILTIN_TRAITS[Rule.CONCATENATE]
 
     def accumulator(self, shares: Shares) -> Accumulator:
-        """See `ElementwiseRule.accumulator`."""
         scales = np.sqrt(normalise_shares(shares)).tolist()
         return BufferedAccumulator(
             lambda values, _: np.concatenate([x * scale for x, scale in zip(values, scales, strict=True)], axis=-1)

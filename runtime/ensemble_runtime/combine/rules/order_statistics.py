@@ -22,7 +22,6 @@ class Median(ElementwiseRule):
     traits = BUILTIN_TRAITS[Rule.MEDIAN]
 
     def accumulator(self, shares: Shares) -> Accumulator:
-        """See `ElementwiseRule.accumulator`."""
         return self.reduce_with(lambda values: np.median(values, axis=0))
 
 
@@ -32,7 +31,6 @@ class TrimmedMean(ElementwiseRule):
     traits = BUILTIN_TRAITS[Rule.TRIMMED_MEAN]
 
     def accumulator(self, shares: Shares) -> Accumulator:
-        """See `ElementwiseRule.accumulator`."""
         return self.reduce_with(self._trimmed_mean)
 
     def _trimmed_mean(self, values: Array) -> Array:
@@ -48,7 +46,6 @@ class Maximum(ElementwiseRule):
     traits = BUILTIN_TRAITS[Rule.MAXIMUM]
 
     def accumulator(self, shares: Shares) -> Accumulator:
-        """See `ElementwiseRule.accumulator`."""
         return ElementwiseMaximum(self.to_probabilities, None if self.on_values else renormalise)
 
 
@@ -58,5 +55,4 @@ class Minimum(ElementwiseRule):
     traits = BUILTIN_TRAITS[Rule.MINIMUM]
 
     def accumulator(self, shares: Shares) -> Accumulator:
-        """See `ElementwiseRule.accumulator`."""
         return self.reduce_with(lambda values: values.min(axis=0))

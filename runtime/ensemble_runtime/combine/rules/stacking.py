@@ -30,7 +30,7 @@ class Stacking(PerRowRule):
         super().__init__(config, model)
         source = config.combination.model
         assert source is not None and model is not None, "validated with the configuration"
-        count = sum(not member.shadow for member in config.members)
+        count = len(config.combined_members)
         features = config.combination.stacked_input(config.outputs, count)
         self._output = next(i for i, spec in enumerate(config.outputs) if not spec.is_derived)
         spec = config.outputs[self._output]
@@ -48,7 +48,6 @@ class Stacking(PerRowRule):
         warm_up(_NAME, self._model, (features,), outputs, 1)
 
     def combine(self, outputs: Sequence[Array], shares: Shares) -> Sequence[Array]:
-        """See `PerRowRule.combine`."""
         members = outputs[self._output]
         features = stack_features(members, self._predictions)
         results = self._model.predict([features[:, 1::2].copy() if self._drops_negative_class else features])

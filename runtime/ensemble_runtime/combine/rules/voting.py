@@ -30,7 +30,6 @@ class HardVote(ElementwiseRule):
     traits = BUILTIN_TRAITS[Rule.HARD_VOTE]
 
     def accumulator(self, shares: Shares) -> Accumulator:
-        """See `ElementwiseRule.accumulator`."""
         if self.on_values:
             return BufferedAccumulator(lambda labels, positions: _plurality(labels, shares[positions]))
         return WeightedSum(normalise_shares(shares), _one_hot_argmax)

@@ -5,14 +5,13 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
 from urllib.parse import urlsplit
 
 import numpy as np
 import orjson
 from numpy.typing import NDArray
 
-from ensemble_runtime.backends.base import dtype_of
+from ensemble_runtime.backends.base import Array, dtype_of
 from ensemble_runtime.backends.checks import random_rows
 from ensemble_runtime.combine.rules.base import ElementwiseMaximum, WeightedSum
 from ensemble_runtime.combine.rules.registry import make_accumulator
@@ -30,7 +29,6 @@ _MAX_HEADER_BYTES = 16_384
 _HEADER_END = b"\r\n\r\n"
 _MAX_IOVECS = 512
 
-Array = NDArray[Any]
 _OK = 200
 _WARM_UP_LENGTH = 1
 
@@ -257,7 +255,7 @@ class ShardRequestBuilder:
         self._names = [member.name for member in arena.config.members]
         self._codec = ShardCodec(arena.config)
         self.shares, self.neutral = _shard_shares(arena.config)
-        """Return the weights of the members that shards sum, and the rule's neutral element."""
+        """The weights of the members that shards sum, and the rule's neutral element."""
         self._partials: dict[tuple[int, tuple[int, ...]], PartialSumSpec] = {}
         self._json_cache: dict[tuple[object, ...], bytes] = {}
 
@@ -329,8 +327,7 @@ class ShardRequestBuilder:
 
 def _shard_shares(config: RuntimeConfig) -> tuple[dict[int, float], float]:
     """Return the weights of the members that shards sum, and the rule's neutral element."""
-    combined = [m for m, member in enumerate(config.members) if not member.shadow]
-    summed = shard_summed_members(config)
+    combined, summed = config.combined_members, shard_summed_members(config)
     if not summed:
         return {}, 0.0
     weights = [config.members[m].weight for m in combined]

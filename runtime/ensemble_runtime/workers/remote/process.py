@@ -125,13 +125,7 @@ def report_together(taken: Mapping[ConnectionConsumer, Entries]) -> None:
 
 
 def run_remote(arena: Arena, doorbells: Doorbells, process: int) -> int:
-    """Run one remote's process; does not return.
-
-    Args:
-        arena: The ensemble's arena.
-        doorbells: One for each process that sleeps.
-        process: Which of the geometry's processes this is.
-    """
+    """Run one of the geometry's processes for its remote; does not return."""
     remote = RemoteProcess(arena, doorbells, process)
     while True:
         remote.step()
@@ -291,7 +285,7 @@ class RemoteProcess:
         try:
             self._store(connection, job, self._requests.decode_response(job, reply))
         except (InvalidResponseError, ConnectionLostError) as error:
-            self._fail(connection, job, UNREACHABLE, self._format_error(str(error)))
+            self._fail(connection, job, self._format_error(str(error)))
         self._send_next(connection)
 
     def _store(self, connection: _Connection, job: ShardJob, response: ShardResponse) -> None:
@@ -315,9 +309,9 @@ class RemoteProcess:
             reason = response.missing[self._names[member]]
             self._mark(connection, member, job.batch, reason_to_code(reason), self._format_error(reason))
 
-    def _fail(self, connection: _Connection, job: ShardJob, code: int, detail: str) -> None:
+    def _fail(self, connection: _Connection, job: ShardJob, detail: str) -> None:
         for member in job.members:
-            self._mark(connection, member, job.batch, code, detail)
+            self._mark(connection, member, job.batch, UNREACHABLE, detail)
 
     def _mark(self, connection: _Connection, member: int, batch: Entries, code: int, detail: str) -> None:
         cell, entries = connection.cells[member], connection.taken[member]
@@ -417,7 +411,7 @@ class RemoteProcess:
         self._connect_at = time.monotonic()
         if connection.jobs:
             for job in connection.jobs:
-                self._fail(connection, job, UNREACHABLE, self._last_error or self._format_error(reason))
+                self._fail(connection, job, self._last_error or self._format_error(reason))
             connection.jobs.clear()
             self._report(connection)
 

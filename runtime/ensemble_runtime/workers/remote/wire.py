@@ -6,6 +6,7 @@ missing members and the reasons.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,8 +14,8 @@ from typing import Any
 
 import numpy as np
 import orjson
-from numpy.typing import NDArray
 
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import Name, Predictions, RuntimeConfig, Schema, TensorSpec
 from ensemble_runtime.config.base import RuleName
 from ensemble_runtime.errors import ManifestError
@@ -25,8 +26,6 @@ SHARD_INFER_PATH = "/v2/ensemble/shard/infer"
 
 PARTIAL_SUM_FIELD = "partial"
 """The request field that specifies how to sum members' outputs."""
-
-Array = NDArray[Any]
 
 
 class InvalidResponseError(Exception):
@@ -128,15 +127,8 @@ def reason_to_code(reason: str) -> int:
 
 
 def _encode_input(spec: TensorSpec, shape: tuple[int, ...]) -> dict[str, Any]:
-    size = spec.itemsize
-    for dim in shape:
-        size *= dim
-    return {
-        "name": spec.name,
-        "shape": shape,
-        "datatype": spec.datatype.value,
-        "parameters": {"binary_data_size": size},
-    }
+    parameters = {"binary_data_size": spec.itemsize * math.prod(shape)}
+    return {"name": spec.name, "shape": shape, "datatype": spec.datatype.value, "parameters": parameters}
 
 
 def _decode_output(spec: TensorSpec, rows: int, datatype: str, shape: tuple[int, ...], data: memoryview) -> Array:
