@@ -14,11 +14,9 @@ import gc
 import importlib
 import os
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 
-from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.members.loader import preload_modules
 from ensemble_runtime.supervise.processes import run_child
 
 READY = b"ready"
@@ -27,14 +25,8 @@ SPARE = "spare"
 """Role of the process that waits to become the fork server."""
 
 
-def list_preload_modules(config: RuntimeConfig, members: Iterable[str]) -> tuple[str, ...]:
-    """Return the modules that these members' models need."""
-    named = set(members)
-    return preload_modules(member for member in config.members if member.name in named)
-
-
 def run_fork_server(
-    channel: socket.socket, modules: tuple[str, ...], parent: int, become: Callable[[int], None]
+    channel: socket.socket, modules: tuple[str, ...], parent: int, run_worker: Callable[[int], int]
 ) -> int:
     """Import the modules, then fork a prediction process for each number received on the channel.
 
@@ -42,7 +34,7 @@ def run_fork_server(
         channel: A connected SOCK_SEQPACKET socket. Requests are decimal process numbers; replies are "number pid".
         modules: Modules to preload. Import errors are left for the member that needs the module to report.
         parent: The supervisor's pid.
-        become: Runs the given prediction process in the forked child; does not return.
+        run_worker: Runs the given prediction process in the forked child, and returns its exit code.
     """
     for module in modules:
         with contextlib.suppress(ImportError, OSError):  # OSError: a shared library is missing
@@ -50,19 +42,19 @@ def run_fork_server(
     gc.collect()
     gc.freeze()  # the collector would otherwise write into pages that all children share
     channel.send(READY)
-    return _serve(channel, parent, become)
+    return _serve(channel, parent, run_worker)
 
 
-def _serve(channel: socket.socket, parent: int, become: Callable[[int], None]) -> int:
+def _serve(channel: socket.socket, parent: int, run_worker: Callable[[int], int]) -> int:
     """Handle fork requests until the channel closes."""
     while True:
         message, descriptors, *_ = socket.recv_fds(channel, 64, 1)
         if descriptors:
             own = socket.socket(fileno=descriptors[0])
-            _fork_twice(channel, SPARE, partial(run_child, parent, partial(_serve, own, parent, become)))
+            _fork_twice(channel, SPARE, parent, partial(_serve, own, parent, run_worker))
             own.close()
         elif message:
-            _fork_twice(channel, message.decode(), partial(become, int(message)))
+            _fork_twice(channel, message.decode(), parent, partial(run_worker, int(message)))
         else:
             return 0
 
@@ -83,7 +75,7 @@ def request_spare(channel: socket.socket) -> socket.socket:
     return ours
 
 
-def _fork_twice(channel: socket.socket, role: str, become: Callable[[], None]) -> None:
+def _fork_twice(channel: socket.socket, role: str, parent: int, main: Callable[[], int]) -> None:
     """Fork so that the supervisor, which adopts orphans, becomes the parent of the new process."""
     between = os.fork()
     if between == 0:
@@ -91,7 +83,7 @@ def _fork_twice(channel: socket.socket, role: str, become: Callable[[], None]) -
             pid = os.fork()
             if pid == 0:
                 channel.close()
-                become()
+                run_child(parent, main)
             channel.send(f"{role} {pid}".encode())
         finally:
             os._exit(0)

@@ -8,6 +8,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 
 from ensemble_runtime.dispatch.monitoring import required_members
@@ -107,10 +108,8 @@ def describe_status(status: int) -> str:
 
 def kill(pid: int) -> None:
     """Send SIGKILL to a process, if it still exists."""
-    try:
+    with suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)
-    except ProcessLookupError:
-        return
 
 
 @dataclass(slots=True)
@@ -129,13 +128,8 @@ class ProcessRecord:
 
     def begin(self, pid: int) -> None:
         """Record that the process has started."""
-        self.pid, self.started_at, self.due, self.fork_requested, self.stopped = (
-            pid,
-            time.monotonic(),
-            None,
-            False,
-            None,
-        )
+        self.pid, self.started_at = pid, time.monotonic()
+        self.due, self.fork_requested, self.stopped = None, False, None
 
     def end(self, *, irreplaceable: bool = False) -> float:
         """Record an exit and schedule the restart; return the backoff in seconds.
@@ -159,7 +153,6 @@ class UnannouncedExits:
     """
 
     def __init__(self) -> None:
-        """Start empty."""
         self._statuses: dict[int, int] = {}
 
     def record(self, pid: int, status: int, records: Mapping[str, ProcessRecord]) -> None:
@@ -186,10 +179,8 @@ def _has_pending_fork(records: Mapping[str, ProcessRecord]) -> bool:
 def has_started(arena: Arena) -> bool:
     """Return whether every process has been ready, except cells of absent shards that the quorum does not need."""
     config, heartbeats = arena.config, arena.gateway_tables.heartbeats
-    if len(heartbeats) > 1 and not all(
-        heartbeat[0] for heartbeat in heartbeats
-    ):  # else the first clients would all connect to one
-        return False
+    if len(heartbeats) > 1 and not all(heartbeat[0] for heartbeat in heartbeats):
+        return False  # the first clients would all connect to one gateway
     remotes = {remote.name for remote in config.remotes}
     served = set()
     for index, cell in enumerate(config.cells):
@@ -205,7 +196,6 @@ def find_hung_processes(arena: Arena, records: Mapping[str, ProcessRecord], *, s
     """Yield the pids of processes that have been stopped, unresponsive, busy or starting for too long.
 
     Args:
-        arena: The ensemble's arena.
         records: The processes by role.
         started: Whether the runtime has been ready once.
 

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import logging
-import os
-from collections.abc import Mapping
 
 import numpy as np
 
 from ensemble_runtime.combine.combiner import OPEN
 from ensemble_runtime.dispatch.sending import SendLock, finish_sending
-from ensemble_runtime.shm.arena import Arena, gateway_roles
+from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
     ATTEMPTS,
     CANCELLED,
@@ -27,7 +25,6 @@ from ensemble_runtime.shm.codes import (
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.member_queue import MemberLock, recover_in_flight
 from ensemble_runtime.shm.rings import Entries, Ring
-from ensemble_runtime.supervise.processes import ProcessRecord
 
 logger = logging.getLogger(__name__)
 
@@ -121,34 +118,3 @@ def cancel_orphaned_requests(arena: Arena, doorbells: Doorbells, gateway: int = 
         ring_.head = ring_.tail
     for doorbell in doorbells.workers:
         ring(doorbell)
-
-
-class GatewayGroup:
-    """The gateway processes of a runtime. They are signalled together, but can die individually."""
-
-    def __init__(self, arena: Arena) -> None:
-        self._arena = arena
-        self.roles = gateway_roles(arena.geometry.gateways)
-        self.died: set[str] = set()
-        """Dead gateways. Their part of the request table must not be used until the combiner has exited too."""
-
-    def pids(self, records: Mapping[str, ProcessRecord]) -> list[int]:
-        """Return the pids of the running gateways."""
-        return [pid for role in self.roles if (pid := records[role].pid)]
-
-    def send_signal(self, records: Mapping[str, ProcessRecord], number: int) -> None:
-        """Send a signal to all running gateways."""
-        for pid in self.pids(records):
-            os.kill(pid, number)
-
-    def orphan_requests(self, doorbells: Doorbells) -> None:
-        """Cancel the requests of the dead gateways. No combiner may be running."""
-        for role in self.died:
-            cancel_orphaned_requests(self._arena, doorbells, self.roles.index(role))
-        self.died.clear()
-
-    def discard_completions(self, records: Mapping[str, ProcessRecord]) -> None:
-        """Empty the completion rings of gateways that are not running; a new combiner publishes everything again."""
-        for role, completions in zip(self.roles, self._arena.completions, strict=True):
-            if not records[role].pid:
-                completions.head = completions.tail

@@ -14,7 +14,6 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
@@ -24,7 +23,8 @@ from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.errors import StartupError
-from ensemble_runtime.shm.arena import SERVICES, Arena
+from ensemble_runtime.members.loader import preload_modules
+from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
 from ensemble_runtime.shm.codes import FAILED, STARTING
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.storage.cache import FetchedModel, fetch, fetch_member
@@ -47,7 +47,6 @@ from ensemble_runtime.supervise.processes import (
     run_child,
     startup_error,
 )
-from ensemble_runtime.supervise.recovery import GatewayGroup
 from ensemble_runtime.supervise.updates import UpdateFile, Updater
 from ensemble_runtime.util.process import adopt_orphans
 from ensemble_runtime.workers.prediction_process import run_prediction
@@ -66,12 +65,6 @@ _REGISTRATION_SECONDS = 5.0
 _REGISTRATION_POLL_SECONDS = 0.001
 
 
-def check_tokens(config: RuntimeConfig) -> None:
-    """Fail at startup, rather than on first use, if a shard token cannot be read."""
-    for file in [remote.token_file for remote in config.remotes] + ([config.shard.token_file] if config.shard else []):
-        read_authorization(file)
-
-
 def fetch_models(config: RuntimeConfig, cache: Path) -> dict[str, FetchedModel]:
     """Fetch and check every model that a real device will load."""
     real = {device.name for device in config.devices if device.kind is not DeviceKind.SIMULATED}
@@ -86,7 +79,6 @@ def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain, updates: Path 
     """Serve an ensemble until SIGTERM or SIGINT.
 
     Args:
-        config: The ensemble.
         cache: Folder for fetched models.
         gateway: Entry point of the gateway processes.
         updates: A file to watch for in-place updates; see `config.updates`.
@@ -100,7 +92,9 @@ def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain, updates: Path 
     updater = None if updates is None else Updater(UpdateFile(updates, config), cache)
     config = expand_config(config if updater is None else updater.config)
     check_rules(config)
-    check_tokens(config)
+    for peer in (*config.remotes, config.shard):
+        if peer is not None:
+            read_authorization(peer.token_file)  # fail at startup, rather than on first use
     listeners = Listeners.of(config)
     models = fetch_models(config, cache)  # kept until the end: a restarted process loads its model again
     arena = Arena.create(config)
@@ -112,46 +106,42 @@ def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain, updates: Path 
         supervisor.kill_all()
 
 
-@dataclass(slots=True)
 class Supervisor:
     """Starts, monitors and restarts all processes of one ensemble."""
 
-    arena: Arena
-    models: Mapping[str, FetchedModel]
-    listeners: Listeners
-    gateway: GatewayMain
-    updater: Updater | None = None
-    doorbells: Doorbells = field(init=False)
-    _records: dict[str, ProcessRecord] = field(init=False)
-    _channel: socket.socket | None = None
-    _spare_channel: socket.socket | None = None
-    _fork_server_ready: bool = False
-    _unannounced: UnannouncedExits = field(default_factory=UnannouncedExits)
-    _port: int = field(init=False)
-    _kinds: tuple[DeviceKind | None, ...] = field(init=False)
-    """Device kind of each prediction process; None for a remote."""
-    _gateways: GatewayGroup = field(init=False)
-    _unserved: bool = False
-    """Whether some member has no worker now."""
-    _stopping: bool = False
-    _kill_at: float = 0.0
-
-    def __post_init__(self) -> None:
-        geometry = self.arena.geometry
-        polling = geometry.polling(self.arena.config)
-        self.doorbells = Doorbells.create(len(geometry.processes), geometry.gateways, polling)
-        self._gateways = GatewayGroup(self.arena)
-        self._port = self.listeners.main.getsockname()[1]
-        kinds = {device.name: device.kind for device in self.arena.config.devices}
-        self._kinds = tuple(kinds.get(self.arena.config.cells[cells[0]].device) for cells in geometry.processes)
+    def __init__(
+        self,
+        arena: Arena,
+        models: Mapping[str, FetchedModel],
+        listeners: Listeners,
+        gateway: GatewayMain,
+        updater: Updater | None = None,
+    ) -> None:
+        config, geometry = arena.config, arena.geometry
+        self.arena, self.models, self.listeners, self.gateway, self.updater = arena, models, listeners, gateway, updater
+        self.doorbells = Doorbells.create(len(geometry.processes), geometry.gateways, geometry.polling(config))
+        self._port = listeners.main.getsockname()[1]
+        kinds = {device.name: device.kind for device in config.devices}
+        self._kinds = [kinds.get(config.cells[cells[0]].device) for cells in geometry.processes]
+        """Device kind of each prediction process; None for a remote."""
+        self._gateways = gateway_roles(geometry.gateways)
+        self._dead_gateways: set[str] = set()
+        """Their part of the request table must not be used until the combiner has exited too."""
         processes = range(len(geometry.processes))
-        roles = [COMBINER, *self._gateways.roles, *map(str, processes)]
+        roles = [COMBINER, *self._gateways, *map(str, processes)]
         if any(map(self._from_fork_server, processes)):
             roles = [FORK_SERVER, *roles, SPARE]
         self._records = {role: ProcessRecord() for role in roles}
-        self.arena.starting[0] = 1
-        if self.updater is not None:
-            self.updater.attach(self.arena, self.doorbells, self.models, self.listeners.close)
+        self._channel: socket.socket | None = None
+        self._spare_channel: socket.socket | None = None
+        self._fork_server_ready = False
+        self._unannounced = UnannouncedExits()
+        self._unserved = False
+        """Whether some member has no worker now."""
+        self._stopping, self._kill_at = False, 0.0
+        arena.starting[0] = 1
+        if updater is not None:
+            updater.attach(arena, self.doorbells, models, listeners.close)
 
     @property
     def _started(self) -> bool:
@@ -177,10 +167,12 @@ class Supervisor:
             self._reap()
             if self.updater is not None and self._started and not self._stopping:
                 self.updater.step()
-            if self._gateways.died and not self._records[COMBINER].pid:
-                self._gateways.orphan_requests(self.doorbells)
+            if self._dead_gateways and not self._records[COMBINER].pid:
+                while self._dead_gateways:
+                    gateway = self._gateways.index(self._dead_gateways.pop())
+                    recovery.cancel_orphaned_requests(self.arena, self.doorbells, gateway)
                 self._records[COMBINER].due = 0.0
-            if self._stopping and (not self._gateways.pids(self._records) or time.monotonic() > self._kill_at):
+            if self._stopping and (not self._gateway_pids() or time.monotonic() > self._kill_at):
                 return 0
 
     def _wait(self, wakeup: socket.socket) -> None:
@@ -194,7 +186,7 @@ class Supervisor:
             if signal.SIGTERM in numbers or signal.SIGINT in numbers:
                 self._stop()
             elif signal.SIGUSR1 in numbers:
-                self._gateways.send_signal(self._records, signal.SIGUSR1)  # they make their clients reconnect elsewhere
+                self._signal_gateways(signal.SIGUSR1)  # they make their clients reconnect elsewhere
         if self._channel and self._channel.fileno() in readable:
             self._read_fork_server()
 
@@ -206,7 +198,14 @@ class Supervisor:
         self._stopping = True
         self._kill_at = time.monotonic() + self.arena.config.serving.drain_ms / 1000 + 2
         self.listeners.close()
-        self._gateways.send_signal(self._records, signal.SIGTERM)
+        self._signal_gateways(signal.SIGTERM)
+
+    def _gateway_pids(self) -> list[int]:
+        return [pid for role in self._gateways if (pid := self._records[role].pid)]
+
+    def _signal_gateways(self, number: int) -> None:
+        for pid in self._gateway_pids():
+            os.kill(pid, number)
 
     def kill_all(self) -> None:
         """Kill every process and wait until it has exited."""
@@ -238,25 +237,29 @@ class Supervisor:
         for role, record in self._records.items():
             if record.pid or record.due is None or record.due > now:
                 continue
-            if self._gateways.died and (role == COMBINER or role in self._gateways.died):
+            if self._dead_gateways and (role == COMBINER or role in self._dead_gateways):
                 continue
             if role == COMBINER:
-                self._gateways.discard_completions(self._records)
-            if role.isdigit() and self._from_fork_server(int(role)):
-                if self._fork_server_ready and self._channel and not record.fork_requested:
-                    # If the fork server is dead or its channel is full, the request is repeated later.
-                    with contextlib.suppress(OSError):
-                        self._channel.send(role.encode(), socket.MSG_DONTWAIT)
-                        record.fork_requested = True
-                continue
+                for gateway, completions in zip(self._gateways, self.arena.completions, strict=True):
+                    if not self._records[gateway].pid:  # the new combiner publishes everything again
+                        completions.head = completions.tail
+            if role == SPARE or (role.isdigit() and self._from_fork_server(int(role))):
+                self._request_fork(role, record)
+            else:
+                self._register(role, self._fork(role))
+
+    def _request_fork(self, role: str, record: ProcessRecord) -> None:
+        """Ask the fork server for a process. If it is dead or its channel is full, the request is repeated later."""
+        if not self._fork_server_ready or not self._channel or record.fork_requested:
+            return
+        if role == SPARE and not self._started:  # it would delay the startup
+            return
+        with contextlib.suppress(OSError):
             if role == SPARE:
-                # Only after startup, which it would delay.
-                if self._started and self._fork_server_ready and self._channel and not record.fork_requested:
-                    with contextlib.suppress(OSError):
-                        self._spare_channel = fork_server.request_spare(self._channel)
-                        record.fork_requested = True
-                continue
-            self._register(role, self._fork(role))
+                self._spare_channel = fork_server.request_spare(self._channel)
+            else:
+                self._channel.send(role.encode(), socket.MSG_DONTWAIT)
+            record.fork_requested = True
 
     def _register(self, role: str, pid: int) -> None:
         self._records[role].begin(pid)
@@ -272,29 +275,25 @@ class Supervisor:
         parent = os.getpid()
         pid = os.fork()
         if pid == 0:
-            if role not in self._gateways.roles:
-                self.listeners.close()
-            if role == FORK_SERVER and theirs is not None:
-                run_child(
-                    parent,
-                    lambda: fork_server.run_fork_server(theirs, self._modules(), parent, self._become_worker(parent)),
-                )
-            if role == COMBINER:
-                run_child(parent, lambda: run_combination(self.arena, self.doorbells.only(()), self.models))
-            if role in self._gateways.roles:
-                number = self._gateways.roles.index(role)
-                serve = partial(self.gateway, self.arena, self.doorbells, self.listeners, number)
-                run_child(parent, serve, is_gateway=True)
-            self._become_worker(parent)(int(role))
+            run_child(parent, partial(self._run_role, role, parent, theirs), is_gateway=role in self._gateways)
         if theirs is not None:
             theirs.close()
         return pid
 
-    def _become_worker(self, parent: int) -> Callable[[int], None]:
-        def become(process: int) -> None:
-            run_child(parent, lambda: self._run_worker(process))
-
-        return become
+    def _run_role(self, role: str, parent: int, channel: socket.socket | None) -> int:
+        """Run a forked child. Only the fork server has a `channel`."""
+        if role in self._gateways:
+            return self.gateway(self.arena, self.doorbells, self.listeners, self._gateways.index(role))
+        self.listeners.close()
+        if role == COMBINER:
+            return run_combination(self.arena, self.doorbells.only(()), self.models)
+        if channel is None:
+            return self._run_worker(int(role))
+        config = self.arena.config
+        cpu_devices = {device.name for device in config.devices if device.kind is DeviceKind.CPU}
+        names = {cell.member for cell in config.cells if cell.device in cpu_devices}
+        modules = preload_modules(member for member in config.members if member.name in names)
+        return fork_server.run_fork_server(channel, modules, parent, self._run_worker)
 
     def _run_worker(self, process: int) -> int:
         # A process forked by a dying fork server is never registered; another one replaces it.
@@ -309,13 +308,6 @@ class Supervisor:
         if self._kinds[process] is None:
             return run_remote(self.arena, doorbells, process)
         return run_prediction(self.arena, doorbells, process, self.models)
-
-    def _modules(self) -> tuple[str, ...]:
-        config = self.arena.config
-        cpu_devices = {device.name for device in config.devices if device.kind is DeviceKind.CPU}
-        return fork_server.list_preload_modules(
-            config, [cell.member for cell in config.cells if cell.device in cpu_devices]
-        )
 
     def _read_fork_server(self) -> None:
         """Read all pending messages: hundreds of processes may be waiting to be registered."""
@@ -368,15 +360,17 @@ class Supervisor:
             self.arena.exits_since_ready[-1] += 1
         if self._stopping:
             return
-        pause = record.end(irreplaceable=role == COMBINER or self._gateways.roles == (role,))
+        pause = record.end(irreplaceable=role == COMBINER or self._gateways == (role,))
         fields = failure_log_fields(self.arena, self.arena.geometry.processes[int(role)]) if role.isdigit() else {}
         logger.warning(
             "process ended", extra={"role": role, "status": describe_status(status), "restart_in": pause, **fields}
         )
         if role == FORK_SERVER:
             self._handle_fork_server_exit()
-        elif role in self._gateways.roles:
-            self._handle_gateway_exit(role)
+        elif role in self._gateways:
+            self._dead_gateways.add(role)
+            if combiner := self._records[COMBINER].pid:
+                kill(combiner)  # its replacement rebuilds the in-flight state from the arena
         if role == COMBINER and not self._started and (message := self.arena.combiner_error.get()):
             raise error_from_exit_code(os.waitstatus_to_exitcode(status), message)
         if record.early_exits >= _MAX_EARLY_EXITS and not self._started:
@@ -422,13 +416,6 @@ class Supervisor:
         elif self._spare_channel:  # an unregistered spare exits when its channel closes
             self._spare_channel.close()
         self._spare_channel = None
-
-    def _handle_gateway_exit(self, role: str) -> None:
-        """Kill the combiner too: its replacement rebuilds the in-flight state from the arena."""
-        self._gateways.died.add(role)
-        combiner = self._records[COMBINER]
-        if combiner.pid:
-            kill(combiner.pid)
 
     # -- supervision --------------------------------------------------------------------------------------------------
 
