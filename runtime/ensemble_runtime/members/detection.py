@@ -11,7 +11,7 @@ from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.config import BoxFormat, Datatype, Detection, DetectionLayout, Member, OutputKind, TensorSpec
 from ensemble_runtime.config.outputs import BOX_COLUMNS
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.postprocess import read_outputs
+from ensemble_runtime.members.postprocess import read_outputs, softmax
 from ensemble_runtime.util.boxes import CLASS, SCORE, sort_boxes, suppress_overlaps
 
 _Layout = DetectionLayout
@@ -137,8 +137,7 @@ class Detector:
             case _Layout.YOLO_V8:
                 coordinates, scores = first[:4].T, first[4:].T
             case _Layout.DETR:  # the last class is "no object"
-                odds = np.exp(first - first.max(axis=1, keepdims=True))
-                coordinates, scores = tensors[1], odds[:, :-1] / odds.sum(axis=1, keepdims=True)
+                coordinates, scores = tensors[1], softmax(first)[:, :-1]
             case _Layout.DEFORMABLE_DETR:  # a query may report several classes
                 scores = np.exp(-np.logaddexp(0, -first))
                 queries, classes = (scores > self._threshold).nonzero()

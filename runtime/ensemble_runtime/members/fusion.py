@@ -29,7 +29,6 @@ class SequentialModel:
     """Runs several models one after another."""
 
     def __init__(self, models: Sequence[Model]) -> None:
-        """Run the models in this order."""
         self._models = tuple(models)
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:

@@ -39,10 +39,7 @@ def compile_blocking(
     """Return a member's model on its fastest stream engine, or unchanged if `select_executor` will choose that.
 
     Args:
-        member: The member.
-        model: Its warmed-up model on a GPU.
-        inputs: The manifest's inputs.
-        batch_size: The cell's batch size.
+        model: The warmed-up model on a GPU.
         cache: Records the decision, and holds the demoted engines.
         overlaps: Whether the cell has several batches in flight.
     """

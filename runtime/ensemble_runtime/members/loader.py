@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from ensemble_runtime.backends.base import Model
-from ensemble_runtime.backends.checks import classify_error, summarize_error
+from ensemble_runtime.backends.checks import classify_errors
 from ensemble_runtime.backends.registry import describe_missing_package, explain_format_mismatch, get_backend
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelSource, Predictions, TensorSpec
 from ensemble_runtime.config.formats import format_info
@@ -27,7 +27,7 @@ from ensemble_runtime.members.validation import ensure_row_independence, limit_l
 
 logger = logging.getLogger(__name__)
 
-__all__ = ["Model", "add_postprocessing", "format_modules", "load_member", "preload_modules"]
+__all__ = ["Model", "format_modules", "load_member", "preload_modules"]
 
 
 def preload_modules(members: Iterable[Member]) -> tuple[str, ...]:
@@ -58,9 +58,7 @@ def load_member(
     Simulated devices load nothing; see `backends.simulated`.
 
     Args:
-        member: The member's configuration.
         path: The model file, whose digest has been verified.
-        inputs: The manifest's inputs.
         outputs: The manifest's outputs; `match_tensors` maps them to the model's.
         device: A GPU or a CPU set.
         predictions: The ensemble's `combination.predictions`; None when only measuring speed.
@@ -124,14 +122,11 @@ def _load_file(
     """
     name = member.model.format
     backend = get_backend(name)
-    try:
-        reference = backend.load(member, path, inputs, outputs, device)
-    except ModelInvalidError as error:
-        raise ModelInvalidError(explain_format_mismatch(path, name) or str(error)) from error
-    except (EnsembleError, ImportError):
-        raise
-    except Exception as error:  # a plug-in may pass on any exception of its library
-        raise classify_error(error, f"cannot be loaded as {name}: {summarize_error(error)}") from error
+    with classify_errors(f"cannot be loaded as {name}", EnsembleError, ImportError):  # a plug-in may raise anything
+        try:
+            reference = backend.load(member, path, inputs, outputs, device)
+        except ModelInvalidError as error:
+            raise ModelInvalidError(explain_format_mismatch(path, name) or str(error)) from error
     model = reference
     if member.model == optimize:
         model = optimize_model(reference, member, path, inputs, outputs, device, cache)

@@ -68,8 +68,6 @@ def add_postprocessing(
         predictions: The ensemble's `combination.predictions`. None, for measuring speed, skips the checks.
         member: The member, which may declare another form and other classes.
         model: A model that returns the `read_outputs`.
-        inputs: The manifest's inputs.
-        outputs: The manifest's outputs.
 
     Raises:
         ModelInvalidError: The results contradict the `kind` of an output.
@@ -109,7 +107,6 @@ class _ConvertedOutputs(PostprocessedModel):
         self._derived = [(o, source, make_derivation(outputs[o], read[source])) for o, source in sources.items()]
 
     def postprocess(self, results: Sequence[Array]) -> list[Array]:
-        """See `PostprocessedModel.postprocess`."""
         read = list(results)
         for i, step in self._steps:
             read[i] = step(read[i])

@@ -101,15 +101,9 @@ class PreprocessedModel:
 def load_with_graph(
     member: Member, files: tuple[Path, Path], inputs: Specs, outputs: Specs, device: Device, load: LoadFile
 ) -> PreprocessedModel:
-    """Load a member together with its preprocessing graph.
+    """Load a member together with its preprocessing graph. `files` are the model's and the graph's.
 
-    Args:
-        member: A member with `prepare`.
-        files: The model file and the graph file.
-        inputs: The manifest's inputs; those that the graph does not consume pass through to the model.
-        outputs: The manifest's outputs.
-        device: The device that both run on.
-        load: Loads one file.
+    The inputs that the graph does not consume pass through to the model.
 
     Raises:
         ModelInvalidError: A file cannot be loaded, or the graph's outputs do not fit the model.
@@ -127,29 +121,16 @@ def load_with_graph(
         graph = load(step_member, graph_path, tuple(inputs[index] for index in taken), prepared, device)
     except ModelInvalidError as error:
         raise ModelInvalidError(f"`prepare`: {error}") from error
-    model, specs, passed = _load_downstream_model(member, path, (prepared, taken), inputs, outputs, device, load)
+    model, specs, passed = _load_downstream_model(
+        lambda x: load(member, path, x, outputs, device), prepared, taken, inputs
+    )
     return PreprocessedModel(graph, model, specs, taken, passed)
 
 
 def _load_downstream_model(
-    member: Member,
-    path: Path,
-    step: tuple[Specs, Sequence[int]],
-    inputs: Specs,
-    outputs: Specs,
-    device: Device,
-    load: LoadFile,
+    load: Callable[[Specs], Model], prepared: Specs, taken: Sequence[int], inputs: Specs
 ) -> tuple[Model, Specs, list[int]]:
-    """Load the model that follows a preprocessing step.
-
-    Args:
-        member: The member.
-        path: The model file.
-        step: The step's output specs, and the indices of the manifest inputs that it consumes.
-        inputs: The manifest's inputs.
-        outputs: The manifest's outputs.
-        device: The device to run on.
-        load: Loads one file.
+    """Load the model that follows a step, which turns the inputs at the indices `taken` into `prepared`.
 
     Returns:
         The model, its input specs, and the indices of the pass-through inputs.
@@ -157,12 +138,11 @@ def _load_downstream_model(
     Raises:
         ModelInvalidError: The step's outputs do not fit the model.
     """
-    prepared, taken = step
     named = {spec.name for spec in prepared}
     passed = [i for i, spec in enumerate(inputs) if i not in taken and spec.name not in named]
     specs = (*prepared, *(inputs[index] for index in passed))
     try:
-        model = load(member, path, specs, outputs, device)
+        model = load(specs)
     except ModelInvalidError as error:
         given = ", ".join(f"'{spec.name}' {spec.datatype} {list(spec.shape)}" for spec in prepared)
         raise ModelInvalidError(f"after `prepare`, which returns {given}: {error}") from error
@@ -236,13 +216,7 @@ def load_with_tokenizer(
 ) -> TextModel:
     """Load a member together with its tokenizer, which truncates texts to the model's maximum length.
 
-    Args:
-        member: A member with `prepare`.
-        files: The model file and the tokenizer file.
-        inputs: The manifest's inputs; all but the text pass through to the model.
-        outputs: The manifest's outputs.
-        device: The device that the model runs on.
-        load: Loads one file.
+    `files` are the model's and the tokenizer's. All inputs but the text pass through to the model.
 
     Raises:
         ModelInvalidError: A file cannot be loaded, or the tokenizer does not fit the model.
@@ -262,7 +236,9 @@ def load_with_tokenizer(
             f"`prepare`: '{variable[0]}' has a length that follows the tokens of a text, which clients do not know; "
             "send tokens instead, or choose an output of fixed shape"
         )
-    model, specs, passed = _load_downstream_model(member, path, (tokens, [index]), inputs, outputs, device, load)
+    model, specs, passed = _load_downstream_model(
+        lambda x: load(member, path, x, outputs, device), tokens, [index], inputs
+    )
     longest = _fit_truncation(tokenizer, model, specs, len(tokens))
     truncated = tuple(spec.model_copy(update={"max_length": longest}) for spec in tokens)
     return TextModel(tokenizer, model, (*truncated, *specs[len(tokens) :]), index, passed)
@@ -278,15 +254,13 @@ def _fit_truncation(tokenizer: Tokenizer, model: Model, specs: Sequence[TensorSp
     assert longest is not None, "tokens have a variable length"
     tokenizer.set_truncation(longest)
     rows = max(1, tokenizer.limits.tokens // longest)
+    shapes = [(rows, *(longest if size == -1 else size for size in spec.shape)) for spec in specs]
     try:
-        probe.predict(
-            [np.zeros((rows, *(longest if size == -1 else size for size in x.shape)), x.numpy) for x in specs]
-        )
+        probe.predict([np.zeros(shape, spec.numpy) for shape, spec in zip(shapes, specs, strict=True)])
     except Exception as error:
         if is_out_of_memory(error):
-            raise classify_error(
-                error, f"out of memory for {rows} texts of {longest} tokens: {summarize_error(error)}"
-            ) from error
+            message = f"out of memory for {rows} texts of {longest} tokens: {summarize_error(error)}"
+            raise classify_error(error, message) from error
     return longest
 
 

@@ -57,9 +57,6 @@ def ensure_row_independence(
 
     Args:
         member: The member; `rowsInteract` skips the check.
-        model: The loaded model.
-        inputs: The manifest's inputs.
-        device: The device that the model runs on.
         cache: Results of earlier loads.
         artifacts: Records across starts that a slow model has passed, so that only a failure is probed again.
     """
@@ -269,13 +266,7 @@ def _length_hint(inputs: Sequence[TensorSpec], longest: int | None) -> str:
 
 def _accepts_length(model: Model, inputs: Sequence[TensorSpec], length: int) -> bool:
     random = np.random.default_rng(0)
-    try:
-        model.predict([random_rows(spec, 1, length, random) for spec in inputs])
-    except Exception as error:
-        if is_out_of_memory(error):
-            raise
-        return False
-    return True
+    return _try_predict(model, [random_rows(spec, 1, length, random) for spec in inputs]) is not None
 
 
 def check_device(
@@ -287,10 +278,7 @@ def check_device(
     as out of memory, do not. This varies between libraries and versions, so the check repeats the warm-up.
 
     Args:
-        member: The member's name.
         model: A model that has passed warm-up.
-        inputs: The manifest's inputs.
-        outputs: The manifest's outputs.
         error: The batch's exception.
 
     Raises:
