@@ -19,12 +19,13 @@ import numpy as np
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.sharding import shard_summed_members
-from ensemble_runtime.dispatch.leases import ENDED, UNSENT, WAITING, OutcomeReader, RowAllocator, RowLease, TensorViews
+from ensemble_runtime.dispatch.leases import ENDED, UNSENT, WAITING, RowAllocator, RowLease, TensorViews, read_outcome
 from ensemble_runtime.dispatch.monitoring import (
     AgreementTracker,
     HealthReader,
-    RequestTracer,
+    begin_trace,
     queued_rows,
+    read_batches,
     required_members,
 )
 from ensemble_runtime.dispatch.port import (
@@ -35,7 +36,7 @@ from ensemble_runtime.dispatch.port import (
     RequestOptions,
     RequestTooLargeError,
 )
-from ensemble_runtime.dispatch.sending import QueueSender, SubsetRequests, WorkerNotifier
+from ensemble_runtime.dispatch.sending import LockingQueueSender, QueueSender, SubsetRequests, WorkerNotifier
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
     CANCEL,
@@ -76,7 +77,7 @@ class VersionedPipeline:
     """A `port.Pipeline` whose requests run under one version of the configuration; see `Batcher.at`."""
 
     def __init__(self, batcher: Batcher, arena: Arena, version: LiveVersion, gateway: int) -> None:
-        arena, tensors = arena.at(version), TensorViews(arena)
+        self.arena = arena = arena.at(version)
         self.version = version
         self.config = config = version.config
         self.max_rows = batcher.max_rows
@@ -89,9 +90,8 @@ class VersionedPipeline:
         self.needed = required_members(config)
         self.timeout = config.serving.timeout_ms / 1000
         self.quorum_deadline = config.serving.quorum.deadline_ms / 1000 if config.serving.quorum else math.inf
-        self.outcomes = OutcomeReader(arena)
-        self.shadow_agreement = AgreementTracker(arena, tensors, gateway, shadows=True)
-        self.member_agreement = AgreementTracker(arena, tensors, gateway, shadows=False)
+        self.shadow_agreement = AgreementTracker(arena, gateway, shadows=True)
+        self.member_agreement = AgreementTracker(arena, gateway, shadows=False)
         self._health = HealthReader(arena, self.needed)
         self._held = arena.gateway_tables.held[gateway]
 
@@ -120,7 +120,6 @@ class Batcher:
         geometry, config = arena.geometry, arena.config
         self._tensors = TensorViews(arena)
         self._gateway = gateway
-        self._traced = RequestTracer(arena)
         self._next_sample = 0.0
         self._all_local = not config.remotes  # remote members return only their sum by default
         self._leases: list[RowLease | None] = [None] * geometry.slots
@@ -130,7 +129,7 @@ class Batcher:
         self._slots = [slot for slot in own_slots if self._leases[slot] is None]
         self._held = arena.gateway_tables.held[gateway]
         self._held[0] = len(orphans)
-        self._sender = QueueSender.of(arena, gateway)
+        self._sender = QueueSender(arena) if geometry.gateways == 1 else LockingQueueSender(arena, gateway)
         self._names = [member.name for member in config.members]
         self._followers = [member for member, leader in enumerate(geometry.leaders) if leader != member]
         """Members of a fused group that are served from the queue of the group's leader."""
@@ -240,7 +239,7 @@ class Batcher:
                 else 0
             )
             | (HAS_DEADLINE if has_deadline else 0)
-            | (self._traced.begin(lease, options) if options.trace is not None else 0)
+            | (begin_trace(self._arena, lease, options) if options.trace is not None else 0)
         )
         requests.min_members[slot] = needed
         requests.phase[slot] = OPEN
@@ -304,8 +303,8 @@ class Batcher:
                 pipeline.member_agreement.compare(lease)
         if lease.on_free is not None:
             lease.on_free(lease)
-        if lease.trace is not None:
-            self._traced.end(lease)
+        if lease.trace is not None and lease.trace.records_batches:
+            lease.trace.settled(read_batches(self._arena, lease, lease.trace.since))
         self._requests.flags[slot] = 0
         self._leases[slot] = None
         self._rows.give(lease.base, lease.rows)
@@ -389,7 +388,7 @@ class Batcher:
     def _complete(self, lease: RowLease, verdict: int) -> None:
         done = lease.done
         assert lease.version is not None
-        outcome = COMPLETE if verdict == DONE else self.at(lease.version).outcomes.of(lease, verdict)
+        outcome = COMPLETE if verdict == DONE else read_outcome(self.at(lease.version).arena, lease, verdict)
         self._end(lease)
         lease.answered = (lease.sampled or len(lease.shadows) > 0) and verdict in (DONE, DONE_PARTIAL)
         if verdict != DONE and not lease.settled:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -129,168 +130,115 @@ class RowAllocator:
             lengths.insert(i, count)
 
 
+class TensorViews:
+    """The views of the arena that all leases of a gateway slice their tensors from."""
+
+    def __init__(self, arena: Arena) -> None:
+        self.arena, config = arena, arena.config
+        self.members = [member.name for member in config.members]
+        row_bytes = [spec.row_bytes if spec.fixed else 0 for spec in config.inputs]
+        self.inputs = list(zip(arena.inputs, arena.geometry.input_strides, row_bytes, strict=True))
+        fixed = [o for o, spec in enumerate(config.outputs) if spec.fixed]
+        self.outputs = [arena.output_rows(o) if o in fixed else None for o in range(len(config.outputs))]
+        """The rows of each combined output; None if its shape is variable."""
+        self.member_outputs = {(name, o): arena.member_rows(m, o) for m, name in enumerate(self.members) for o in fixed}
+
+
+@dataclass(slots=True, eq=False)
 class RowLease:
     """The rows of one request; see `port.Lease`."""
 
-    __slots__ = (
-        "_tensors",
-        "answered",
-        "base",
-        "done",
-        "generation",
-        "members",
-        "on_free",
-        "released",
-        "rows",
-        "sampled",
-        "settled",
-        "shadows",
-        "shapes",
-        "slot",
-        "state",
-        "trace",
-        "version",
-    )
-
-    def __init__(
-        self, tensors: TensorViews, slot: int, base: int, rows: int, shapes: Sequence[tuple[int, ...]]
-    ) -> None:
-        self._tensors = tensors
-        self.slot = slot
-        self.base = base
-        self.rows = rows
-        self.shapes = shapes
-        self.generation = UNSENT
-        """Sequence number, assigned each time the request is sent to the members."""
-        self.version: LiveVersion | None = None
-        """The version under which the request was submitted."""
-        self.shadows: Sequence[int] = ()
-        """The shadow members of that version."""
-        self.state = FILLING
-        self.answered = False
-        """Whether there is a combined output to compare the members with."""
-        self.sampled = False
-        """Whether the request was sampled to measure the agreement of non-shadow members."""
-        self.members: Sequence[int] | None = None
-        """The members that the request is sent to; None: all."""
-        self.done: Callable[[Outcome], None] | None = None
-        self.on_free: Callable[[RowLease], None] | None = None
-        """Called before the rows are reused, when the shadow members have finished too."""
-        self.trace: Trace | None = None
-        self.released = False
-        self.settled = True
-        """Whether no cell can write the rows any more."""
+    tensors: TensorViews
+    slot: int
+    base: int
+    rows: int
+    shapes: Sequence[tuple[int, ...]]
+    generation: int = UNSENT
+    """Sequence number, assigned each time the request is sent to the members."""
+    version: LiveVersion | None = None
+    """The version under which the request was submitted."""
+    shadows: Sequence[int] = ()
+    """The shadow members of that version."""
+    state: int = FILLING
+    answered: bool = False
+    """Whether there is a combined output to compare the members with."""
+    sampled: bool = False
+    """Whether the request was sampled to measure the agreement of non-shadow members."""
+    members: Sequence[int] | None = None
+    """The members that the request is sent to; None: all."""
+    done: Callable[[Outcome], None] | None = None
+    on_free: Callable[[RowLease], None] | None = None
+    """Called before the rows are reused, when the shadow members have finished too."""
+    trace: Trace | None = None
+    released: bool = False
+    settled: bool = True
+    """Whether no cell can write the rows any more."""
 
     def input(self, index: int) -> memoryview:
         """See `port.Lease.input`."""
-        return self._tensors.input(self, index)
+        area, stride, row_bytes = self.tensors.inputs[index]
+        if not row_bytes:
+            row_bytes = math.prod(self.shapes[index]) * self.tensors.arena.config.inputs[index].itemsize
+        begin = self.base * stride
+        return area[begin : begin + self.rows * row_bytes]
 
-    def output(self, index: int) -> NDArray[np.generic]:
+    def output(self, index: int) -> Array:
         """See `port.Lease.output`."""
-        return self._tensors.output(self, index)
+        table = self.tensors.outputs[index]
+        if table is not None:
+            return table[self.base : self.base + self.rows]
+        arena = self.tensors.arena
+        return self._view_variable(arena.outputs[index], int(np.argmax(arena.requests.used[self.slot])), index)
 
-    def member_output(self, member: str, index: int) -> NDArray[np.generic]:
+    def member_output(self, member: str, index: int) -> Array:
         """See `port.Lease.member_output`."""
-        return self._tensors.member_output(self, member, index)
+        table = self.tensors.member_outputs.get((member, index))
+        if table is not None:
+            return table[self.base : self.base + self.rows]
+        m = self.tensors.members.index(member)
+        return self._view_variable(self.tensors.arena.member_outputs[m][index], m, index)
 
     def disagreement(self) -> dict[str, NDArray[np.float32]]:
         """See `port.Lease.disagreement`."""
-        return self._tensors.disagreement(self)
+        rows = self.tensors.arena.disagreement[self.base : self.base + self.rows]
+        return {name: rows[:, i] for i, name in enumerate(SIGNALS)}
 
     def find_results(self) -> list[bool]:
         """Return for each member whether it has computed all rows."""
-        return self._tensors.find_results(self)
+        status = self.tensors.arena.status[:, self.base : self.base + self.rows].tolist()
+        return [codes.count(ARRIVED) == self.rows for codes in status]
+
+    def _view_variable(self, area: memoryview, member: int, index: int) -> NDArray[Any]:
+        """Return a variable-shape output, in the shape that `member` gave it."""
+        arena = self.tensors.arena
+        spec, stride = arena.config.outputs[index], arena.geometry.output_strides[index]
+        shape = tuple(arena.requests.output_shapes[self.slot, member, index, : len(spec.shape)].tolist())
+        return view_packed_rows(area, stride, spec.numpy, shape, self.base, self.base, self.rows)
 
 
-class TensorViews:
-    """Creates views of a lease's tensors in the arena."""
-
-    def __init__(self, arena: Arena) -> None:
-        self._arena = arena
-        self._config = config = arena.config
-        self._names = [member.name for member in config.members]
-        row_bytes = [spec.row_bytes if spec.fixed else 0 for spec in config.inputs]
-        self._inputs = list(zip(arena.inputs, arena.geometry.input_strides, row_bytes, strict=True))
-        fixed = [o for o, spec in enumerate(config.outputs) if spec.fixed]
-        self._fixed_outputs = [arena.output_rows(o) if o in fixed else None for o in range(len(config.outputs))]
-        self._members_fixed = {(name, o): arena.member_rows(m, o) for m, name in enumerate(self._names) for o in fixed}
-
-    def input(self, lease: RowLease, index: int) -> memoryview:
-        """Return the writable bytes of an input."""
-        area, stride, row_bytes = self._inputs[index]
-        if not row_bytes:
-            row_bytes = math.prod(lease.shapes[index]) * self._config.inputs[index].itemsize
-        begin = lease.base * stride
-        return area[begin : begin + lease.rows * row_bytes]
-
-    def output(self, lease: RowLease, index: int) -> NDArray[np.generic]:
-        """Return a combined output."""
-        table = self._fixed_outputs[index]
-        if table is not None:
-            return table[lease.base : lease.base + lease.rows]
-        member = int(np.argmax(self._arena.requests.used[lease.slot]))
-        return self._variable(self._arena.outputs[index], lease, member, index)
-
-    def member_output(self, lease: RowLease, member: str, index: int) -> NDArray[np.generic]:
-        """Return one member's output."""
-        table = self._members_fixed.get((member, index))
-        if table is not None:
-            return table[lease.base : lease.base + lease.rows]
-        m = self._names.index(member)
-        return self._variable(self._arena.member_outputs[m][index], lease, m, index)
-
-    def disagreement(self, lease: RowLease) -> dict[str, NDArray[np.float32]]:
-        """Return the disagreement signals of each row."""
-        rows = self._arena.disagreement[lease.base : lease.base + lease.rows]
-        return {name: rows[:, i] for i, name in enumerate(SIGNALS)}
-
-    def find_results(self, lease: RowLease) -> list[bool]:
-        """Return for each member whether it has computed all rows."""
-        status = self._arena.status[:, lease.base : lease.base + lease.rows].tolist()
-        return [codes.count(ARRIVED) == lease.rows for codes in status]
-
-    def _variable(self, area: memoryview, lease: RowLease, member: int, index: int) -> NDArray[Any]:
-        spec = self._config.outputs[index]
-        shape = spec.shape
-        if not spec.fixed:
-            shape = tuple(self._arena.requests.output_shapes[lease.slot, member, index, : len(shape)].tolist())
-        stride = self._arena.geometry.output_strides[index]
-        return view_packed_rows(area, stride, spec.numpy, shape, lease.base, lease.base, lease.rows)
-
-
-class OutcomeReader:
-    """Explains partial responses and failed requests: which members are missing, and why."""
-
-    def __init__(self, arena: Arena) -> None:
-        self._arena = arena
-        self._config = config = arena.config
-        self._names = [member.name for member in config.members]
-        self._combined = [i for i, member in enumerate(config.members) if not member.shadow]
-
-    def of(self, lease: RowLease, verdict: int) -> Outcome:
-        """Return a request's outcome, given the combiner's verdict or the gateway's timeout."""
-        status = self._arena.status[:, lease.base : lease.base + lease.rows]
-        combined = self._combined if lease.members is None else lease.members
-        if verdict == DONE_PARTIAL:
-            used = self._arena.requests.used[lease.slot]
-            missing = [m for m in combined if not used[m]]
-            return Outcome(Verdict.PARTIAL, {self._names[m]: self._reason(m, status[m]) for m in missing})
-        timed_out = verdict == TIMED_OUT
-        if timed_out and not self._arena.service_pids[_COMBINER]:
-            return Outcome(Verdict.INTERRUPTED, {})
+def read_outcome(arena: Arena, lease: RowLease, verdict: int) -> Outcome:
+    """Return which members a request is missing and why, given the combiner's verdict or the gateway's timeout."""
+    members, status = arena.config.members, arena.status[:, lease.base : lease.base + lease.rows]
+    timed_out = verdict == TIMED_OUT
+    if timed_out and not arena.service_pids[_COMBINER]:
+        return Outcome(Verdict.INTERRUPTED, {})
+    combined = [m for m, member in enumerate(members) if not member.shadow] if lease.members is None else lease.members
+    if verdict == DONE_PARTIAL:
+        missing = [m for m in combined if not arena.requests.used[lease.slot, m]]
+    else:
         missing = [m for m in combined if ((status[m] != ARRIVED) if timed_out else (status[m] > ARRIVED)).any()]
-        reasons = {self._names[m]: self._reason(m, status[m]) for m in missing}
-        if not reasons:  # all members succeeded, but the combination failed
-            reason = f"{REASONS[RAISED]} ({self._arena.combiner_error.get()})"
-            reasons = {"combination": REASONS[0] if timed_out else reason}
-        return Outcome(Verdict.TIMED_OUT if timed_out else Verdict.MEMBER_FAILED, reasons)
+    reasons = {members[m].name: _describe_failure(arena, m, status[m]) for m in missing}
+    if verdict == DONE_PARTIAL:
+        return Outcome(Verdict.PARTIAL, reasons)
+    if not reasons:  # all members succeeded, but the combination failed
+        reasons = {"combination": REASONS[0] if timed_out else f"{REASONS[RAISED]} ({arena.combiner_error.get()})"}
+    return Outcome(Verdict.TIMED_OUT if timed_out else Verdict.MEMBER_FAILED, reasons)
 
-    def _reason(self, member: int, status: NDArray[np.uint8]) -> str:
-        code = int(status.max()) if (status > ARRIVED).any() else 0
-        reason = REASONS[code]
-        cells = self._arena.geometry.cells_of[member]
-        if code == DIED:  # only a cell that exited by itself leaves a message
-            cells = tuple(cell for cell in cells if self._arena.state[cell] == FAILED)
-        texts = [self._arena.errors[cell].get() for cell in cells]
-        detail = next((text for text in texts if text), "") if code in _CODES_WITH_MESSAGE else ""
-        return f"{reason} ({detail})" if detail else reason
+
+def _describe_failure(arena: Arena, member: int, status: NDArray[np.uint8]) -> str:
+    code = int(status.max()) if (status > ARRIVED).any() else 0
+    cells = arena.geometry.cells_of[member] if code in _CODES_WITH_MESSAGE else ()
+    if code == DIED:  # only a cell that exited by itself leaves a message
+        cells = tuple(cell for cell in cells if arena.state[cell] == FAILED)
+    detail = next((text for cell in cells if (text := arena.errors[cell].get())), "")
+    return f"{REASONS[code]} ({detail})" if detail else REASONS[code]

@@ -9,7 +9,7 @@ import numpy as np
 from ensemble_runtime.combine.disagreement import predicted_classes
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.outputs import compared_output
-from ensemble_runtime.dispatch.leases import Array, RowLease, TensorViews
+from ensemble_runtime.dispatch.leases import Array, RowLease
 from ensemble_runtime.dispatch.port import Agreement, CellStatus, Health, MemberBatch, RemoteStatus, RequestOptions
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, FAILED, PROPAGATES_TRACE, READY, ROW_COUNT, STATE_NAMES, TIMED
@@ -134,10 +134,9 @@ class AgreementTracker:
     One tracker covers the shadow members, for every request. Another covers the other members, for sampled requests.
     """
 
-    def __init__(self, arena: Arena, tensors: TensorViews, gateway: int = 0, *, shadows: bool) -> None:
+    def __init__(self, arena: Arena, gateway: int = 0, *, shadows: bool) -> None:
         self._status = arena.status
         self._max_rows = None if shadows else _MAX_SAMPLED_ROWS
-        self._tensors = tensors
         config = arena.config
         output = compared_output(config.outputs)
         self._output = (output or 0) if any(spec.kind for spec in config.outputs) else 0
@@ -159,10 +158,8 @@ class AgreementTracker:
         for member, name in self._members.items():
             if not (self._status[member, lease.base : lease.base + lease.rows] == ARRIVED).all():
                 continue
-            combined, own = (
-                lease.output(self._output)[: self._max_rows],
-                self._tensors.member_output(lease, name, self._output)[: self._max_rows],
-            )
+            combined = lease.output(self._output)[: self._max_rows]
+            own = lease.member_output(name, self._output)[: self._max_rows]
             if combined.shape != own.shape:
                 continue
             self._own_counts[member] += (
@@ -193,34 +190,24 @@ def _sum_distances(combined: Array, own: Array) -> float:
     return float(distance.reshape(len(combined), -1).mean(axis=1).sum())
 
 
-class RequestTracer:
-    """Passes trace contexts to cells and shards, and collects the batch timings of traced requests."""
+def begin_trace(arena: Arena, lease: RowLease, options: RequestOptions) -> int:
+    """Start tracing a request that is about to be sent; return the bits to set in its flags."""
+    trace, traces = options.trace, arena.traces
+    assert trace is not None
+    lease.trace = trace
+    if traces.propagates:
+        traces.put_context(lease.slot, str(trace.context), trace.context.state)
+    records_batches = TIMED if trace.records_batches and len(traces.times) else 0
+    trace.sent(options.only)
+    return records_batches | (PROPAGATES_TRACE if traces.propagates else 0)
 
-    def __init__(self, arena: Arena) -> None:
-        self._arena = arena
-        self._names = [member.name for member in arena.config.members]
 
-    def begin(self, lease: RowLease, options: RequestOptions) -> int:
-        """Start tracing a request that is about to be sent; return the bits to set in its flags."""
-        trace, traces = options.trace, self._arena.traces
-        assert trace is not None
-        lease.trace = trace
-        if traces.propagates:
-            traces.put_context(lease.slot, str(trace.context), trace.context.state)
-        records_batches = TIMED if trace.records_batches and len(traces.times) else 0
-        trace.sent(options.only)
-        return records_batches | (PROPAGATES_TRACE if traces.propagates else 0)
-
-    def end(self, lease: RowLease) -> None:
-        """Pass the batch timings to the request's trace. Call this when no cell holds its rows any more."""
-        trace = lease.trace
-        if trace is None or not trace.records_batches:
-            return
-        times = self._arena.traces.times[:, lease.base : lease.base + lease.rows]
-        recorded = np.argwhere(times[:, :, TAKEN] >= trace.since).tolist()
-        trace.settled([self._batch(member, *times[member, row].tolist()) for member, row in recorded])
-
-    def _batch(self, member: int, taken: int, began: int, ended: int, cell_and_rows: int) -> MemberBatch:
-        cell = self._arena.config.cells[cell_and_rows >> CELL_SHIFT]
-        rows = cell_and_rows & ROWS_MASK
-        return MemberBatch(self._names[member], cell.device, cell.batch_size, rows, taken, began, ended)
+def read_batches(arena: Arena, lease: RowLease, since: int) -> list[MemberBatch]:
+    """Return the batches that have processed a traced request. Call this when no cell holds its rows any more."""
+    times, batches = arena.traces.times[:, lease.base : lease.base + lease.rows], []
+    for member, row in np.argwhere(times[:, :, TAKEN] >= since).tolist():
+        taken, began, ended, cell_and_rows = times[member, row].tolist()
+        cell, rows = arena.config.cells[cell_and_rows >> CELL_SHIFT], cell_and_rows & ROWS_MASK
+        name = arena.config.members[member].name
+        batches.append(MemberBatch(name, cell.device, cell.batch_size, rows, taken, began, ended))
+    return batches

@@ -54,11 +54,6 @@ class QueueSender:
         self._requests = arena.requests.words()
         self._intent = arena.sending
 
-    @staticmethod
-    def of(arena: Arena, gateway: int) -> QueueSender:
-        """Return the sender for a gateway."""
-        return QueueSender(arena) if arena.geometry.gateways == 1 else LockingQueueSender(arena, gateway)
-
     def send(self, queue: int, leases: Sequence[RowLease], blobs: Sequence[bytes]) -> None:
         """Queue each member's entries. The requests must already be in the request table."""
         arena, intent = self._arena, self._intent

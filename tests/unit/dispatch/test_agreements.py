@@ -24,7 +24,7 @@ class Scene:
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
         self._tensors = TensorViews(arena)
-        self.shadows = AgreementTracker(arena, self._tensors, shadows=True)
+        self.shadows = AgreementTracker(arena, shadows=True)
 
     def answer(self, answer: list[Any], shade: list[Any], status: int = ARRIVED) -> None:
         rows = slice(3, 3 + len(answer))
@@ -88,7 +88,7 @@ def test_without_shadows_nothing_is_counted(play: Callable[..., Scene]) -> None:
 
 def test_combined_members_are_compared_on_limited_rows(play: Callable[..., Scene]) -> None:
     scene = play("Probabilities", [2])
-    members = AgreementTracker(scene.arena, TensorViews(scene.arena), shadows=False)
+    members = AgreementTracker(scene.arena, shadows=False)
     rows = slice(0, 100)
     scene.arena.output_rows(0)[rows] = [0.4, 0.6]
     scene.arena.member_rows(A, 0)[rows] = [0.1, 0.9]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from ensemble_runtime.dispatch.leases import OutcomeReader, RowLease, TensorViews
+from ensemble_runtime.dispatch.leases import RowLease, TensorViews, read_outcome
 from ensemble_runtime.dispatch.port import Outcome, Verdict
 from ensemble_runtime.gateway.response import outcome_error
 from ensemble_runtime.shm.arena import SERVICES
@@ -18,8 +18,8 @@ def test_members_are_not_blamed_while_no_combiner_runs() -> None:
         lease = RowLease(TensorViews(arena), 0, 0, 2, ())
         arena.status[0, :2] = ARRIVED
         arena.service_pids[SERVICES.index("combiner")] = os.getpid()
-        late = OutcomeReader(arena).of(lease, TIMED_OUT)
+        late = read_outcome(arena, lease, TIMED_OUT)
         assert late == Outcome(Verdict.TIMED_OUT, {"b": "did not answer in time"}) and outcome_error(late).status == 504
         arena.service_pids[SERVICES.index("combiner")] = 0
-        refusal = outcome_error(OutcomeReader(arena).of(lease, TIMED_OUT))
+        refusal = outcome_error(read_outcome(arena, lease, TIMED_OUT))
         assert (refusal.status, refusal.retry_after) == (503, 1.0) and "combiner" in refusal.message
