@@ -172,7 +172,7 @@ def test_every_request_completes_and_owns_its_rows_until_then(seed: int) -> None
         }
         for step in draw.choices([*steps], [*steps.values()], k=STEPS):
             step()
-            scene.cascade.bypass._until = 0.0  # otherwise all requests after a failure would bypass the stages
+            scene.cascade.bypass_until = 0.0  # otherwise all requests after a failure would bypass the stages
         scene.settle()
         for request in scene.requests:
             assert request.outcomes, "all are idle, and a request has no answer"

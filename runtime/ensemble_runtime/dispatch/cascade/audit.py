@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from typing import Any, Protocol
+from collections.abc import Callable
+from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -70,11 +71,8 @@ class ExitRecord:
         self.last[every] = stage
 
 
-class AuditCallback(Protocol):
-    """Receives the result of an audit."""
-
-    def __call__(self, rows: int, agreeing: int, *, inputs: int, relaxed: bool) -> None:
-        """Record that `agreeing` of `rows` rows got the full ensemble's class; `inputs` is a hash of the inputs."""
+AuditCallback: TypeAlias = Callable[[int, int, int, bool], None]
+"""Receives the rows, the rows with the full ensemble's class, a hash of the inputs, and `ExitRecord.relaxed`."""
 
 
 class CascadeAudit:
@@ -116,4 +114,4 @@ class CascadeAudit:
         inputs = hash(tuple(bytes(self._lease.input(i)) for i in range(len(self._pipeline.config.inputs))))
         self._pipeline.release(self._lease)
         same = (self._stages.classes(self._exits.totals) == self._served_classes).all(axis=1)
-        self._on_audit(len(same), int(same.sum()), inputs=inputs, relaxed=self._exits.relaxed)
+        self._on_audit(len(same), int(same.sum()), inputs, self._exits.relaxed)

@@ -9,7 +9,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import chain
 from random import Random
 from typing import Any
@@ -20,13 +20,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.combine.early_exit import ExitThreshold
 from ensemble_runtime.combine.rules.base import ALL_ROWS, Array, Rows
 from ensemble_runtime.dispatch.cascade.audit import CascadeAudit, DriftDetector, ExitRecord
-from ensemble_runtime.dispatch.cascade.stages import (
-    CascadeBypass,
-    CascadeStages,
-    PartialSum,
-    QuorumFallback,
-    bytes_by_row,
-)
+from ensemble_runtime.dispatch.cascade.stages import CascadeStages, PartialSum, QuorumFallback, bytes_by_row
 from ensemble_runtime.dispatch.port import (
     COMPLETE,
     CascadeStatus,
@@ -46,6 +40,8 @@ _WIDENING_STEPS = 4
 """Number of steps in which thresholds are widened until only certain rows exit early."""
 _AUDIT_LOAD_DIVISOR = 4
 """No audit starts while the pipeline holds more than 1/4 of its maximum number of requests."""
+_BYPASS_SECONDS = 1.0
+"""Seconds for which the stages are bypassed after a member was missing: each stage would wait for its deadline."""
 _NO_ROWS = np.arange(0)
 _MAX_COMPACTED_BYTES = 2**17
 """Maximum input bytes that are moved to make undecided rows contiguous; more would delay other requests."""
@@ -69,14 +65,14 @@ class CascadePipeline:
         self.max_rows = pipeline.max_rows
         self.pipeline = pipeline
         self.loop = loop
-        target_agreement = self.config.combination.cascade
-        assert target_agreement is not None
-        self._spec = target_agreement
+        spec = self.config.combination.cascade
+        assert spec is not None
+        self._spec = spec
         self.stages = CascadeStages(self.config)
         self.inputs = range(len(self.config.inputs))
         self.outcomes = self.stages.outcomes()
         self.remaining = QuorumFallback(pipeline, self.stages)
-        self.bypass = CascadeBypass()
+        self.bypass_until = 0.0
         self._counts = counts or SharedCounters.alone(len(self.stages) + 4)
         self.counts = self._counts.own
         """Starts with the rows that reached each stage; requests that bypass the cascade count for every stage."""
@@ -86,13 +82,11 @@ class CascadePipeline:
         self._max_audit_load = self.config.serving.queue_requests // _AUDIT_LOAD_DIVISOR
         self._exits: dict[int, ExitRecord] = {}
         """Requests to audit when their lease is released, by the lease's id."""
-        self._drift = None if target_agreement.agreement is None else DriftDetector(target_agreement.agreement)
+        self._drift = None if spec.agreement is None else DriftDetector(spec.agreement)
         self._steps = self._counts.most(self._widened)
         self._overloaded = False
         """Whether requests are waiting for capacity, or so many are queued that they would miss the latency target."""
-        self.relaxed_outcomes = (
-            self.stages.outcomes(target_agreement.under_load.agreement) if target_agreement.under_load else []
-        )
+        self.relaxed_outcomes = self.stages.outcomes(spec.under_load.agreement) if spec.under_load else []
         self._update_thresholds()
 
     def reset_widening(self) -> None:
@@ -134,17 +128,19 @@ class CascadePipeline:
         needs_all = options.individually or options.disagreement or options.min_members or options.deadline
         if needs_all or not options.cascade:
             self._submit_to_all(lease, options, done)
-        elif self.bypass.is_active(self.loop.time):
+        elif self.bypass_until and self.loop.time() < self.bypass_until:
 
             def answered(outcome: Outcome) -> None:
                 if outcome.missing:
-                    self.bypass.record(self.loop.time())
+                    self.bypass_until = self.loop.time() + _BYPASS_SECONDS
                 done(outcome)
 
             self._submit_to_all(lease, options, answered)
         else:
             share = self._spec.audited
-            _CascadeRequest(self, lease, options, done, audited=share > 0 and self._random.random() < share).submit()
+            is_audited = share > 0 and self._random.random() < share
+            exits = ExitRecord(self.stages.rule.empty(lease.output(0).shape)) if is_audited else None
+            _CascadeRequest(self, lease, options, done, self.loop.time(), exits).submit()
 
     def _submit_to_all(self, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         for stage in range(len(self.stages)):
@@ -182,7 +178,7 @@ class CascadePipeline:
         """Schedule an audit for after the response has been sent."""
         self._exits[id(lease)] = exits
 
-    def _on_audit(self, rows: int, agreeing: int, *, inputs: int, relaxed: bool) -> None:
+    def _on_audit(self, rows: int, agreeing: int, inputs: int, relaxed: bool) -> None:
         """Count an audited request, and widen the thresholds if agreement has drifted below the target."""
         self.counts[self._audited] += rows
         self.counts[self._agreeing] += agreeing
@@ -211,106 +207,84 @@ class CascadePipeline:
         )
 
 
+@dataclass(slots=True, eq=False)
 class _CascadeRequest:
     """The progress of one request through the stages.
 
     Small undecided rows are compacted, so that the next stage sees one short request.
     """
 
-    __slots__ = (
-        "_cascade",
-        "_done",
-        "_exits",
-        "_lease",
-        "_options",
-        "_outputs",
-        "_positions",
-        "_relaxed",
-        "_rows",
-        "_stage",
-        "_started",
-        "_total",
-    )
-
-    def __init__(
-        self,
-        cascade: CascadePipeline,
-        lease: Any,
-        options: RequestOptions,
-        done: Callable[[Outcome], None],
-        *,
-        audited: bool,
-    ) -> None:
-        self._cascade = cascade
-        self._lease = lease
-        self._options = options
-        self._done = done
-        self._started = cascade.loop.time()
-        self._stage = 0
-        self._rows: NDArray[np.intp] | None = None
-        """Indices of the undecided rows; None: all."""
-        self._positions: Rows | None = None
-        """Their positions after compaction; None: all rows, unmoved."""
-        self._total: Array | None = None
-        """Their weighted sums so far."""
-        self._outputs: Array | None = None
-        self._relaxed = False
-        self._exits = ExitRecord(cascade.stages.empty(lease)) if audited else None
+    cascade: CascadePipeline
+    lease: Any
+    options: RequestOptions
+    done: Callable[[Outcome], None]
+    started: float
+    exits: ExitRecord | None
+    """None unless the request will be audited."""
+    stage: int = 0
+    rows: NDArray[np.intp] | None = None
+    """Indices of the undecided rows; None: all."""
+    positions: Rows | None = None
+    """Their positions after compaction; None: all rows, unmoved."""
+    total: Array | None = None
+    """Their weighted sums so far."""
+    outputs: Array | None = None
+    relaxed: bool = False
 
     def submit(self) -> None:
         """Submit the undecided rows to the members of the current stage."""
-        cascade, options, lease, stages = self._cascade, self._options, self._lease, self._cascade.stages
-        rows = lease.rows if self._rows is None else len(self._rows)
+        cascade, options, lease, stages = self.cascade, self.options, self.lease, self.cascade.stages
+        rows = lease.rows if self.rows is None else len(self.rows)
         stages.prepare(lease, rows)
-        cascade.counts[self._stage] += rows
-        if self._stage == 0 and not (options.priority or options.timeout or options.age or options.trace):
+        cascade.counts[self.stage] += rows
+        if self.stage == 0 and not (options.priority or options.timeout or options.age or options.trace):
             cascade.pipeline.submit(lease, stages.first, self._on_stage_done)
             return
-        age = options.age + cascade.loop.time() - self._started
-        cascade.pipeline.submit(lease, stages.options(self._stage, self._positions, options, age), self._on_stage_done)
+        age = options.age + cascade.loop.time() - self.started
+        cascade.pipeline.submit(lease, stages.options(self.stage, self.positions, options, age), self._on_stage_done)
 
     def _on_stage_done(self, outcome: Outcome) -> None:
         if outcome is not COMPLETE:
             if not outcome.answered:
-                self._done(outcome)
+                self.done(outcome)
                 return
             if outcome.missing:
                 self._handle_missing(outcome.missing)
                 return
-        stage, rows, stages = self._stage, self._rows, self._cascade.stages
+        stage, rows, stages = self.stage, self.rows, self.cascade.stages
         # After a combiner restart or on a slow path, the output holds a mean instead of a sum.
         total = stages.stage_sum(
-            self._lease, stage, self._positions, summed=outcome is COMPLETE and stages.summed_already
+            self.lease, stage, self.positions, summed=outcome is COMPLETE and stages.summed_already
         )
-        if self._total is not None:
-            total = self._total + total
-        if self._exits is not None:
-            self._exits.record(rows, total, stage)
+        if self.total is not None:
+            total = self.total + total
+        if self.exits is not None:
+            self.exits.record(rows, total, stage)
         left = self._undecided(total) if stage < len(stages) - 1 else _NO_ROWS
         if len(left) < len(total):
-            answers = stages.answers(total, stages.shares[stage])
+            answers = stages.rule.answers(total, stages.shares[stage])
             if rows is None:
-                self._outputs = answers
+                self.outputs = answers
             else:
-                assert self._outputs is not None
-                self._outputs[rows] = answers
+                assert self.outputs is not None
+                self.outputs[rows] = answers
         if not len(left):
             self._finish()
             return
-        self._total = total.take(left, axis=0)
+        self.total = total.take(left, axis=0)
         if len(left) < len(total):
-            self._rows = left if rows is None else rows.take(left)
-            self._positions = self._compact(left)
-        self._stage += 1
+            self.rows = left if rows is None else rows.take(left)
+            self.positions = self._compact(left)
+        self.stage += 1
         self.submit()
 
     def _compact(self, left: NDArray[np.intp]) -> Rows:
         """Move undecided inputs to the front, unless an audit needs all rows again; return their positions."""
-        lease, positions = self._lease, self._positions
+        lease, positions = self.lease, self.positions
         now, count = positions.take(left) if isinstance(positions, np.ndarray) else left, len(left)
-        if self._exits is not None:
+        if self.exits is not None:
             return now
-        inputs = [lease.input(i) for i in self._cascade.inputs]
+        inputs = [lease.input(i) for i in self.cascade.inputs]
         if count * sum(map(len, inputs)) > _MAX_COMPACTED_BYTES * lease.rows:
             return now
         for tensor in inputs:
@@ -320,67 +294,65 @@ class _CascadeRequest:
 
     def _undecided(self, total: Array) -> NDArray[np.intp]:
         """Return the indices of the rows that continue to the next stage."""
-        cascade = self._cascade
-        left, under_load = (
-            cascade.stages.undecided(total, cascade.exit_thresholds[self._stage]),
-            cascade.relaxed_thresholds,
-        )
+        cascade = self.cascade
+        left = cascade.stages.rule.undecided(total, cascade.exit_thresholds[self.stage])
+        under_load = cascade.relaxed_thresholds
         if under_load is None or not len(left):
             return left
-        still = left[cascade.stages.undecided(total[left], under_load[self._stage])]
-        self._relaxed |= len(still) < len(left)
+        still = left[cascade.stages.rule.undecided(total[left], under_load[self.stage])]
+        self.relaxed |= len(still) < len(left)
         return still
 
     def _handle_missing(self, missing: Mapping[str, str]) -> None:
         """Handle missing members: respond if there is a quorum already, otherwise query all remaining members."""
-        cascade, stages, options = self._cascade, self._cascade.stages, self._options
+        cascade, stages, options = self.cascade, self.cascade.stages, self.options
         now = cascade.loop.time()
-        cascade.bypass.record(now)
-        names, rows = stages.names, self._positions
-        responded = [name for name in names[self._stage] if name not in missing]
-        total = stages.sum_of(self._lease, responded, ALL_ROWS if rows is None else rows)
-        present = (*chain(*names[: self._stage]), *responded)
-        known = PartialSum(total if self._total is None else self._total + total, present, missing)
-        others = tuple(chain(*names[self._stage + 1 :]))
-        quorum, age = cascade.config.serving.quorum, options.age + now - self._started
+        cascade.bypass_until = now + _BYPASS_SECONDS
+        names, rows = stages.names, self.positions
+        responded = [name for name in names[self.stage] if name not in missing]
+        total = stages.sum_of(self.lease, responded, ALL_ROWS if rows is None else rows)
+        present = (*chain(*names[: self.stage]), *responded)
+        known = PartialSum(total if self.total is None else self.total + total, present, missing)
+        others = tuple(chain(*names[self.stage + 1 :]))
+        quorum, age = cascade.config.serving.quorum, options.age + now - self.started
         assert quorum is not None
         lacking = quorum.min_members - len(present)
         over = age * 1000 >= min(quorum.deadline_ms, (options.timeout or math.inf) * 1000)
         if not others or (over and lacking <= 0):
             self._finish_partial(known)
             return
-        target_agreement = RequestOptions(
+        fallback = RequestOptions(
             options.priority, options.timeout, max(0, lacking), individually=True, age=age, only=others
         )
-        every = np.arange(self._lease.rows)[ALL_ROWS if rows is None else rows]
-        for stage in range(self._stage + 1, len(stages)):
+        every = np.arange(self.lease.rows)[ALL_ROWS if rows is None else rows]
+        for stage in range(self.stage + 1, len(stages)):
             cascade.counts[stage] += len(every)
 
         def done(known: PartialSum, outcome: Outcome) -> None:
             if outcome.answered or lacking <= 0:
                 self._finish_partial(known)
             else:
-                self._done(Outcome(outcome.verdict, dict(known.missing)))
+                self.done(Outcome(outcome.verdict, dict(known.missing)))
 
-        cascade.remaining.submit(self._lease, every, known, target_agreement, done)
+        cascade.remaining.submit(self.lease, every, known, fallback, done)
 
     def _finish_partial(self, known: PartialSum) -> None:
         """Complete the request with a partial response from the members that are present."""
-        stages, output = self._cascade.stages, self._lease.output(0)
-        answers = stages.answers(known.total, stages.share_of(known.present))
-        if self._outputs is None:
-            self._outputs = answers
+        stages, output = self.cascade.stages, self.lease.output(0)
+        answers = stages.rule.answers(known.total, stages.share_of(known.present))
+        if self.outputs is None:
+            self.outputs = answers
         else:
-            self._outputs[self._rows] = answers
-        output[...] = self._outputs
+            self.outputs[self.rows] = answers
+        output[...] = self.outputs
         absent = [name for name in chain(*stages.names) if name not in known.present]
-        self._done(Outcome(Verdict.PARTIAL, {name: known.missing.get(name, REASONS[0]) for name in absent}))
+        self.done(Outcome(Verdict.PARTIAL, {name: known.missing.get(name, REASONS[0]) for name in absent}))
 
     def _finish(self) -> None:
-        cascade, lease = self._cascade, self._lease
-        lease.output(0)[...] = self._outputs
-        if self._exits is not None:
-            self._exits.relaxed = self._relaxed
-            cascade.schedule_audit(lease, self._exits)
-        cascade.counts[cascade.relaxed] += self._relaxed
-        self._done((cascade.relaxed_outcomes if self._relaxed else cascade.outcomes)[self._stage])
+        cascade, lease = self.cascade, self.lease
+        lease.output(0)[...] = self.outputs
+        if self.exits is not None:
+            self.exits.relaxed = self.relaxed
+            cascade.schedule_audit(lease, self.exits)
+        cascade.counts[cascade.relaxed] += self.relaxed
+        self.done((cascade.relaxed_outcomes if self.relaxed else cascade.outcomes)[self.stage])

@@ -18,9 +18,6 @@ from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, OverloadedE
 
 _DEFAULT_OPTIONS = RequestOptions()
 
-_BYPASS_SECONDS = 1.0
-"""Seconds for which the stages are bypassed after a member was missing: each stage would wait for its deadline."""
-
 
 class CascadeStages:
     """The static structure of a cascade. Sums are weighted and cover the members queried so far."""
@@ -34,11 +31,12 @@ class CascadeStages:
         self.names = (*staged, rest) if rest else staged
         self._members = members
         weights = [member.weight for member in config.members]
-        self._summed = StagedSum(config.combination.of(config.outputs[0]), weights, cascade.thresholds_of)
+        self.rule = StagedSum(config.combination.of(config.outputs[0]), weights, cascade.thresholds_of)
+        """The combination rule as a sum, from which undecided rows and outputs are derived."""
         self.shares = list(accumulate(self.share_of(stage) for stage in self.names))
         """Cumulative fraction of the total weight after each stage."""
         streams = config.outputs[0].datatype in (Datatype.FP32, Datatype.FP64)
-        self.summed_already = self._summed.plain and streams and not config.remotes
+        self.summed_already = self.rule.plain and streams and not config.remotes
         """Whether the combiner leaves a stage's sum in the output, so that per-member outputs need not be read."""
         self._needed = _required_per_stage(self.names, config.serving.quorum)
         self.first = self.options(0, None)
@@ -77,7 +75,7 @@ class CascadeStages:
         """Return the exit threshold after each stage but the last. Without `thresholds`, only certain rows exit."""
         each: Sequence[float | None] = thresholds or [None] * (len(self) - 1)
         pairs = zip(self.shares[:-1], each, strict=True)
-        return [self._summed.bar(share, threshold, widened=widened) for share, threshold in pairs]
+        return [self.rule.bar(share, threshold, widened=widened) for share, threshold in pairs]
 
     def outcomes(self, agreement: float | None = None) -> list[Outcome]:
         """Return the outcome for each possible last stage; `agreement` is the reduced target under load."""
@@ -106,33 +104,21 @@ class CascadeStages:
         every = ALL_ROWS if rows is None else rows
         return lease.output(0)[every] if summed else self.sum_of(lease, self.names[stage], every)
 
-    def empty(self, lease: Lease) -> Array:
-        """Return a buffer for the sums of all rows of a request."""
-        return self._summed.empty(lease.output(0).shape)
-
     def sum_of(self, lease: Lease, names: Sequence[str], rows: Rows) -> Array:
         """Return the weighted sum of these members' outputs for these rows."""
         if not names:
-            return self._summed.empty(lease.output(0)[rows].shape)
+            return self.rule.empty(lease.output(0)[rows].shape)
         own = [lease.member_output(name, 0)[rows] for name in names]
-        return self._summed.sum_of([self._members.index(name) for name in names], own)
+        return self.rule.sum_of([self._members.index(name) for name in names], own)
 
     def share_of(self, names: Sequence[str]) -> float:
         """Return these members' fraction of the total weight."""
-        return self._summed.share([self._members.index(name) for name in names])
-
-    def undecided(self, total: Array, bar: ExitThreshold) -> NDArray[np.intp]:
-        """See `StagedSum.undecided`."""
-        return self._summed.undecided(total, bar)
+        return self.rule.share([self._members.index(name) for name in names])
 
     def classes(self, total: Array) -> Array:
         """Return the class at each position of each row."""
-        classes: Array = self._summed.sums(total).argmax(axis=-1).reshape(len(total), -1)
+        classes: Array = self.rule.sums(total).argmax(axis=-1).reshape(len(total), -1)
         return classes
-
-    def answers(self, total: Array, share: float) -> Array:
-        """Return the combined outputs, given sums over members that have this fraction of the weight."""
-        return self._summed.answers(total, share)
 
 
 def _required_per_stage(stages: Sequence[Sequence[str]], quorum: Quorum | None) -> list[int]:
@@ -167,21 +153,6 @@ class PartialSum:
     present: tuple[str, ...]
     missing: Mapping[str, str]
     """The reason for each missing member."""
-
-
-class CascadeBypass:
-    """Bypasses the stages for a while after a member was missing."""
-
-    def __init__(self) -> None:
-        self._until = 0.0
-
-    def record(self, now: float) -> None:
-        """Record that a member was missing."""
-        self._until = now + _BYPASS_SECONDS
-
-    def is_active(self, now: Callable[[], float]) -> bool:
-        """Return whether requests should go to all members at once."""
-        return self._until > 0 and now() < self._until
 
 
 class QuorumFallback:
