@@ -50,11 +50,9 @@ from ensemble_runtime.gateway.protocol.parser import InferRequest, ParseCache, R
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
 from ensemble_runtime.gateway.protocol.staging import InfinityCheck, StagedInputs
 from ensemble_runtime.gateway.response import Response, error_response
-from ensemble_runtime.gateway.telemetry.counters import RequestCounters
-from ensemble_runtime.gateway.telemetry.history import RequestHistory
-from ensemble_runtime.gateway.telemetry.recent_errors import RecentError, RecentErrors
+from ensemble_runtime.gateway.telemetry.counters import RequestCounters, RequestHistory
 from ensemble_runtime.gateway.telemetry.tracing import Tracer
-from ensemble_runtime.shm.gateway_tables import GatewayTables, SharedCounters
+from ensemble_runtime.shm.gateway_tables import GatewayTables, RecentErrors, SharedCounters
 from ensemble_runtime.shm.versions import Versions
 
 if TYPE_CHECKING:
@@ -115,7 +113,7 @@ class InferenceService:
         self._overload = OverloadedError("the queue is full", 1.0)
         self._was_ready = False
         self._hints: set[str] = set()
-        self._recent_errors = RecentErrors(tables.troubles, gateway)
+        self.recent_errors = RecentErrors(tables, gateway)
 
     def use_pipeline(self, pipeline: Pipeline[Any], revision: str | None = None) -> None:
         """Send new requests to the pipeline of a version, whose responses name `revision`."""
@@ -164,12 +162,7 @@ class InferenceService:
         """Count a failed request, and record it for the web UI unless the client caused it."""
         self.counters.record_failure(error.reason, started)
         if error.reason is not FailureReason.INVALID:  # errors in a request are private to its client
-            self._recent_errors.record(error.status, error.message)
-
-    @property
-    def recent_errors(self) -> list[RecentError]:
-        """The latest errors of all gateways."""
-        return self._recent_errors.latest()
+            self.recent_errors.record(error.status, error.message)
 
     def log_hint(self, request: InferRequest) -> None:
         """Log each distinct client hint once."""

@@ -161,111 +161,102 @@ class Arena:
         self.config = config
         self.geometry = geo = Geometry.of(config)
         self.fd = fd
-        self._allocator = BumpAllocator(_map_file(fd))
+        allocator = BumpAllocator(_map_file(fd))
         rows, slots, members, cells = geo.rows, geo.slots, geo.members, geo.cells
-        self.ring_capacity = capacity = _next_power_of_two(rows)
+        capacity = _next_power_of_two(rows)
 
         # Tensors. The owning gateway writes inputs, and cells write member outputs. Combined outputs are written by the
         # holder of the combiner's lock, or by the cells of a fused group that contains all members.
-        self.inputs = [self._allocator.bytes(rows * stride) for stride in geo.input_strides]
-        self.outputs = [self._allocator.bytes(rows * row_stride(spec)) for spec in config.combined_outputs]
+        self.inputs = [allocator.bytes(rows * stride) for stride in geo.input_strides]
+        self.outputs = [allocator.bytes(rows * row_stride(spec)) for spec in config.combined_outputs]
         self.member_outputs = [
-            [self._allocator.bytes(rows * stride) for stride in geo.output_strides] for _ in range(members)
+            [allocator.bytes(rows * stride) for stride in geo.output_strides] for _ in range(members)
         ]
         self.partials = {
-            member: [self._allocator.bytes(rows * stride) for stride in geo.output_strides]
+            member: [allocator.bytes(rows * stride) for stride in geo.output_strides]
             for member in sorted((*shard_summed_members(config), *partial_sum_leaders(config)))
         }
         """Partial sums of shards and fused groups, by member; the combiner reads them instead of the outputs."""
-        self.disagreement: NDArray[np.float32] = self._allocator.array((rows, 4), "f4")
+        self.disagreement: NDArray[np.float32] = allocator.array((rows, 4), "f4")
 
-        self.requests = RequestTable(self._allocator, slots, members, len(config.inputs), len(config.outputs))
-        self.status = self._allocator.array((members, rows), "u1")
+        self.requests = RequestTable(allocator, slots, members, len(config.inputs), len(config.outputs))
+        self.status = allocator.array((members, rows), "u1")
         """Report code of each row for each member; zeroed by the gateway, written by the combiner."""
 
         # Queues: RETRY, HIGH and NORMAL for each member, reports for each cell and for the supervisor, control messages
         # from each gateway to the combiner, and completions back.
         sizes = {RETRY: capacity, HIGH: PRIORITY_RING_FACTOR * capacity, NORMAL: capacity}
-        self.queues = [
-            [Ring.allocator(self._allocator, sizes[queue]) for queue in sorted(sizes)] for _ in range(members)
-        ]
-        self.sending = self._allocator.words(TAILS + members)
+        self.queues = [[Ring.allocate(allocator, sizes[queue]) for queue in sorted(sizes)] for _ in range(members)]
+        self.sending = allocator.words(TAILS + members)
         """Intent record of a gateway's current send, from which another process can finish it; see `codes`."""
-        self.lock_owner = self._allocator.words(members)
+        self.lock_owner = allocator.words(members)
         # Cells of one remote connection share a ring, so that their joint reports become visible atomically.
         sharing = Counter((*geo.reporters, cells))
         sharing[cells] = max(map(len, geo.computed))
         rings = {
-            reporter: Ring.allocator(self._allocator, _next_power_of_two(rows * shared))
+            reporter: Ring.allocate(allocator, _next_power_of_two(rows * shared))
             for reporter, shared in sharing.items()
         }
         self.reports = [rings[reporter] for reporter in (*geo.reporters, cells)]
-        own_slots = slots // geo.gateways
-        self.controls = [
-            Ring.allocator(self._allocator, _next_power_of_two(4 * own_slots)) for _ in range(geo.gateways)
-        ]
-        self.completions = [
-            Ring.allocator(self._allocator, _next_power_of_two(4 * own_slots)) for _ in range(geo.gateways)
-        ]
+        messages = _next_power_of_two(4 * (slots // geo.gateways))
+        self.controls = [Ring.allocate(allocator, messages) for _ in range(geo.gateways)]
+        self.completions = [Ring.allocate(allocator, messages) for _ in range(geo.gateways)]
 
         # Cells. The in-flight log has a journal for each batch that a cell may have taken but not reported. The cell's
         # process writes it.
         self.journals = [
-            [
-                Journal(self._allocator.words(4), self._allocator.bytes(cell.batch_size * ENTRY_BYTES))
-                for _ in range(batches)
-            ]
+            [Journal(allocator.words(4), allocator.bytes(cell.batch_size * ENTRY_BYTES)) for _ in range(batches)]
             for cell, batches in zip(config.cells, geo.in_flight, strict=True)
         ]
-        self.state = self._allocator.words(cells)
-        self.batch_started = self._allocator.words(cells)
+        self.state = allocator.words(cells)
+        self.batch_started = allocator.words(cells)
         """Start of the cell's current batch in CLOCK_MONOTONIC nanoseconds; 0 if there is none."""
-        self.combining = self._allocator.words(3)
+        self.combining = allocator.words(3)
         """State of the combiner's lock."""
-        self.combiner_busy_since = self._allocator.words(1)
+        self.combiner_busy_since = allocator.words(1)
         """Start of the combiner's current iteration, like `batch_started`: a stacking model can hang too."""
-        self.counters: NDArray[np.uint64] = self._allocator.array((cells, 4), "u8")
+        self.counters: NDArray[np.uint64] = allocator.array((cells, 4), "u8")
         """BATCHES, ROWS, BUSY_NANOSECONDS and ERRORS."""
-        self.was_ready = self._allocator.words(cells)
+        self.was_ready = allocator.words(cells)
         """Whether a local cell has ever been ready."""
-        self.starting = self._allocator.words(1)
+        self.starting = allocator.words(1)
         """Whether the runtime is still starting, so that a failing cell ends it. Written by the supervisor."""
-        self.failed_batches = self._allocator.words(cells)
+        self.failed_batches = allocator.words(cells)
         """Consecutive failed batches of each cell."""
-        self.backing_off = self._allocator.words(cells)
+        self.backing_off = allocator.words(cells)
         """Whether a cell is backing off because it keeps failing while other cells of its member do better."""
-        self.restarts = self._allocator.words(cells)
-        self.exits_since_ready = self._allocator.words(cells + 1)
+        self.restarts = allocator.words(cells)
+        self.exits_since_ready = allocator.words(cells + 1)
         """Exits of each cell's process since the cell was last ready. The last word counts those of the combiner."""
-        self.remotes = [self._allocator.words(4) for _ in config.remotes]
+        self.remotes = [allocator.words(4) for _ in config.remotes]
         """REQUESTS, SENT_BYTES, RECEIVED_BYTES and LOST_CONNECTIONS; written by the remote's process."""
-        self.idle = self._allocator.words(len(geo.processes))
+        self.idle = allocator.words(len(geo.processes))
         """Whether a process could take work at once: it has nothing in flight."""
-        self.waits_for_device = self._allocator.words(len(geo.processes))
+        self.waits_for_device = allocator.words(len(geo.processes))
         """Whether a process is waiting for a shared device rather than for work."""
-        self.asleep_since = self._allocator.words(len(geo.processes))
+        self.asleep_since = allocator.words(len(geo.processes))
         """CLOCK_MONOTONIC nanoseconds since which a process on a shared device has slept; 0 while it is awake."""
-        self.notified = self._allocator.words(len(geo.processes))
+        self.notified = allocator.words(len(geo.processes))
         """Whether a shared device was handed to a process that has not acted on it yet."""
-        self.announced = self._allocator.words(cells)
+        self.announced = allocator.words(cells)
         """For each cell, the tail of its report ring when it last woke the combiner or found that unnecessary."""
-        self.lost_wakeups = self._allocator.words(len(geo.processes) + 1)
+        self.lost_wakeups = allocator.words(len(geo.processes) + 1)
         """Timeouts that found work but no wake-up, for each prediction process and, last, for the combiner."""
-        self.pids = self._allocator.words(len(geo.processes))
+        self.pids = allocator.words(len(geo.processes))
         self.services = (*SERVICES, *gateway_roles(geo.gateways)[1:])
-        self.service_pids = self._allocator.words(len(self.services))
-        self.errors = [SharedText(self._allocator.bytes(TEXT_BYTES)) for _ in range(cells)]
-        self.tuning_caches = [TuningCache(SharedText(self._allocator.bytes(CACHE_BYTES))) for _ in range(cells)]
+        self.service_pids = allocator.words(len(self.services))
+        self.errors = [SharedText(allocator.bytes(TEXT_BYTES)) for _ in range(cells)]
+        self.tuning_caches = [TuningCache(SharedText(allocator.bytes(CACHE_BYTES))) for _ in range(cells)]
         """Each cell's autotuning results, kept for the process that replaces it after a crash."""
-        self.combiner_error = SharedText(self._allocator.bytes(TEXT_BYTES))
-        self.observed = [SharedText(self._allocator.bytes(TEXT_BYTES)) for _ in range(len(geo.processes))]
+        self.combiner_error = SharedText(allocator.bytes(TEXT_BYTES))
+        self.observed = [SharedText(allocator.bytes(TEXT_BYTES)) for _ in range(len(geo.processes))]
 
         # Preprocessed inputs that several members share. A row is written under its lock.
         together = shared_preprocess_groups(config)
-        self.sent = self._allocator.array((rows if together else 0,), "u4")
+        self.sent = allocator.array((rows if together else 0,), "u4")
         """The generation of each row's request; written by the gateway."""
         areas = [
-            CacheRegion(self._allocator.bytes(PREPROCESS_CACHE_BYTES), fd, _PREPARED_LOCKS + i * CACHE_LOCKS)
+            CacheRegion(allocator.bytes(PREPROCESS_CACHE_BYTES), fd, _PREPARED_LOCKS + i * CACHE_LOCKS)
             for i in range(len(together))
         ]
         self.prepared = {
@@ -276,9 +267,9 @@ class Arena:
         """The shared preprocessed rows of each cell that has any."""
         # After the locks of the queues, the devices, the combiner and the senders.
         lock = RecordLock(fd, members + len(config.devices) + 2)
-        self.gateway_tables = GatewayTables(self._allocator, config, lock)
-        self.traces = TraceTable(self._allocator, config, slots, rows)
-        self.size = self._allocator.offset
+        self.gateway_tables = GatewayTables(allocator, config, lock)
+        self.traces = TraceTable(allocator, config, slots, rows)
+        self.size = allocator.offset
         self.versions = VersionTable(config, len(geo.processes), geo.gateways)
         self.analysis = AnalysisTable(len(config.members), geo.gateways)
         self.version_number = 0
@@ -405,10 +396,10 @@ def _measure_size(config: RuntimeConfig, fd: int) -> int:
 
 
 def _check_capacity(size: int, fd: int) -> None:
-    group = os.fstatvfs(fd)
-    free, memory = group.f_bavail * group.f_frsize, available_memory()
+    stats = os.fstatvfs(fd)
+    free, memory = stats.f_bavail * stats.f_frsize, available_memory()
     needed = f"the arena needs {size / 2**20:.0f} MiB of shared memory"
-    if size > free and group.f_blocks:  # an unlimited file system reports no blocks
+    if size > free and stats.f_blocks:  # an unlimited file system reports no blocks
         remedy = "make it larger, or lower serving.queueRows"
         raise SharedMemoryError(f"{needed}, {SHM} has {free / 2**20:.0f} MiB free; {remedy}")
     if size > memory:  # reserving it would trigger the OOM killer
@@ -417,8 +408,8 @@ def _check_capacity(size: int, fd: int) -> None:
 
 def batch_input_shapes(arena: Arena, batch: Entries) -> list[tuple[int, ...]]:
     """Return each input's shape, without the batch axis, for entries that share their shapes."""
-    group = arena.requests.input_shapes[batch[0, SLOT]]
-    return [tuple(group[i, : len(spec.shape)].tolist()) for i, spec in enumerate(arena.config.inputs)]
+    shapes = arena.requests.input_shapes[batch[0, SLOT]]
+    return [tuple(shapes[i, : len(spec.shape)].tolist()) for i, spec in enumerate(arena.config.inputs)]
 
 
 def read_variable_rows(arena: Arena, index: int, shape: tuple[int, ...], batch: Entries) -> Iterator[Array]:

@@ -37,14 +37,12 @@ PROPAGATES_TRACE = 64  # its trace context is propagated to shards
 # Phases of a request, written by the gateway.
 OPEN, RESPONDED = 0, 1
 
-# Columns of a control message: SLOT, GENERATION, OPERATION. CANCEL: the gateway has abandoned the request. EXPIRE: its
+# Columns of a control message: slot, generation, operation. CANCEL: the gateway has abandoned the request. EXPIRE: its
 # quorum deadline has passed.
-GENERATION, OPERATION = 1, 2
 CANCEL, EXPIRE = range(1, 3)
 
-# Columns of a completion: SLOT, GENERATION, VERDICT, SETTLED (whether every dispatched row is accounted for). Only the
+# Columns of a completion: slot, generation, verdict, settled (whether every dispatched row is accounted for). Only the
 # gateway produces TIMED_OUT.
-VERDICT, SETTLED = 2, 3
 NO_VERDICT, DONE, DONE_PARTIAL, DONE_FAILED, TIMED_OUT = range(5)
 
 # Words of a gateway's intent record: the generations of its first and last request, the queue, the gateway's number

@@ -10,6 +10,9 @@ import fcntl
 import mmap
 from collections.abc import Sequence
 from hashlib import sha256
+from itertools import chain, cycle
+from time import time_ns
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,7 +23,7 @@ from ensemble_runtime.shm.rings import BumpAllocator, SharedText
 
 REQUEST_WORDS = 56
 """Words for a gateway's request counters, in addition to one per member."""
-MAX_RECENT_ERRORS = 10
+_MAX_RECENT_ERRORS = 10
 _ERROR_BYTES = 512
 
 
@@ -68,7 +71,7 @@ class GatewayTables:
         """`lock` guards data that several gateways write; None if there is only one gateway."""
         gateways, members = range(config.serving.gateway_count if lock else 1), len(config.members)
         self.requests = [allocator.bytes(8 * (REQUEST_WORDS + members)).cast("q") for _ in gateways]
-        """See `gateway.metrics`."""
+        """See `gateway.telemetry.counters`."""
         self.cascade = [allocator.bytes(8 * (members + 4)).cast("q") for _ in gateways]
         """Rows that reached each stage, followed by the audit counters; see `dispatch.cascade`."""
         self.agreements: NDArray[np.float64] = allocator.array((len(gateways), members, 2), "f8")
@@ -77,12 +80,10 @@ class GatewayTables:
         """Requests that hold rows."""
         self.heartbeats = [allocator.bytes(8).cast("q") for _ in gateways]
         """Time at which each event loop last ran, in CLOCK_MONOTONIC nanoseconds; 0 until it serves."""
-        self.troubles = [[ErrorRecord(allocator) for _ in range(MAX_RECENT_ERRORS)] for _ in gateways]
-        several = lock is not None and len(gateways) > 1
-        self.clients = (
-            ClientTable(allocator, len(gateways), lock) if several and lock and config.serving.api_keys else None
-        )
-        self.regions = RegionRegistry(allocator, lock) if several and lock and config.serving.shared_memory else None
+        self.errors = [[_ErrorSlot(allocator) for _ in range(_MAX_RECENT_ERRORS)] for _ in gateways]
+        shared, serving = lock if len(gateways) > 1 else None, config.serving
+        self.clients = ClientTable(allocator, len(gateways), shared) if shared and serving.api_keys else None
+        self.regions = RegionRegistry(allocator, shared) if shared and serving.shared_memory else None
 
     @staticmethod
     def alone(config: RuntimeConfig) -> GatewayTables:
@@ -96,23 +97,47 @@ class GatewayTables:
             np.frombuffer(self.clients.in_flight[gateway], np.int64)[:] = 0
 
 
-class ErrorRecord:
-    """One recent server-side error."""
+class RecentError(NamedTuple):
+    """One request that failed on the server's side."""
+
+    at: int
+    """Nanoseconds since the epoch; 0 in an empty slot."""
+    status: int
+    message: str
+
+
+class _ErrorSlot:
+    """The shared memory of one `RecentError`."""
 
     def __init__(self, allocator: BumpAllocator) -> None:
-        self._words = allocator.bytes(16).cast("q")
+        self._words = allocator.words(2)
         self._message = SharedText(allocator.bytes(_ERROR_BYTES))
 
-    def set(self, at: int, status: int, message: str) -> None:
-        """Store the time in nanoseconds since the epoch, the HTTP status and the message."""
+    def set(self, status: int, message: str) -> None:
         self._words[0] = 0
         self._words[1] = status
         self._message.set(message)
-        self._words[0] = at
+        self._words[0] = time_ns()
 
-    def get(self) -> tuple[int, int, str]:
-        """Return the time, status and message; the time is 0 if the record is empty."""
-        return self._words[0], self._words[1], self._message.get()
+    def get(self) -> RecentError:
+        return RecentError(self._words[0], self._words[1], self._message.get())
+
+
+class RecentErrors:
+    """The latest errors for the web UI, in a ring buffer per gateway."""
+
+    def __init__(self, tables: GatewayTables, gateway: int) -> None:
+        self._slots = list(chain(*tables.errors))
+        self._next = cycle(sorted(tables.errors[gateway], key=lambda slot: slot.get().at))
+        """This gateway's slots, oldest first, since a previous process may have filled some."""
+
+    def record(self, status: int, message: str) -> None:
+        """Record an error with the current time."""
+        next(self._next).set(status, message)
+
+    def latest(self) -> list[RecentError]:
+        """Return the latest errors of all gateways, oldest first."""
+        return sorted(error for slot in self._slots if (error := slot.get()).at)[-_MAX_RECENT_ERRORS:]
 
 
 class ClientTable:
@@ -131,10 +156,8 @@ class ClientTable:
             found = np.flatnonzero((self._owners == digest) | (self._owners == 0))
             if not len(found):
                 return None
-            known = np.flatnonzero(self._owners == digest)
-            line = int(known[0] if len(known) else found[0])
-            self._owners[line] = digest
-            return line
+            self._owners[found[0]] = digest  # indices are allocated in order, so a known one precedes all free ones
+            return int(found[0])
 
 
 class RegionRegistry:

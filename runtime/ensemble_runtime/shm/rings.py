@@ -172,7 +172,7 @@ class Ring:
         self._mask = capacity - 1
 
     @staticmethod
-    def allocator(allocator: BumpAllocator, capacity: int) -> Ring:
+    def allocate(allocator: BumpAllocator, capacity: int) -> Ring:
         """Allocate a ring of `capacity` entries."""
         # Head and tail get separate cache lines, because different processes write them.
         kind = Ring if platform.machine() in _STRONGLY_ORDERED else FencedRing

@@ -16,8 +16,7 @@ import pytest
 from PIL import Image
 
 from ensemble_runtime.dispatch.port import CascadeStatus
-from ensemble_runtime.gateway.telemetry.counters import RequestCounters
-from ensemble_runtime.gateway.telemetry.history import RequestHistory
+from ensemble_runtime.gateway.telemetry.counters import RequestCounters, RequestHistory
 from ensemble_runtime.gateway.ui import load_page
 from support.browser import Browser
 
@@ -283,7 +282,7 @@ def test_history_keeps_five_minutes_of_intervals() -> None:
 def test_ui_charts_traffic_from_before_it_was_opened(
     browser: Browser, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ensemble_runtime.gateway.telemetry.history.SAMPLE_SECONDS", 1)
+    monkeypatch.setattr("ensemble_runtime.gateway.telemetry.counters.SAMPLE_SECONDS", 1)
     served = start()
     served.pipeline.delays = {"a": 0.11}
     while not any(interval["rows"] for interval in served.get("/v2/ensemble/status").json["history"]):

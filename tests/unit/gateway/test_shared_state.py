@@ -13,8 +13,7 @@ from ensemble_runtime.gateway.auth import ApiClient, ApiKeyStore
 from ensemble_runtime.gateway.errors import FailureReason, RequestError
 from ensemble_runtime.gateway.protocol.shared_memory import RegionSlice, SharedMemoryRegistry
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
-from ensemble_runtime.gateway.telemetry.recent_errors import RecentErrors
-from ensemble_runtime.shm.gateway_tables import GatewayTables, SharedCounters
+from ensemble_runtime.shm.gateway_tables import GatewayTables, RecentErrors, SharedCounters
 from support.stepped_pipeline import arena_of, make_config
 
 GATEWAYS = 0, 1
@@ -106,9 +105,9 @@ def test_oversized_registration_changes_nothing(regions: list[SharedMemoryRegist
 
 
 def test_recent_errors_stay_ordered_across_restart(tables: GatewayTables) -> None:
-    first, second = (RecentErrors(tables.troubles, gateway) for gateway in GATEWAYS)
+    first, second = (RecentErrors(tables, gateway) for gateway in GATEWAYS)
     for number in range(14):
         (first if number % 3 else second).record(500, str(number))
-    successor = RecentErrors(tables.troubles, 0)
+    successor = RecentErrors(tables, 0)
     successor.record(503, "14")
     assert [record.message for record in second.latest()] == [str(number) for number in range(5, 15)]

@@ -1,1 +1,1 @@
-"""Gateway telemetry: request counters, Prometheus metrics, tracing and recent errors."""
+"""Gateway telemetry: request counters, Prometheus metrics, tracing and the prediction log."""

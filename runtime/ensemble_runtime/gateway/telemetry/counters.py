@@ -1,18 +1,21 @@
-"""Request counters in shared memory, summed over all gateways when read."""
+"""Request counters in shared memory, summed over all gateways when read, and their recent history."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Iterable
-from itertools import product
+from itertools import pairwise, product
 from time import perf_counter_ns, time
-from typing import Literal
+from typing import Any, Literal
 
 from ensemble_runtime.gateway.errors import FailureReason, RequestError
 from ensemble_runtime.shm.gateway_tables import REQUEST_WORDS, SharedCounters
 
 LATENCY_BOUNDS_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 """Upper bounds of the latency histogram's buckets. A final bucket is unbounded."""
+SAMPLE_SECONDS, HISTORY_SECONDS = 5, 300
+"""The resolution and the length of the web UI's charts."""
 
 _BOUNDS_NS = tuple(round(bound * 1e9) for bound in LATENCY_BOUNDS_SECONDS)
 
@@ -168,3 +171,30 @@ class RequestCounters:
         """Return when the last request ended, in milliseconds since the epoch, or 0 if there was none."""
         last = self._tally.most(_LAST)
         return round((time() - (perf_counter_ns() - last) / 1e9) * 1e3) if last else 0
+
+
+class RequestHistory:
+    """Periodic samples of the counters. They cover all gateways, so each gateway reports the same traffic."""
+
+    def __init__(self, counters: RequestCounters) -> None:
+        self._counters = counters
+        self._samples: deque[tuple[float, int, list[int]]] = deque(maxlen=HISTORY_SECONDS // SAMPLE_SECONDS + 1)
+
+    def sample(self, now: float) -> None:
+        """Record the counters if a sample is due. `now` is a monotonic time in seconds."""
+        if not self._samples or round(now - self._samples[-1][0]) >= SAMPLE_SECONDS:
+            self._samples.append((now, self._counters.rows, self._counters.buckets))
+
+    def get_intervals(self, now: float) -> list[dict[str, Any]]:
+        """Return the age of each interval's end, its length, its rows, and its requests by latency bucket."""
+        return [
+            {
+                "age": round(now - end, 1),
+                "seconds": round(end - start, 2),
+                "rows": rows - old_rows,
+                "latency": [
+                    [i, new - old] for i, (old, new) in enumerate(zip(before, after, strict=True)) if new > old
+                ],
+            }
+            for (start, old_rows, before), (end, rows, after) in pairwise(self._samples)
+        ]

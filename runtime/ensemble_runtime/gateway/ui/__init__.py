@@ -96,7 +96,7 @@ def build_status(service: InferenceService, health: Health) -> dict[str, Any]:
         ],
         "troubles": [
             {"at": round(record.at / 1e9), "status": record.status, "message": record.message}
-            for record in service.recent_errors
+            for record in service.recent_errors.latest()
         ],
     }
 
