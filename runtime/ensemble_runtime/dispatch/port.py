@@ -73,8 +73,10 @@ class Trace(Protocol):
 
     context: TraceContext
     """The trace context that is propagated to shards."""
-    records_batches: bool
-    """Whether cells record the timing of this request's batches."""
+
+    @property
+    def records_batches(self) -> bool:
+        """Whether cells record the timing of this request's batches."""
 
     @property
     def since(self) -> int:

@@ -21,9 +21,7 @@ DIARY = r"\b(no longer|formerly|as is done now|used to be)\b"
 def test_every_metric_is_explained() -> None:
     page = (DOCS / "reference/metrics.md").read_text()
     source = (ROOT / "runtime" / "ensemble_runtime" / "gateway" / "telemetry" / "prometheus.py").read_text()
-    names = set(re.findall(r'"(ensemble_\w+[a-z])"', source)) | {
-        f"ensemble_inference_{name}" for name in re.findall(r'(?:_counter|_family)\(\s*"(\w+)"', source)
-    }
+    names = set(re.findall(r'"(ensemble_\w+[a-z])"', source))
     assert len(names) > 15
     assert not {name for name in names if name not in page}
 

@@ -22,7 +22,7 @@ def trace(*batches: MemberBatch, **missing: str) -> RequestTrace:
 
 def test_span_splits_queue_batch_and_device_time() -> None:
     (found,) = build_member_spans(trace(batch("a", 4, 6, 11)))
-    assert (found.member, found.began, found.ended, found.error) == ("a", MS, 11 * MS, None)
+    assert (found.name, found.began, found.ended, found.error) == ("a", MS, 11 * MS, None)
     parts = [found.attributes[f"ensemble.{part}_ms"] for part in ("queue", "batch", "device")]
     assert parts == [3, 2, 5]
 
@@ -46,14 +46,14 @@ def test_late_member_span_ends_on_completion() -> None:
     late, absent = build_member_spans(
         trace(batch("b", 2, 2, 250), a="did not answer in time", b="did not answer in time")
     )[::-1]
-    assert (late.member, late.ended, late.error) == ("b", 250 * MS, "did not answer in time")
-    assert (absent.member, absent.ended, absent.attributes) == ("a", 100 * MS, {})  # never batched
+    assert (late.name, late.ended, late.error) == ("b", 250 * MS, "did not answer in time")
+    assert (absent.name, absent.ended, absent.attributes) == ("a", 100 * MS, {})  # never batched
 
 
 def test_later_stage_span_begins_at_its_dispatch() -> None:
     found = trace(batch("a", 2, 2, 3), batch("b", 6, 6, 7))
     found.dispatches = [(MS, ("a",)), (5 * MS, ("b",))]
-    assert [(times.member, times.began) for times in build_member_spans(found)] == [("a", MS), ("b", 5 * MS)]
+    assert [(times.name, times.began) for times in build_member_spans(found)] == [("a", MS), ("b", 5 * MS)]
 
 
 def test_undispatched_request_has_no_member_spans() -> None:

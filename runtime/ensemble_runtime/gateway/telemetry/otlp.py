@@ -8,15 +8,17 @@ import socket
 import threading
 import time
 from collections import deque
+from collections.abc import Iterator
 
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.resources import Resource
-from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
+from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SpanExportResult
 from opentelemetry.sdk.trace.id_generator import IdGenerator
 from opentelemetry.sdk.trace.sampling import ALWAYS_ON
 from opentelemetry.trace import (
     NonRecordingSpan,
+    Span,
     SpanContext,
     SpanKind,
     StatusCode,
@@ -26,7 +28,7 @@ from opentelemetry.trace import (
 )
 
 from ensemble_runtime.config import RuntimeConfig, Tracing
-from ensemble_runtime.gateway.telemetry.tracing import Attributes, MemberSpan, RequestTrace, build_member_spans
+from ensemble_runtime.gateway.telemetry.tracing import Attributes, RequestTrace, SpanData, build_member_spans
 from ensemble_runtime.util.trace_context import TraceContext, member_span_id, new_span_id
 
 MAX_QUEUED_TRACES = 2048
@@ -97,65 +99,51 @@ class SpanBuilder:
     def __init__(self, config: RuntimeConfig) -> None:
         self._name = config.name
         self._is_shard = config.shard is not None
+        self._clock_offset = 0
         # OTEL_SERVICE_NAME takes precedence.
         named = {} if os.environ.get("OTEL_SERVICE_NAME") else {"service.name": config.name}
         resource = Resource.create({"service.instance.id": socket.gethostname(), **named})
-        self._ids, self._buffer = _PresetIdGenerator(), _SpanBuffer()
+        self._ids = _PresetIdGenerator()
         provider = TracerProvider(ALWAYS_ON, resource, shutdown_on_exit=False, id_generator=self._ids)
-        provider.add_span_processor(self._buffer)
         self._tracer = provider.get_tracer("ensembles")
 
     def build(self, traces: list[RequestTrace]) -> list[ReadableSpan]:
         """Return the spans of `traces`."""
-        offset = time.time_ns() - time.monotonic_ns()
-        for trace in traces:
-            if self._is_shard:
-                self._add_to_head(trace, offset)
-            else:
-                self._add(trace, offset)
-        return self._buffer.drain()
+        self._clock_offset = time.time_ns() - time.monotonic_ns()
+        spans = (span for trace in traces for span in (self._of_shard if self._is_shard else self._of_request)(trace))
+        return [span for span in spans if isinstance(span, ReadableSpan)]  # none is if OTEL_SDK_DISABLED is set
 
-    def _add(self, trace: RequestTrace, offset: int) -> None:
-        """Add a span for the request and a child span for each member."""
+    def _of_request(self, trace: RequestTrace) -> Iterator[Span]:
+        """Yield a span for the request and a child span for each member."""
         own = trace.context
         attributes: Attributes = {"ensemble.rows": trace.rows, "ensemble.status": trace.status}
         if trace.missing:
             attributes = {**attributes, "ensemble.missing": sorted(trace.missing)}
         error = trace.error if trace.status >= 500 else None  # client errors are not span errors
-        kind, parent = SpanKind.SERVER, next(iter(trace.parents), None)
-        self._span(f"infer {self._name}", own, parent, kind, (trace.began, trace.ended), attributes, error, offset)
-        for times in build_member_spans(trace):
-            member = TraceContext(own.trace_id, member_span_id(own.span_id, times.member), True, own.state)
-            self._add_member(times, member, own, offset)
+        request = SpanData(f"infer {self._name}", trace.began, trace.ended, attributes, error)
+        yield self._create(request, own, next(iter(trace.parents), None), SpanKind.SERVER)
+        for member in build_member_spans(trace):
+            context = TraceContext(own.trace_id, member_span_id(own.span_id, member.name), True, own.state)
+            yield self._create(member, context, own)
 
-    def _add_to_head(self, trace: RequestTrace, offset: int) -> None:
-        """Add this shard's member spans as children of the head's member spans."""
-        for times in build_member_spans(trace):
+    def _of_shard(self, trace: RequestTrace) -> Iterator[Span]:
+        """Yield this shard's member spans as children of the head's member spans."""
+        for member in build_member_spans(trace):
             for request in trace.parents:
-                parent = TraceContext(request.trace_id, member_span_id(request.span_id, times.member), True)
-                self._add_member(times, TraceContext(request.trace_id, new_span_id(), True), parent, offset)
+                parent = TraceContext(request.trace_id, member_span_id(request.span_id, member.name), True)
+                yield self._create(member, TraceContext(request.trace_id, new_span_id(), True), parent)
 
-    def _add_member(self, times: MemberSpan, own: TraceContext, parent: TraceContext, offset: int) -> None:
-        extent = times.began, times.ended
-        self._span(times.member, own, parent, SpanKind.INTERNAL, extent, times.attributes, times.error, offset)
-
-    def _span(
-        self,
-        name: str,
-        own: TraceContext,
-        parent: TraceContext | None,
-        kind: SpanKind,
-        extent: tuple[int, int],
-        attributes: Attributes,
-        error: str | None,
-        offset: int,
-    ) -> None:
+    def _create(
+        self, data: SpanData, own: TraceContext, parent: TraceContext | None, kind: SpanKind = SpanKind.INTERNAL
+    ) -> Span:
         self._ids.next = own
         context = set_span_in_context(NonRecordingSpan(_to_span_context(parent))) if parent is not None else None
-        span = self._tracer.start_span(name, context, kind, attributes, start_time=extent[0] + offset)
-        if error is not None:
-            span.set_status(StatusCode.ERROR, error)
-        span.end(extent[1] + offset)
+        began = data.began + self._clock_offset
+        span = self._tracer.start_span(data.name, context, kind, data.attributes, start_time=began)
+        if data.error is not None:
+            span.set_status(StatusCode.ERROR, data.error)
+        span.end(data.ended + self._clock_offset)
+        return span
 
 
 def _to_span_context(parent: TraceContext) -> SpanContext:
@@ -174,17 +162,3 @@ class _PresetIdGenerator(IdGenerator):
 
     def generate_trace_id(self) -> int:
         return int(self.next.trace_id, 16)
-
-
-class _SpanBuffer(SpanProcessor):
-    """Collects ended spans until they are drained."""
-
-    def __init__(self) -> None:
-        self._spans: list[ReadableSpan] = []
-
-    def on_end(self, span: ReadableSpan) -> None:
-        self._spans.append(span)
-
-    def drain(self) -> list[ReadableSpan]:
-        spans, self._spans = self._spans, []
-        return spans

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
+from functools import partial
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from ensemble_runtime.dispatch.port import CascadeStatus, CellStatus, Health, Pipeline
+from ensemble_runtime.dispatch.port import CascadeStatus, CellStatus, Health, Pipeline, RemoteStatus
 from ensemble_runtime.gateway.auth import ApiClient
 from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS, RequestCounters
 
@@ -21,6 +22,34 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 _CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+
+
+def _build_family(
+    kind: type[CounterMetricFamily | GaugeMetricFamily],
+    common: Mapping[str, str],
+    name: str,
+    text: str,
+    values: float | Mapping[Any, float],
+    *labels: str,
+) -> Metric:
+    """Build a metric family.
+
+    Args:
+        kind: Counter or gauge.
+        common: The labels that all samples share.
+        name: The metric's name.
+        text: Its help text.
+        values: The only sample, or the samples by the values of `labels`: a tuple if there are several.
+        labels: The names of the labels in which samples differ.
+    """
+    family = kind(name, text, labels=[*common, *labels])
+    for key, value in (values if isinstance(values, Mapping) else {(): values}).items():
+        family.add_metric([*common.values(), *map(str, key if isinstance(key, tuple) else (key,))], value)
+    return family
+
+
+_counter = partial(_build_family, CounterMetricFamily, {})
+_gauge = partial(_build_family, GaugeMetricFamily, {})
 
 
 class EnsembleCollector(Collector):
@@ -31,42 +60,37 @@ class EnsembleCollector(Collector):
         self._counters = counters
         self._clients = clients
         self._model = {"model": pipeline.config.name, "version": pipeline.config.version}
+        self._model_counter = partial(_build_family, CounterMetricFamily, self._model)
+        self._model_gauge = partial(_build_family, GaugeMetricFamily, self._model)
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metric families."""
         health = self._pipeline.health()
         yield from self._requests(health)
         yield from self._members(health)
-        yield from self._agreements(health)
-        yield from self._cascade(health.cascade)
-        yield from self._cells(health)
-        yield from self._remotes(health)
-        yield from self._processes(health)
-        yield from self._per_client()
-        yield from self._prediction_log()
-        yield CounterMetricFamily(
-            "ensemble_lost_wakeups",
-            "Timed waits that expired with work queued and no wake-up sent; should stay 0.",
-            value=health.lost_wakeups,
-        )
+        if health.cascade is not None:
+            yield from self._cascade(health.cascade)
+        yield from _collect_cells({(cell.member, cell.device): cell for cell in health.cells})
+        yield self._model_gauge("ensemble_ready", "Whether the ensemble is ready.", float(health.ready))
+        if health.remotes:
+            yield from _collect_remotes(health.remotes)
+        yield from _collect_processes(health)
+        if self._clients:
+            yield from _collect_clients(self._clients)
+        if self._pipeline.config.serving.prediction_log is not None:
+            yield from self._prediction_log()
+        text = "Timed waits that expired with work queued and no wake-up sent; should stay 0."
+        yield _counter("ensemble_lost_wakeups", text, health.lost_wakeups)
 
     def _requests(self, health: Health) -> Iterator[Metric]:
-        counters = self._counters
-        yield self._counter("request_success", "Successful inference requests.", counters.succeeded)
-        yield self._counter("request_partial", "Successful requests that lacked some members.", counters.partial)
-        failure = self._family("request_failure", "Failed inference requests.", "reason")
-        for reason, count in counters.failed.items():
-            failure.add_metric([*self._model.values(), reason.value], count)
-        yield failure
-        rejected = CounterMetricFamily(
-            "ensemble_gateway_rejections",
-            "Requests and connections that were rejected before inference.",
-            labels=[*self._model, "protocol", "reason"],
-        )
-        for labels, count in counters.rejected.items():
-            rejected.add_metric([*self._model.values(), *labels], count)
-        yield rejected
-        yield self._counter("count", "Rows of successful requests.", counters.rows)
+        counters, counter = self._counters, self._model_counter
+        yield counter("ensemble_inference_request_success", "Successful inference requests.", counters.succeeded)
+        text = "Successful requests that lacked some members."
+        yield counter("ensemble_inference_request_partial", text, counters.partial)
+        yield counter("ensemble_inference_request_failure", "Failed inference requests.", counters.failed, "reason")
+        text = "Requests and connections that were rejected before inference."
+        yield counter("ensemble_gateway_rejections", text, counters.rejected, "protocol", "reason")
+        yield counter("ensemble_inference_count", "Rows of successful requests.", counters.rows)
         for name, text, value in (
             ("request", "Total time of successful requests, from headers to response.", counters.request_ns),
             ("compute_input", "Time spent receiving request bodies.", counters.receive_ns),
@@ -74,171 +98,109 @@ class EnsembleCollector(Collector):
             ("compute_output", "Time spent encoding responses.", counters.encode_ns),
             ("failure", "Total time of failed requests.", counters.failed_ns),
         ):
-            yield self._counter(f"{name}_duration_seconds", text, value / 1e9)
-            yield self._counter(f"{name}_duration_us", f"{text} In microseconds, as in Triton.", value / 1e3)
-        yield self._latency()
-        for name in ("pending_requests", "pending_request_count"):  # the second name is Triton's
-            pending = GaugeMetricFamily(f"ensemble_inference_{name}", "Requests in flight.", labels=list(self._model))
-            pending.add_metric(list(self._model.values()), health.in_flight)
-            yield pending
-
-    def _latency(self) -> Metric:
-        bounds = [*(repr(bound) for bound in LATENCY_BOUNDS_SECONDS), "+Inf"]
+            yield counter(f"ensemble_inference_{name}_duration_seconds", text, value / 1e9)
+            yield counter(
+                f"ensemble_inference_{name}_duration_us", f"{text} In microseconds, as in Triton.", value / 1e3
+            )
         histogram = HistogramMetricFamily(
             "ensemble_inference_request_seconds", "Latency of successful requests.", labels=list(self._model)
         )
-        buckets = list(zip(bounds, accumulate(self._counters.buckets), strict=True))
-        histogram.add_metric(list(self._model.values()), buckets, self._counters.request_ns / 1e9)
-        return histogram
+        buckets = list(zip([*map(repr, LATENCY_BOUNDS_SECONDS), "+Inf"], accumulate(counters.buckets), strict=True))
+        histogram.add_metric(list(self._model.values()), buckets, counters.request_ns / 1e9)
+        yield histogram
+        for name in ("pending_requests", "pending_request_count"):  # the second name is Triton's
+            yield self._model_gauge(f"ensemble_inference_{name}", "Requests in flight.", health.in_flight)
 
     def _members(self, health: Health) -> Iterator[Metric]:
-        missing = self._family("member_missing", "Requests that a member was missing from.", "member")
-        for member, count in self._counters.missing.items():
-            missing.add_metric([*self._model.values(), member], count)
-        yield missing
-        waiting = GaugeMetricFamily("ensemble_member_queue_rows", "Rows queued for a member.", labels=["member"])
-        for member, rows in health.queue_rows.items():
-            waiting.add_metric([member], rows)
-        yield waiting
-
-    def _agreements(self, health: Health) -> Iterator[Metric]:
-        for kind, subject, found in (("shadow", "a shadow", health.shadows), ("member", "a member", health.members)):
+        text = "Requests that a member was missing from."
+        yield self._model_counter("ensemble_inference_member_missing", text, self._counters.missing, "member")
+        yield _gauge("ensemble_member_queue_rows", "Rows queued for a member.", health.queue_rows, "member")
+        for kind, found in (("shadow", health.shadows), ("member", health.members)):
+            agreeing = {a.name: a.agreeing for a in found if a.agreeing is not None}
+            distances = {a.name: a.distance_sum for a in found if a.distance_sum is not None}
             for name, text, counts in (
-                ("rows", f"Rows for which {subject} was compared with the ensemble.", {a.name: a.rows for a in found}),
-                (
-                    "agreeing_rows",
-                    "Compared rows with the same class as the ensemble.",
-                    {a.name: a.agreeing for a in found if a.agreeing is not None},
-                ),
-                (
-                    "distance",
-                    "Sum over compared rows of the mean distance from the ensemble's output.",
-                    {a.name: a.distance_sum for a in found if a.distance_sum is not None},
-                ),
+                ("rows", f"Rows for which a {kind} was compared with the ensemble.", {a.name: a.rows for a in found}),
+                ("agreeing_rows", "Compared rows with the same class as the ensemble.", agreeing),
+                ("distance", "Sum over compared rows of the mean distance from the ensemble's output.", distances),
             ):
-                family = CounterMetricFamily(f"ensemble_{kind}_{name}", text, labels=[*self._model, "member"])
-                for member, count in counts.items():
-                    family.add_metric([*self._model.values(), member], count)
                 if counts:
-                    yield family
+                    yield self._model_counter(f"ensemble_{kind}_{name}", text, counts, "member")
 
-    def _cascade(self, cascade: CascadeStatus | None) -> Iterator[Metric]:
-        if cascade is None:
-            return
-        labels = list(self._model.values())
-        stages = CounterMetricFamily(
-            "ensemble_cascade_stage_rows", "Rows that reached a stage.", labels=[*self._model, "stage"]
-        )
-        for stage, rows in enumerate(cascade.reached, start=1):
-            stages.add_metric([*labels, str(stage)], rows)
-        yield stages
+    def _cascade(self, cascade: CascadeStatus) -> Iterator[Metric]:
+        reached = dict(enumerate(cascade.reached, start=1))
+        yield self._model_counter("ensemble_cascade_stage_rows", "Rows that reached a stage.", reached, "stage")
         for name, text, value in (
             ("audited_rows", "Served rows that all members evaluated.", cascade.audited),
             ("agreeing_rows", "Audited rows with the same class as the full ensemble.", cascade.agreeing),
             ("relaxed_requests", "Requests with rows that exited early because of queueing.", cascade.relaxed),
         ):
-            counter = CounterMetricFamily(f"ensemble_cascade_{name}", text, labels=list(self._model))
-            counter.add_metric(labels, value)
-            yield counter
+            yield self._model_counter(f"ensemble_cascade_{name}", text, value)
         text = "How far drift has moved the thresholds toward the values at which every class is certain."
-        widened = GaugeMetricFamily("ensemble_cascade_widened_ratio", text, labels=list(self._model))
-        widened.add_metric(labels, cascade.widened)
-        yield widened
-
-    def _cells(self, health: Health) -> Iterator[Metric]:
-        labels = ["member", "device"]
-
-        def counter(name: str, text: str, values: dict[CellStatus, float]) -> Metric:
-            family = CounterMetricFamily(name, text, labels=labels)
-            for cell, value in values.items():
-                family.add_metric([cell.member, cell.device], value)
-            return family
-
-        cells = health.cells
-        yield counter("ensemble_inference_exec_count", "Batches computed.", {c: c.batches for c in cells})
-        yield counter("ensemble_cell_rows", "Rows computed.", {c: c.rows for c in cells})
-        yield counter("ensemble_cell_busy_seconds", "Seconds spent computing.", {c: c.busy_seconds for c in cells})
-        yield counter("ensemble_cell_errors", "Batches that failed.", {c: c.errors for c in cells})
-        yield counter("ensemble_cell_restarts", "Restarts of the cell's process.", {c: c.restarts for c in cells})
-        for name, text, engines in (
-            ("ensemble_cell_engine", "1 for each engine in use.", {c: c.engines for c in cells}),
-            ("ensemble_cell_engine_demoted", "1 for each demoted engine.", {c: c.demoted_engines for c in cells}),
-        ):
-            family = GaugeMetricFamily(name, text, labels=[*labels, "engine"])
-            for cell, engine in ((cell, engine) for cell, names in engines.items() for engine in names):
-                family.add_metric([cell.member, cell.device, engine], 1)
-            yield family
-        ready = GaugeMetricFamily("ensemble_cell_ready", "Whether the cell is ready.", labels=labels)
-        size = GaugeMetricFamily("ensemble_cell_batch_size", "Maximum batch size.", labels=labels)
-        for cell in cells:
-            ready.add_metric([cell.member, cell.device], float(cell.state == "Ready"))
-            size.add_metric([cell.member, cell.device], cell.batch_size)
-        yield ready
-        yield size
-        serving = GaugeMetricFamily("ensemble_ready", "Whether the ensemble is ready.", labels=list(self._model))
-        serving.add_metric(list(self._model.values()), float(health.ready))
-        yield serving
-
-    def _remotes(self, health: Health) -> Iterator[Metric]:
-        labels = ["remote"]
-        up = GaugeMetricFamily("ensemble_remote_up", "Whether the shard can be reached.", labels=labels)
-        counters = [
-            CounterMetricFamily(f"ensemble_remote_{name}", text, labels=labels)
-            for name, text in (
-                ("requests", "Batches sent to the shard."),
-                ("sent_bytes", "Bytes sent to the shard."),
-                ("received_bytes", "Bytes received from the shard."),
-                ("lost_connections", "Lost connections to the shard."),
-            )
-        ]
-        for remote in health.remotes:
-            up.add_metric([remote.name], float(remote.connections > 0))
-            values = (remote.requests, remote.sent_bytes, remote.received_bytes, remote.lost)
-            for family, value in zip(counters, values, strict=True):
-                family.add_metric([remote.name], value)
-        yield from (up, *counters) if health.remotes else ()
-
-    def _processes(self, health: Health) -> Iterator[Metric]:
-        labels = ["role", "pid"]
-        memory = GaugeMetricFamily("ensemble_process_resident_bytes", "Resident memory.", labels=labels)
-        cpu = CounterMetricFamily("ensemble_process_cpu_seconds", "User and system CPU time.", labels=labels)
-        roles: dict[int, list[str]] = {}
-        for role, pid in health.processes.items():
-            roles.setdefault(pid, []).append(role)
-        for cell in health.cells:
-            roles.setdefault(cell.pid, []).append(f"{cell.member}@{cell.device}")
-        for pid, names in roles.items():
-            if usage := read_process_usage(pid):
-                memory.add_metric([",".join(names), str(pid)], usage[0])
-                cpu.add_metric([",".join(names), str(pid)], usage[1])
-        yield memory
-        yield cpu
-
-    def _per_client(self) -> Iterator[Metric]:
-        requests = CounterMetricFamily("ensemble_client_requests", "Requests per API client.", labels=["client"])
-        pending = GaugeMetricFamily("ensemble_client_pending_requests", "Requests in flight.", labels=["client"])
-        for client in self._clients:
-            requests.add_metric([client.name], client.requests)
-            pending.add_metric([client.name], client.in_flight)
-        yield from (requests, pending) if self._clients else ()
+        yield self._model_gauge("ensemble_cascade_widened_ratio", text, cascade.widened)
 
     def _prediction_log(self) -> Iterator[Metric]:
-        if self._pipeline.config.serving.prediction_log is None:
-            return
-        counts = self._counters.logged
-        yield self._counter("logged_requests", "Requests written to the prediction log.", counts.pop("written"))
-        dropped = self._family("log_dropped_requests", "Sampled requests that were not logged.", "reason")
-        for reason, count in counts.items():
-            dropped.add_metric([*self._model.values(), reason], count)
-        yield dropped
+        counts, counter = self._counters.logged, self._model_counter
+        yield counter(
+            "ensemble_inference_logged_requests", "Requests written to the prediction log.", counts.pop("written")
+        )
+        yield counter(
+            "ensemble_inference_log_dropped_requests", "Sampled requests that were not logged.", counts, "reason"
+        )
 
-    def _family(self, name: str, text: str, label: str) -> CounterMetricFamily:
-        return CounterMetricFamily(f"ensemble_inference_{name}", text, labels=[*self._model, label])
 
-    def _counter(self, name: str, text: str, value: float) -> Metric:
-        family = CounterMetricFamily(f"ensemble_inference_{name}", text, labels=list(self._model))
-        family.add_metric(list(self._model.values()), value)
-        return family
+def _collect_cells(cells: Mapping[tuple[str, str], CellStatus]) -> Iterator[Metric]:
+    labels = "member", "device"
+    for name, text, field in (
+        ("ensemble_inference_exec_count", "Batches computed.", "batches"),
+        ("ensemble_cell_rows", "Rows computed.", "rows"),
+        ("ensemble_cell_busy_seconds", "Seconds spent computing.", "busy_seconds"),
+        ("ensemble_cell_errors", "Batches that failed.", "errors"),
+        ("ensemble_cell_restarts", "Restarts of the cell's process.", "restarts"),
+    ):
+        yield _counter(name, text, {key: getattr(cell, field) for key, cell in cells.items()}, *labels)
+    engines = {(*key, engine): 1 for key, cell in cells.items() for engine in cell.engines}
+    yield _gauge("ensemble_cell_engine", "1 for each engine in use.", engines, *labels, "engine")
+    demoted = {(*key, engine): 1 for key, cell in cells.items() for engine in cell.demoted_engines}
+    yield _gauge("ensemble_cell_engine_demoted", "1 for each demoted engine.", demoted, *labels, "engine")
+    ready = {key: float(cell.state == "Ready") for key, cell in cells.items()}
+    yield _gauge("ensemble_cell_ready", "Whether the cell is ready.", ready, *labels)
+    yield _gauge(
+        "ensemble_cell_batch_size", "Maximum batch size.", {key: c.batch_size for key, c in cells.items()}, *labels
+    )
+
+
+def _collect_remotes(remotes: Collection[RemoteStatus]) -> Iterator[Metric]:
+    up = {remote.name: float(remote.connections > 0) for remote in remotes}
+    yield _gauge("ensemble_remote_up", "Whether the shard can be reached.", up, "remote")
+    for name, text, values in (
+        ("requests", "Batches sent to the shard.", {r.name: r.requests for r in remotes}),
+        ("sent_bytes", "Bytes sent to the shard.", {r.name: r.sent_bytes for r in remotes}),
+        ("received_bytes", "Bytes received from the shard.", {r.name: r.received_bytes for r in remotes}),
+        ("lost_connections", "Lost connections to the shard.", {r.name: r.lost for r in remotes}),
+    ):
+        yield _counter(f"ensemble_remote_{name}", text, values, "remote")
+
+
+def _collect_processes(health: Health) -> Iterator[Metric]:
+    roles: dict[int, list[str]] = {}
+    for role, pid in (*health.processes.items(), *((f"{c.member}@{c.device}", c.pid) for c in health.cells)):
+        roles.setdefault(pid, []).append(role)
+    memory, cpu = {}, {}
+    for pid, names in roles.items():
+        if usage := read_process_usage(pid):
+            key = ",".join(names), pid
+            memory[key], cpu[key] = usage
+    yield _gauge("ensemble_process_resident_bytes", "Resident memory.", memory, "role", "pid")
+    yield _counter("ensemble_process_cpu_seconds", "User and system CPU time.", cpu, "role", "pid")
+
+
+def _collect_clients(clients: Collection[ApiClient]) -> Iterator[Metric]:
+    yield _counter(
+        "ensemble_client_requests", "Requests per API client.", {c.name: c.requests for c in clients}, "client"
+    )
+    yield _gauge(
+        "ensemble_client_pending_requests", "Requests in flight.", {c.name: c.in_flight for c in clients}, "client"
+    )
 
 
 def render_metrics(pipeline: Pipeline[Any], counters: RequestCounters, clients: Collection[ApiClient] = ()) -> bytes:

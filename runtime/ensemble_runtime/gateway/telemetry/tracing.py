@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from time import monotonic_ns
 from typing import Protocol, TypeAlias
 
@@ -63,52 +63,37 @@ class Tracer:
             self._exporter.stop(seconds)
 
 
+@dataclass(slots=True, eq=False)
 class RequestTrace:
-    """The recorded events of one request, from which spans are built later. Implements `port.Trace`.
+    """The events of one request, from which spans are built later. Implements `port.Trace`.
 
-    Attributes:
-        context: The request's own span, or its parent's if no span is recorded.
-        parents: The parent spans: at most one for a client's request, and several for a head's batch.
-        began: The start time. All times are CLOCK_MONOTONIC nanoseconds.
-        ended: The time of the response or cancellation.
-        status: The HTTP status, or 499 if the client disconnected.
-        error: The error message of a failed request.
-        rows: The number of rows, or 0 if the request failed before it was parsed.
-        missing: The reason for each member that is missing from the response.
-        dispatches: The time and the members of each dispatch.
-        batches: The batches that contained rows of the request.
+    Times are CLOCK_MONOTONIC nanoseconds.
     """
 
-    __slots__ = (
-        "_exporter",
-        "_in_pipeline",
-        "batches",
-        "began",
-        "context",
-        "dispatches",
-        "ended",
-        "error",
-        "missing",
-        "parents",
-        "records_batches",
-        "rows",
-        "status",
-    )
+    context: TraceContext
+    """The request's own span, or its parent's if no span is recorded."""
+    parents: Sequence[TraceContext]
+    """The parent spans: at most one for a client's request, and several for a head's batch."""
+    _exporter: TraceExporter | None
+    began: int = field(default_factory=monotonic_ns)
+    ended: int = 0
+    """The time of the response or cancellation."""
+    status: int = 0
+    """The HTTP status, or 499 if the client disconnected."""
+    error: str = ""
+    rows: int = 0
+    missing: Mapping[str, str] = field(default_factory=dict)
+    """The reason for each member that is missing from the response."""
+    dispatches: list[tuple[int, Sequence[str] | None]] = field(default_factory=list)
+    """The time and the members of each dispatch."""
+    batches: Sequence[MemberBatch] = ()
+    """The batches that contained rows of the request."""
+    _in_pipeline: bool = False
 
-    def __init__(self, context: TraceContext, parents: Sequence[TraceContext], exporter: TraceExporter | None) -> None:
-        self.context = context
-        self.parents = parents
-        self.records_batches = exporter is not None
-        self._exporter = exporter
-        self._in_pipeline = False
-        self.began = monotonic_ns()
-        self.ended = 0
-        self.status = 0
-        self.error = ""
-        self.rows = 0
-        self.missing: Mapping[str, str] = {}
-        self.dispatches: list[tuple[int, Sequence[str] | None]] = []
-        self.batches: Sequence[MemberBatch] = ()
+    @property
+    def records_batches(self) -> bool:
+        """See `port.Trace`."""
+        return self._exporter is not None
 
     @property
     def since(self) -> int:
@@ -140,20 +125,17 @@ class RequestTrace:
 
 
 @dataclass(frozen=True, slots=True)
-class MemberSpan:
-    """One member's part in a request. Times are CLOCK_MONOTONIC nanoseconds."""
+class SpanData:
+    """The contents of the span of a request or of one member. Times are CLOCK_MONOTONIC nanoseconds."""
 
-    member: str
+    name: str
     began: int
-    """When the request was dispatched to the member."""
     ended: int
-    """When the member finished its last rows, or when the request ended without them."""
     attributes: Attributes
     error: str | None
-    """The reason why the member is missing from the response."""
 
 
-def build_member_spans(trace: RequestTrace) -> list[MemberSpan]:
+def build_member_spans(trace: RequestTrace) -> list[SpanData]:
     """Return a span for each dispatched member, in order of completion."""
     by_member: dict[str, list[MemberBatch]] = {member: [] for member in trace.missing}
     for batch in trace.batches:
@@ -162,10 +144,11 @@ def build_member_spans(trace: RequestTrace) -> list[MemberSpan]:
     return sorted(found, key=lambda times: times.ended)
 
 
-def _build_member_span(trace: RequestTrace, member: str, batches: list[MemberBatch]) -> MemberSpan:
+def _build_member_span(trace: RequestTrace, member: str, batches: list[MemberBatch]) -> SpanData:
+    """Return the span from the dispatch until the member finished its last rows, or the request ended without them."""
     sent = next(at for at, members in reversed(trace.dispatches) if members is None or member in members)
     ended = max((batch.ended or trace.ended for batch in batches), default=trace.ended)
-    return MemberSpan(member, sent, max(sent, ended), _batch_attributes(sent, batches), trace.missing.get(member))
+    return SpanData(member, sent, max(sent, ended), _batch_attributes(sent, batches), trace.missing.get(member))
 
 
 def _batch_attributes(sent: int, batches: list[MemberBatch]) -> Attributes:
