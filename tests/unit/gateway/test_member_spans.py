@@ -56,6 +56,12 @@ def test_later_stage_span_begins_at_its_dispatch() -> None:
     assert [(times.name, times.began) for times in build_member_spans(found)] == [("a", MS), ("b", 5 * MS)]
 
 
+def test_missing_member_of_an_unreached_stage_has_no_span() -> None:
+    found = trace(batch("a", 2, 2, 3), b="did not answer in time")
+    found.dispatches = [(MS, ("a",))]
+    assert [span.name for span in build_member_spans(found)] == ["a"]
+
+
 def test_undispatched_request_has_no_member_spans() -> None:
     found = trace()
     found.dispatches = []

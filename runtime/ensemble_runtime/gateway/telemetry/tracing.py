@@ -136,19 +136,21 @@ class SpanData:
 
 
 def build_member_spans(trace: RequestTrace) -> list[SpanData]:
-    """Return a span for each dispatched member, in order of completion."""
+    """Return a span for each dispatched member, in order of completion.
+
+    It lasts from the dispatch until the member finished its last rows, or until the request ended without them.
+    """
     by_member: dict[str, list[MemberBatch]] = {member: [] for member in trace.missing}
     for batch in trace.batches:
         by_member.setdefault(batch.member, []).append(batch)
-    found = [_build_member_span(trace, member, batches) for member, batches in by_member.items() if trace.dispatches]
-    return sorted(found, key=lambda times: times.ended)
-
-
-def _build_member_span(trace: RequestTrace, member: str, batches: list[MemberBatch]) -> SpanData:
-    """Return the span from the dispatch until the member finished its last rows, or the request ended without them."""
-    sent = next(at for at, members in reversed(trace.dispatches) if members is None or member in members)
-    ended = max((batch.ended or trace.ended for batch in batches), default=trace.ended)
-    return SpanData(member, sent, max(sent, ended), _batch_attributes(sent, batches), trace.missing.get(member))
+    spans = []
+    for member, batches in by_member.items():
+        # A cascade can end before it reaches a missing member.
+        if sent := [at for at, members in trace.dispatches if members is None or member in members]:
+            ended = max(sent[-1], max((batch.ended or trace.ended for batch in batches), default=trace.ended))
+            attributes = _batch_attributes(sent[-1], batches)
+            spans.append(SpanData(member, sent[-1], ended, attributes, trace.missing.get(member)))
+    return sorted(spans, key=lambda span: span.ended)
 
 
 def _batch_attributes(sent: int, batches: list[MemberBatch]) -> Attributes:
