@@ -63,10 +63,10 @@ class ApiClient:
         self.name = name
         self.max_requests = max_requests
         line = None if table is None else table.of(name)
-        shared = table is not None and line is not None
+        shared = None if line is None else table
         self._slot = line or 0
-        self._requests = SharedCounters(table.requests, gateway) if table and shared else SharedCounters.alone(1)
-        self._in_flight = SharedCounters(table.in_flight, gateway) if table and shared else SharedCounters.alone(1)
+        self._requests = SharedCounters(shared.requests, gateway) if shared else SharedCounters.alone(1)
+        self._in_flight = SharedCounters(shared.in_flight, gateway) if shared else SharedCounters.alone(1)
 
     @property
     def requests(self) -> int:
@@ -126,7 +126,7 @@ class ApiKeyStore:
         header = authorization or b""
         if header[: len(_BEARER_PREFIX)].lower() != _BEARER_PREFIX:
             return None
-        return self._by_digest.get(_hash_key(header[len(_BEARER_PREFIX) :].strip()))
+        return self._by_digest.get(sha256(header[len(_BEARER_PREFIX) :].strip()).digest())
 
     def refresh(self) -> bool:
         """Reload the keys if their files changed, and return whether it did. Invalid files keep the current keys."""
@@ -149,7 +149,7 @@ class ApiKeyStore:
 
     def _set_keys(self, keys: Mapping[str, str]) -> None:
         self.by_name = {name: self.by_name.get(name) or self._create_client(name) for name in keys}
-        self._by_digest = {_hash_key(key.encode()): self.by_name[name] for name, key in keys.items()}
+        self._by_digest = {sha256(key.encode()).digest(): self.by_name[name] for name, key in keys.items()}
 
 
 def read_keys(path: Path, *, allow_empty: bool = False) -> dict[str, str]:
@@ -191,10 +191,6 @@ def _parse_key_lines(text: str) -> list[tuple[str, str, str]]:
             quoted = len(key) > 1 and key[0] == key[-1] and key[0] in "\"'"
             found.append((name.strip(), key[1:-1] if quoted else key, f"line {number}"))
     return found
-
-
-def _hash_key(key: bytes) -> bytes:
-    return sha256(key).digest()
 
 
 class ServerCertificate:

@@ -26,7 +26,9 @@ class RequestError(Exception):
         retry_after: The Retry-After value in seconds, if a retry can succeed.
     """
 
-    def __init__(self, status: int, message: str, reason: FailureReason, retry_after: float | None = None) -> None:
+    def __init__(
+        self, status: int, message: str, reason: FailureReason = FailureReason.INVALID, retry_after: float | None = None
+    ) -> None:
         super().__init__(message)
         self.status = status
         self.message = message
@@ -41,12 +43,12 @@ class RequestError(Exception):
 
 def bad_request(message: str) -> RequestError:
     """Return a 400 error."""
-    return RequestError(400, message, FailureReason.INVALID)
+    return RequestError(400, message)
 
 
 def not_found(message: str) -> RequestError:
     """Return a 404 error."""
-    return RequestError(404, message, FailureReason.INVALID)
+    return RequestError(404, message)
 
 
 def unload_unsupported(model: str) -> RequestError:
@@ -62,7 +64,7 @@ def load_parameters_unsupported(model: str) -> RequestError:
 def unauthorized(has_key: bool) -> RequestError:
     """Return the 401 error for a missing or unknown API key."""
     message = f"{'unknown' if has_key else 'missing'} API key; send a valid key as `Authorization: Bearer KEY`"
-    return RequestError(401, message, FailureReason.INVALID)
+    return RequestError(401, message)
 
 
 def too_many_requests(client: str, limit: int) -> RequestError:
@@ -73,27 +75,13 @@ def too_many_requests(client: str, limit: int) -> RequestError:
 
 def request_timeout(seconds: float) -> RequestError:
     """Return the 408 error for a request that did not arrive in time."""
-    return RequestError(408, f"the request took longer than {seconds:g} s to arrive", FailureReason.INVALID)
+    return RequestError(408, f"the request took longer than {seconds:g} s to arrive")
 
 
 def payload_too_large(limit: int) -> RequestError:
     """Return the 413 error for a body above `limit` bytes."""
     message = f"the uncompressed body is larger than {limit} bytes (serving.maxBodyMib); send fewer rows"
-    return RequestError(413, message, FailureReason.INVALID)
-
-
-def geometric_mean_undefined(output: str) -> RequestError:
-    """Return the 500 error for a geometric mean over negative member outputs."""
-    message = f"output '{output}': GeometricMean requires non-negative values, but a member returned a negative one"
-    return RequestError(500, message, FailureReason.MEMBER_FAILED)
-
-
-def non_finite_output(output: str, row: int) -> RequestError:
-    """Return the 400 error for a NaN or infinite output, which JSON cannot encode."""
-    return bad_request(
-        f"output '{output}' is NaN for row {row} because the input has missing values; fill them in or request binary "
-        "output"
-    )
+    return RequestError(413, message)
 
 
 def unavailable(message: str, retry_after: float = 1.0) -> RequestError:

@@ -14,7 +14,6 @@ from time import monotonic_ns, perf_counter_ns
 from typing import TYPE_CHECKING, Any
 
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.config.analysis import AnalysisSums
 from ensemble_runtime.config.updates import UpdateState
 from ensemble_runtime.dispatch.port import (
     COMPLETE,
@@ -43,17 +42,16 @@ from ensemble_runtime.gateway.errors import (
     too_many_requests,
     unavailable,
 )
-from ensemble_runtime.gateway.protocol.encoder import ResponseEncoder, ResponseTemplate
+from ensemble_runtime.gateway.protocol.encoder import ResponseEncoder
 from ensemble_runtime.gateway.protocol.images import is_image
 from ensemble_runtime.gateway.protocol.json_tensors import CHUNK_BYTES, count_commas
 from ensemble_runtime.gateway.protocol.parser import InferRequest, ParseCache, RequestParser, is_gzip, undeclared_gzip
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
 from ensemble_runtime.gateway.protocol.staging import InfinityCheck, StagedInputs
-from ensemble_runtime.gateway.response import Response, error_response
+from ensemble_runtime.gateway.response import Response, ResponseTemplate, error_response
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters, RequestHistory
 from ensemble_runtime.gateway.telemetry.tracing import Tracer
 from ensemble_runtime.shm.gateway_tables import GatewayTables, RecentErrors, SharedCounters
-from ensemble_runtime.shm.versions import Versions
 
 if TYPE_CHECKING:
     from ensemble_runtime.gateway.telemetry.prediction_log import PredictionLogger
@@ -92,11 +90,10 @@ class InferenceService:
         self.regions = SharedMemoryRegistry(config.serving.shared_memory, tables.regions)
         self.use_pipeline(pipeline)
         self.refresh_version: Callable[[], None] | None = None
-        """Switches to the current version; set, like `versions`, if the runtime watches an update file."""
-        self.versions: Versions | None = None
+        """Switches to the current version; set if the runtime watches an update file."""
+        self.read_update_state: Callable[[], UpdateState | None] = lambda: None
         self.sample_inputs: Callable[[Any], None] | None = None
         """Receives the lease of each request before it is submitted, while an analysis needs rows."""
-        self.read_analysis: Callable[[str], AnalysisSums] | None = None
         self.max_body = config.serving.max_body_mib << 20
         self.body_budget = BodyMemoryBudget(self.max_body * BUDGET_BODIES)
         self.bool_inputs = tuple(i for i, spec in enumerate(config.inputs) if spec.datatype is Datatype.BOOL)
@@ -124,15 +121,6 @@ class InferenceService:
         self.encoder = ResponseEncoder(config, self.regions, revision)
         self._cache = ParseCache[tuple[InferRequest, ResponseTemplate | None]](max_entries=1024, max_key_bytes=4096)
         self._get_cached = self._cache.get
-
-    def update_state(self) -> UpdateState | None:
-        """Return the state of in-place updates; None if the runtime watches no update file."""
-        if self.refresh_version is not None:
-            self.refresh_version()
-        state, key = (self.versions.state, self.versions.analysis_key) if self.versions else (None, "")
-        if state is None or not key or self.read_analysis is None:
-            return state
-        return state.model_copy(update={"analysis": self.read_analysis(key)})
 
     def record_heartbeat(self) -> None:
         """Record for the supervisor that the event loop is running, and sample the counters. Call once a second."""
@@ -186,26 +174,6 @@ class InferenceService:
             return None
         except RequestTooLargeError as error:
             raise bad_request(str(error)) from None
-
-    def encode_response(
-        self,
-        encoder: ResponseEncoder,
-        request: InferRequest,
-        template: ResponseTemplate | None,
-        outcome: Outcome,
-        lease: Lease,
-    ) -> Response | RequestError:
-        """Return the response or the error for an outcome. This may run in a thread."""
-        try:
-            response = None
-            if template is not None and outcome.used is not None:
-                response = encoder.get_cascade_template(template, request, outcome).fill(lease)
-            return response or encoder.encode(request, outcome, lease)
-        except RequestError as error:
-            return error
-        except Exception:
-            logger.exception("cannot encode a response")
-            return internal_error()
 
     def overload_error(self) -> RequestError:
         """Return the 503 error for a request that was not admitted in time."""
@@ -439,10 +407,11 @@ class InferenceCall:
                 return
             json, data = bytes(view_body(self._body)), data[remaining:]
         request, self._template = self._service.parse_request(json)
-        if self._length is not None:
-            request.check_size(self._length - size)
-        elif size + request.binary_bytes > self._service.max_body:
-            raise payload_too_large(self._service.max_body)
+        if self._length is None:
+            if size + request.binary_bytes > self._service.max_body:
+                raise payload_too_large(self._service.max_body)
+        elif self._length - size != request.binary_bytes:
+            raise _size_mismatch(request, self._length - size)
         self._request_lease(request)
         if data:
             if self._lease is not None:
@@ -528,7 +497,8 @@ class InferenceCall:
             if self._request.image is None:
                 self._service.log_hint(self._request)
             rest = view_body(self._body)[self._json_end() :]
-            self._request.check_size(len(rest))
+            if len(rest) != self._request.binary_bytes:
+                raise _size_mismatch(self._request, len(rest))
             self._request_lease(self._request)
             self.feed(rest)
         if self.is_waiting or self._error is not None:
@@ -690,14 +660,23 @@ class InferenceCall:
             service.counters.record_success(request.rows, self._started, self._submitted, finished)
             self._respond(response)
         elif not is_small and outcome.answered and self._encoder.needs_thread(request, lease):
-            writing = asyncio.get_running_loop().run_in_executor(
-                None, service.encode_response, self._encoder, request, template, outcome, lease
-            )
+            writing = asyncio.get_running_loop().run_in_executor(None, self._encode, request, outcome, lease)
             writing.add_done_callback(lambda done: self._deliver(done.result(), outcome, lease, finished))
         else:
-            self._deliver(
-                service.encode_response(self._encoder, request, template, outcome, lease), outcome, lease, finished
-            )
+            self._deliver(self._encode(request, outcome, lease), outcome, lease, finished)
+
+    def _encode(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response | RequestError:
+        """Return the response or the error for an outcome. This may run in a thread."""
+        try:
+            response = None
+            if outcome.used is not None and self._template is not None:
+                response = self._encoder.get_cascade_template(self._template, request, outcome).fill(lease)
+            return response or self._encoder.encode(request, outcome, lease)
+        except RequestError as error:
+            return error
+        except Exception:
+            logger.exception("cannot encode a response")
+            return internal_error()
 
     def _deliver(self, response: Response | RequestError, outcome: Outcome, lease: Lease, finished: int) -> None:
         service, counters, request = self._service, self._service.counters, self._request
@@ -735,3 +714,10 @@ class InferenceCall:
     def _respond(self, response: Response) -> None:
         self._end(response.status)
         self._done(response)
+
+
+def _size_mismatch(request: InferRequest, rest: int) -> RequestError:
+    return bad_request(
+        f"the inputs' binary_data_size add up to {request.binary_bytes} bytes, but {rest} follow the JSON; "
+        "check Inference-Header-Content-Length and Content-Length"
+    )

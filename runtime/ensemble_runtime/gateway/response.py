@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from email.utils import formatdate
 from http import HTTPStatus
 from math import ceil
@@ -12,9 +13,9 @@ from secrets import token_hex
 import numpy as np
 import orjson
 
-from ensemble_runtime.dispatch.port import Outcome, Verdict
+from ensemble_runtime.dispatch.port import Lease
 from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
-from ensemble_runtime.gateway.errors import FailureReason, RequestError, unavailable
+from ensemble_runtime.gateway.errors import RequestError
 from ensemble_runtime.util.wire_elements import Array
 
 CHUNK_ELEMENTS = 16_384
@@ -60,6 +61,13 @@ class ChunkedArrayWriter:
         for text, after in zip(self._texts, others, strict=True):
             found += [*text, after]
         return found
+
+
+def copy_tensor(array: Array) -> memoryview:
+    """Copy a tensor's bytes. Unlike `tobytes`, this releases the GIL."""
+    copy = np.empty(array.shape, array.dtype)
+    np.copyto(copy, array)
+    return copy.data.cast("B")
 
 
 def join_buffers(parts: Sequence[bytes | memoryview]) -> memoryview:
@@ -157,6 +165,30 @@ class Response:
         return status, _CachedHeaders.date, serialize_headers(self, self.size, keep_alive), *self.parts
 
 
+@dataclass(frozen=True, slots=True)
+class ResponseTemplate:
+    """A precomputed response that lacks only its tensors, which are all binary and of known size."""
+
+    cached_headers: bytes
+    json: bytes
+    sizes: tuple[tuple[int, int], ...]
+    """The index and byte size of each output, in response order."""
+    is_large: bool
+    """Whether the tensors should be copied in a thread."""
+    by_outcome: dict[int, ResponseTemplate] = field(default_factory=dict)
+    """Variants for a cascade, keyed by the `id` of its outcomes, which are few and never freed."""
+
+    def fill(self, lease: Lease) -> Response | None:
+        """Return the response with the lease's outputs, or None if their sizes differ from the template's."""
+        parts: list[bytes | memoryview] = [self.json]
+        for index, size in self.sizes:
+            tensor = copy_tensor(lease.output(index)) if self.is_large else lease.output(index).tobytes()
+            if len(tensor) != size:
+                return None
+            parts.append(tensor)
+        return Response(200, parts, len(self.json), cached_headers=self.cached_headers)
+
+
 def serialize_headers(response: Response, content_length: int, keep_alive: bool) -> bytes:
     """Serialize the headers that follow the status line and Date, including the final empty line."""
     fields = response.headers() | {"Content-Length": str(content_length)}
@@ -184,13 +216,3 @@ refresh_date_header()
 def error_response(error: RequestError) -> Response:
     """Convert an error to a JSON response."""
     return Response(error.status, (orjson.dumps({"error": error.message}),), retry_after=error.retry_after)
-
-
-def outcome_error(outcome: Outcome) -> RequestError:
-    """Return the error for a failed outcome, naming the missing members and their reasons."""
-    if outcome.verdict is Verdict.INTERRUPTED:
-        return unavailable("the combiner is restarting; retry the request")
-    members = "; ".join(f"{member}: {reason}" for member, reason in outcome.missing.items())
-    if outcome.verdict is Verdict.TIMED_OUT:
-        return RequestError(504, f"timed out; missing members: {members}", FailureReason.TIMED_OUT)
-    return RequestError(500, f"members failed: {members}", FailureReason.MEMBER_FAILED)

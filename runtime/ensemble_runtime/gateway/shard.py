@@ -18,12 +18,12 @@ from ensemble_runtime.config import Combination, RuntimeConfig, Shard
 from ensemble_runtime.config.fusion import expand_fused_groups
 from ensemble_runtime.config.rules import is_installed, rule_traits
 from ensemble_runtime.config.sizes import row_stride
-from ensemble_runtime.dispatch.port import Lease, Outcome, Pipeline, RequestOptions
+from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, Pipeline, RequestOptions
 from ensemble_runtime.gateway.errors import bad_request
-from ensemble_runtime.gateway.protocol.encoder import ResponseEncoder, ResponseTemplate
+from ensemble_runtime.gateway.protocol.encoder import ResponseEncoder
 from ensemble_runtime.gateway.protocol.parser import InferRequest, RequestParser
 from ensemble_runtime.gateway.request import InferenceService
-from ensemble_runtime.gateway.response import Response
+from ensemble_runtime.gateway.response import Response, ResponseTemplate
 from ensemble_runtime.shm.gateway_tables import GatewayTables
 from ensemble_runtime.workers.remote.wire import PARTIAL_SUM_FIELD, PartialSumSpec, read_authorization
 
@@ -95,7 +95,7 @@ class ShardEncoder(ResponseEncoder):
 
     encoded_types = frozenset()
 
-    def template(self, request: InferRequest) -> ResponseTemplate | None:
+    def template(self, request: InferRequest, outcome: Outcome = COMPLETE) -> ResponseTemplate | None:
         """Return None, because the available members are only known on completion."""
         return None
 
@@ -109,8 +109,9 @@ class ShardEncoder(ResponseEncoder):
             return self._encode_outputs(replace(request, outputs=own), outcome, lease)
         return self._encode_outputs(request, outcome, _PartialSums(lease, request.partial, summed))
 
-    def _parameters(self, outcome: Outcome) -> dict[str, Any]:
-        return {"missing": outcome.missing} if outcome.missing else {}
+    def _parameters(self, request: InferRequest, outcome: Outcome) -> dict[str, Any]:
+        hint: dict[str, Any] = {} if request.hint is None else {"hint": request.hint}
+        return hint | {"missing": outcome.missing} if outcome.missing else hint
 
 
 class _PartialSums:

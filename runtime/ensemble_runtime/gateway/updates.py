@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
+from ensemble_runtime.config.updates import UpdateState
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import Pipeline
 from ensemble_runtime.gateway.request import InferenceService
@@ -37,7 +38,7 @@ class VersionWatcher:
         self._service = service
         if self._versions.state is not None:
             service.use_pipeline(self.pipeline, self._versions.current.id)
-            service.refresh_version, service.read_analysis = self.refresh, self._arena.analysis.read
+            service.refresh_version, service.read_update_state = self.refresh, self.read_state
             self._switch(self._versions)
             self._poll()
 
@@ -46,11 +47,17 @@ class VersionWatcher:
         if self._sequence[0] != self._versions.sequence:
             self._switch(self._arena.versions.read())
 
+    def read_state(self) -> UpdateState | None:
+        """Return the state of in-place updates, with the sums of a running analysis."""
+        self.refresh()
+        state, key = self._versions.state, self._versions.analysis_key
+        return state.model_copy(update={"analysis": self._arena.analysis.read(key)}) if state and key else state
+
     def _switch(self, versions: Versions) -> None:
         if versions.current.number != self._versions.current.number:
             self.pipeline = self._create_pipeline(versions, is_first=False)
             self._service.use_pipeline(self.pipeline, versions.current.id)
-        self._versions, self._service.versions = versions, versions
+        self._versions = versions
         key = versions.analysis_key if versions.candidate else ""
         if self._mirror is not None and self._mirror.key != key:
             self._mirror.stop()

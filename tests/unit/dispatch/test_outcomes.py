@@ -6,7 +6,7 @@ import os
 
 from ensemble_runtime.dispatch.leases import RowLease, TensorViews, read_outcome
 from ensemble_runtime.dispatch.port import Outcome, Verdict
-from ensemble_runtime.gateway.response import outcome_error
+from ensemble_runtime.gateway.protocol.encoder import outcome_error
 from ensemble_runtime.shm.arena import SERVICES
 from ensemble_runtime.shm.codes import ARRIVED, TIMED_OUT
 from support.stepped_pipeline import arena_of, make_config

@@ -489,7 +489,7 @@ class _Stream:
 
 def _parse_control(request_type: str, raw: bytes) -> Any:
     if len(raw) > _METADATA_BYTES:
-        raise RequestError(413, f"the message is larger than {_METADATA_BYTES} bytes", FailureReason.INVALID)
+        raise RequestError(413, f"the message is larger than {_METADATA_BYTES} bytes")
     return parse_message(request_type, raw)
 
 

@@ -14,7 +14,6 @@ from google.protobuf.json_format import ParseDict
 from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
 from ensemble_runtime.gateway.auth import ApiClient
 from ensemble_runtime.gateway.errors import (
-    FailureReason,
     RequestError,
     load_parameters_unsupported,
     not_found,
@@ -116,7 +115,7 @@ class GrpcService:
             call.cancel()  # frees the rows if the client has disconnected or its deadline has passed
         if response.status != 200:
             message = orjson.loads(response.body)["error"]
-            raise InferenceError(response.status, message, FailureReason.INVALID, response.retry_after)
+            raise InferenceError(response.status, message, retry_after=response.retry_after)
         if response.is_large:
             return await asyncio.to_thread(to_infer_response, response, request.id)
         return to_infer_response(response, request.id)

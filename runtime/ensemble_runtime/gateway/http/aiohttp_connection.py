@@ -16,7 +16,7 @@ from aiohttp.http_exceptions import LineTooLong
 from aiohttp.http_parser import RawRequestMessage
 
 from ensemble_runtime.gateway import limits
-from ensemble_runtime.gateway.errors import FailureReason, RequestError, internal_error, request_timeout
+from ensemble_runtime.gateway.errors import RequestError, internal_error, request_timeout
 from ensemble_runtime.gateway.http import tcp
 from ensemble_runtime.gateway.http.fastlane import FastLaneServer
 from ensemble_runtime.gateway.http.headers import MAX_HEADER_BYTES, force_http_1_1, unsupported_version
@@ -156,12 +156,12 @@ class AiohttpConnection(web.RequestHandler):
         elif any(text in reason for text in _VERSION_ERRORS):
             error = unsupported_version()
         elif isinstance(exc, LineTooLong) and exc.args[1] == _MAX_TARGET_BYTES:
-            error = RequestError(414, f"the URL is longer than {_MAX_TARGET_BYTES} bytes", FailureReason.INVALID)
+            error = RequestError(414, f"the URL is longer than {_MAX_TARGET_BYTES} bytes")
         elif isinstance(exc, LineTooLong) or "Too many headers" in reason:
             expected = f"expected at most {self.max_headers} headers of at most {MAX_HEADER_BYTES} bytes"
-            error = RequestError(431, f"the request headers are too large; {expected}", FailureReason.INVALID)
+            error = RequestError(431, f"the request headers are too large; {expected}")
         else:
-            error = RequestError(status, f"malformed HTTP: {reason}", FailureReason.INVALID)
+            error = RequestError(status, f"malformed HTTP: {reason}")
         self._lane.service.counters.record_rejection("http", error)
         response = to_aiohttp_response(error_response(error))
         response.force_close()

@@ -195,7 +195,7 @@ class Endpoints:
         """Return the inference statistics in Triton's format."""
         if "model" in request.match_info:
             self._check_model(request)
-        state = self._service.update_state()
+        state = self._service.read_update_state()
         document = metadata.model_statistics(
             self._service.config, self._service.counters, self._service.pipeline.health()
         )
@@ -241,7 +241,7 @@ class Endpoints:
         if (request.content_length or 0) <= limit:
             await read_body(request, self._service.receive_seconds, consume)
         if max(request.content_length or 0, len(raw)) > limit:
-            raise RequestError(413, f"the body is larger than {limit} bytes", FailureReason.INVALID)
+            raise RequestError(413, f"the body is larger than {limit} bytes")
         return bytes(raw)
 
     async def _read_json(self, request: web.Request) -> dict[str, Any]:
@@ -311,13 +311,13 @@ class Endpoints:
         """Run inference on a shard for its head, which authenticates with the ensemble's token."""
         header = request.headers.get("Authorization", "").encode("utf-8", "replace")
         if not compare_digest(header, self._service.authorization or b""):
-            raise RequestError(403, "invalid token; a shard only accepts requests from its head", FailureReason.INVALID)
+            raise RequestError(403, "invalid token; a shard only accepts requests from its head")
         return await self._infer(request)
 
     async def reject_on_shard(self, request: web.Request) -> web.Response:
         """Reject a client's inference request on a shard."""
         message = f"this is a shard of '{self._service.config.name}'; send requests to its head"
-        raise RequestError(403, message, FailureReason.INVALID)
+        raise RequestError(403, message)
 
     async def _infer(self, request: web.Request, *, is_v1: bool = False) -> web.Response:
         service = self._service

@@ -13,7 +13,7 @@ from typing import Any
 
 from aiohttp import ClientError, web
 
-from ensemble_runtime.gateway.errors import FailureReason, RequestError, bad_request, request_timeout
+from ensemble_runtime.gateway.errors import RequestError, bad_request, request_timeout
 from ensemble_runtime.gateway.http.headers import send_continue
 from ensemble_runtime.gateway.request import INLINE_BYTES
 from ensemble_runtime.gateway.response import ZLIB_WBITS
@@ -42,9 +42,7 @@ class BodyDecompressor:
             return None
         encoding = declared.removeprefix("x-")  # x-gzip is a legacy alias (RFC 9110, 8.4.1.3)
         if encoding not in ZLIB_WBITS:
-            raise RequestError(
-                415, f"Content-Encoding: expected gzip or deflate, got '{declared[:80]}'", FailureReason.INVALID
-            )
+            raise RequestError(415, f"Content-Encoding: expected gzip or deflate, got '{declared[:80]}'")
         return BodyDecompressor(encoding)
 
     def decompress_chunks(self, chunk: bytes) -> Iterator[bytes]:

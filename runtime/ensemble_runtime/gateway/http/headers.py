@@ -12,7 +12,7 @@ from aiohttp import HttpVersion10, HttpVersion11, web
 from multidict import CIMultiDictProxy
 
 from ensemble_runtime.gateway.auth import ApiClient, ApiKeyStore
-from ensemble_runtime.gateway.errors import FailureReason, RequestError, bad_request
+from ensemble_runtime.gateway.errors import RequestError, bad_request
 from ensemble_runtime.gateway.protocol.parser import ParseCache
 from ensemble_runtime.util.trace_context import TRACE_HEADERS
 
@@ -40,17 +40,17 @@ def validate_headers(request: web.BaseRequest) -> None:
         force_http_1_1(request)
         raise unsupported_version()
     if request.version >= HttpVersion11 and request.headers.get("Expect", _CONTINUE).lower() != _CONTINUE:
-        raise RequestError(417, f"Expect: only {_CONTINUE} is supported", FailureReason.INVALID)
+        raise RequestError(417, f"Expect: only {_CONTINUE} is supported")
     encoding = request.headers.get("Transfer-Encoding", "chunked").strip().lower()
     if encoding != "chunked":
-        raise RequestError(501, f"Transfer-Encoding: expected chunked, got '{encoding[:80]}'", FailureReason.INVALID)
+        raise RequestError(501, f"Transfer-Encoding: expected chunked, got '{encoding[:80]}'")
     if not _HOST_PATTERN.fullmatch(host := request.headers.get("Host", "")):
         raise bad_request(f"Host: expected a name or an address, got '{host[:80]}'")
 
 
 def unsupported_version() -> RequestError:
     """Return the 505 error for an unsupported HTTP version."""
-    return RequestError(505, "expected HTTP/1.1; for gRPC, connect to serving.grpcPort", FailureReason.INVALID)
+    return RequestError(505, "expected HTTP/1.1; for gRPC, connect to serving.grpcPort")
 
 
 def force_http_1_1(request: web.BaseRequest) -> None:

@@ -10,7 +10,7 @@ from aiohttp import HttpVersion11, web
 from aiohttp.typedefs import Middleware
 
 from ensemble_runtime.gateway.auth import ApiClient, ApiKeyStore
-from ensemble_runtime.gateway.errors import FailureReason, RequestError, internal_error, not_found, unauthorized
+from ensemble_runtime.gateway.errors import RequestError, internal_error, not_found, unauthorized
 from ensemble_runtime.gateway.http.aiohttp_connection import to_aiohttp_response
 from ensemble_runtime.gateway.http.headers import expects_continue, validate_headers
 from ensemble_runtime.gateway.request import InferenceService
@@ -87,7 +87,7 @@ def _build_error_handler(service: InferenceService) -> Middleware:
                 response.force_close()
         except web.HTTPException as error:
             hint = f"; send inference requests to POST /v2/models/{config.name}/infer" if error.status == 404 else ""
-            failure = RequestError(error.status, error.reason + hint, FailureReason.INVALID)
+            failure = RequestError(error.status, error.reason + hint)
             response = to_aiohttp_response(error_response(failure))
             if allowed := error.headers.get("Allow"):
                 response.headers["Allow"] = allowed
@@ -115,7 +115,7 @@ def _check_origin(request: web.Request, origins: Collection[str]) -> None:
     own_hosts = (headers.get("Host"), headers.get("X-Forwarded-Host"))
     if headers.get("Sec-Fetch-Site") != "same-origin" and origin.partition("://")[2] not in own_hosts:
         message = f"Origin: '{origin[:80]}' is not allowed; add it to serving.allowedOrigins"
-        raise RequestError(403, message, FailureReason.INVALID)
+        raise RequestError(403, message)
 
 
 def _build_authentication(keys: ApiKeyStore, public_routes: Collection[str]) -> Middleware:

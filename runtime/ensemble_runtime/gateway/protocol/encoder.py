@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -14,7 +14,7 @@ from ensemble_runtime.config import Datatype, OutputKind, Predictions, RuntimeCo
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, Verdict
 from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
-from ensemble_runtime.gateway.errors import bad_request, geometric_mean_undefined, non_finite_output
+from ensemble_runtime.gateway.errors import FailureReason, RequestError, bad_request, unavailable
 from ensemble_runtime.gateway.protocol import v1
 from ensemble_runtime.gateway.protocol.metadata import encode_class_names
 from ensemble_runtime.gateway.protocol.parser import InferRequest, RequestedOutput
@@ -23,8 +23,9 @@ from ensemble_runtime.gateway.response import (
     CHUNK_ELEMENTS,
     ChunkedArrayWriter,
     Response,
+    ResponseTemplate,
+    copy_tensor,
     join_buffers,
-    outcome_error,
     serialize_headers,
 )
 from ensemble_runtime.util.wire_elements import (
@@ -58,30 +59,6 @@ def top_classes(values: NDArray[Any], top_k: int, names: Sequence[str] = ()) -> 
     ]
 
 
-@dataclass(frozen=True, slots=True)
-class ResponseTemplate:
-    """A precomputed response that lacks only its tensors, which are all binary and of known size."""
-
-    cached_headers: bytes
-    json: bytes
-    sizes: tuple[tuple[int, int], ...]
-    """The index and byte size of each output, in response order."""
-    is_large: bool
-    """Whether the tensors should be copied in a thread."""
-    by_outcome: dict[int, ResponseTemplate] = field(default_factory=dict)
-    """Variants for a cascade, keyed by the `id` of its outcomes, which are few and never freed."""
-
-    def fill(self, lease: Lease) -> Response | None:
-        """Return the response with the lease's outputs, or None if their sizes differ from the template's."""
-        parts: list[bytes | memoryview] = [self.json]
-        for index, size in self.sizes:
-            tensor = _copy_tensor(lease.output(index)) if self.is_large else lease.output(index).tobytes()
-            if len(tensor) != size:
-                return None
-            parts.append(tensor)
-        return Response(200, parts, len(self.json), cached_headers=self.cached_headers)
-
-
 class ResponseEncoder:
     """Encodes the responses of one ensemble."""
 
@@ -109,11 +86,8 @@ class ResponseEncoder:
         }
         """Indices of the outputs whose rule is undefined for negative values."""
 
-    def template(self, request: InferRequest) -> ResponseTemplate | None:
-        """Return a template if the request determines the whole response except its tensors."""
-        return self._build_template(request, COMPLETE)
-
-    def _build_template(self, request: InferRequest, outcome: Outcome) -> ResponseTemplate | None:
+    def template(self, request: InferRequest, outcome: Outcome = COMPLETE) -> ResponseTemplate | None:
+        """Return a template if the request and the outcome determine the whole response except its tensors."""
         choices = request.outputs
         if any(
             self._specs[c.index].datatype in self.encoded_types
@@ -130,10 +104,10 @@ class ResponseEncoder:
         entries, sizes = [], []
         for choice in choices:
             shape = (request.rows, *self._specs[choice.index].shape)
-            entry, size = self._binary_entry(choice, shape, self._types[choice.index])
-            entries.append(entry)
+            size = prod(shape) * self._types[choice.index].itemsize
+            entries.append(self._entry(choice, shape, size))
             sizes.append((choice.index, size))
-        document = self._json(request, _hint_parameters(request) | self._parameters(outcome), entries)
+        document = self._json(request, outcome, entries)
         size = sum(size for _, size in sizes)
         cached_headers = serialize_headers(Response(200, (), len(document)), len(document) + size, True)
         return ResponseTemplate(cached_headers, document, tuple(sizes), size > LARGE_BODY_BYTES)
@@ -144,7 +118,7 @@ class ResponseEncoder:
         """Return the variant of `template` that lists the members that a cascade used."""
         cached = template.by_outcome.get(id(outcome))
         if cached is None:
-            cached = self._build_template(request, outcome)
+            cached = self.template(request, outcome)
             assert cached is not None  # the same request produced `template`
             template.by_outcome[id(outcome)] = cached
         return cached
@@ -177,7 +151,7 @@ class ResponseEncoder:
         for choice in choices:
             if choice.signal is None and self._specs[choice.index].datatype is Datatype.BF16:
                 outputs[choice.name] = round_to_bf16(outputs[choice.name])
-        parameters = _hint_parameters(request) | self._parameters(outcome)
+        parameters = self._parameters(request, outcome)
         extra = {name: value for name, value in (("id", request.id), ("parameters", parameters)) if value}
         parts = v1.encode_predictions(key, outputs, extra)
         is_large = sum(map(len, parts)) > LARGE_BODY_BYTES
@@ -203,13 +177,13 @@ class ResponseEncoder:
                 tensors.append(encode_elements(array))
                 entry = self._entry(choice, array.shape, len(tensors[-1]))
             elif choice.binary:
-                entry, _ = self._binary_entry(choice, array.shape, array.dtype)
-                tensors.append(_copy_tensor(array) if array.nbytes > LARGE_BODY_BYTES else array.tobytes())
+                entry = self._entry(choice, array.shape, array.nbytes)
+                tensors.append(copy_tensor(array) if array.nbytes > LARGE_BODY_BYTES else array.tobytes())
             else:
                 written = arrays.data(array.ravel(), to_json_elements if is_encoded else lambda numbers: numbers)
                 entry = self._entry(choice, array.shape) | {"data": written}
             entries.append(entry)
-        document = self._json(request, _hint_parameters(request) | self._parameters(outcome), entries)
+        document = self._json(request, outcome, entries)
         if arrays.has_null or b"null" in document:
             self._check_finite([c for c in request.outputs if c.member not in outcome.missing], lease)
         parts = arrays.parts(document)
@@ -222,7 +196,11 @@ class ResponseEncoder:
                 continue
             values = self._read_output(choice, lease)
             if values.dtype.kind == "f" and not (is_finite := np.isfinite(values)).all():
-                raise non_finite_output(choice.name, int(np.argmin(is_finite.reshape(len(is_finite), -1).all(1))))
+                row = np.argmin(is_finite.reshape(len(is_finite), -1).all(1))
+                raise bad_request(
+                    f"output '{choice.name}' is NaN for row {row} because the input has missing values; fill them in "
+                    "or request binary output"
+                )
 
     def _read_output(self, choice: RequestedOutput, lease: Lease) -> NDArray[Any]:
         if choice.signal is not None:
@@ -232,7 +210,8 @@ class ResponseEncoder:
         else:
             values = lease.output(choice.index)
             if choice.index in self._non_negative and np.isnan(values).any():
-                raise geometric_mean_undefined(choice.name)
+                problem = "GeometricMean requires non-negative values, but a member returned a negative one"
+                raise RequestError(500, f"output '{choice.name}': {problem}", FailureReason.MEMBER_FAILED)
         return np.ascontiguousarray(values, self._types[choice.index])
 
     def _region_entry(
@@ -265,40 +244,37 @@ class ResponseEncoder:
             )
         return entry
 
-    def _binary_entry(
-        self, choice: RequestedOutput, shape: tuple[int, ...], dtype: np.dtype[Any]
-    ) -> tuple[dict[str, Any], int]:
-        size = dtype.itemsize
-        for dim in shape:
-            size *= dim
-        return self._entry(choice, shape, size), size
+    def _parameters(self, request: InferRequest, outcome: Outcome) -> dict[str, Any]:
+        found: dict[str, Any] = ({} if request.hint is None else {"hint": request.hint}) | self._revision
+        if outcome.verdict is Verdict.PARTIAL:
+            return found | {
+                "partial": True,
+                "members_used": ",".join(member for member in self._members if member not in outcome.missing),
+                "members_missing": _describe_missing(outcome),
+            }
+        if outcome.used is not None:
+            found["members_used"] = ",".join(outcome.used)
+        return found if outcome.agreement is None else found | {"agreement": outcome.agreement}
 
-    def _parameters(self, outcome: Outcome) -> dict[str, Any]:
-        if outcome.verdict is not Verdict.PARTIAL:
-            used = self._revision | ({} if outcome.used is None else {"members_used": ",".join(outcome.used)})
-            return used if outcome.agreement is None else used | {"agreement": outcome.agreement}
-        return self._revision | {
-            "partial": True,
-            "members_used": ",".join(member for member in self._members if member not in outcome.missing),
-            "members_missing": "; ".join(f"{member}: {reason}" for member, reason in outcome.missing.items()),
-        }
-
-    def _json(self, request: InferRequest, parameters: dict[str, Any], entries: list[dict[str, Any]]) -> bytes:
+    def _json(self, request: InferRequest, outcome: Outcome, entries: list[dict[str, Any]]) -> bytes:
         document: dict[str, Any] = dict(self._model)
         if request.id is not None:
             document["id"] = request.id
-        if parameters:
+        if parameters := self._parameters(request, outcome):
             document["parameters"] = parameters
         document["outputs"] = entries
         return orjson.dumps(document, option=orjson.OPT_SERIALIZE_NUMPY)
 
 
-def _copy_tensor(array: NDArray[Any]) -> memoryview:
-    """Copy a tensor's bytes. Unlike `tobytes`, this releases the GIL."""
-    copy = np.empty(array.shape, array.dtype)
-    np.copyto(copy, array)
-    return copy.data.cast("B")
+def outcome_error(outcome: Outcome) -> RequestError:
+    """Return the error for a failed outcome, naming the missing members and their reasons."""
+    if outcome.verdict is Verdict.INTERRUPTED:
+        return unavailable("the combiner is restarting; retry the request")
+    members = _describe_missing(outcome)
+    if outcome.verdict is Verdict.TIMED_OUT:
+        return RequestError(504, f"timed out; missing members: {members}", FailureReason.TIMED_OUT)
+    return RequestError(500, f"members failed: {members}", FailureReason.MEMBER_FAILED)
 
 
-def _hint_parameters(request: InferRequest) -> dict[str, Any]:
-    return {} if request.hint is None else {"hint": request.hint}
+def _describe_missing(outcome: Outcome) -> str:
+    return "; ".join(f"{member}: {reason}" for member, reason in outcome.missing.items())

@@ -14,7 +14,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, TensorSpec
-from ensemble_runtime.gateway.errors import FailureReason, RequestError, bad_request
+from ensemble_runtime.gateway.errors import RequestError, bad_request
 from ensemble_runtime.util.images import PIXEL_RANGES, ImageLayout, get_upright_size, infer_layout, open_image
 from ensemble_runtime.util.tables import DataError
 
@@ -99,10 +99,10 @@ def read_image_header(
             size = get_upright_size(image)
         if (count := size[0] * size[1]) > max_pixels:
             message = f"image: got {count} pixels, expected at most {max_pixels}; resize it or raise serving.maxBodyMib"
-            raise RequestError(413, message, FailureReason.INVALID)
+            raise RequestError(413, message)
     except DataError as error:
         is_bomb = type(error.__cause__).__name__ == "DecompressionBombError"
-        raise RequestError(413 if is_bomb else 400, error.message, FailureReason.INVALID) from None
+        raise RequestError(413 if is_bomb else 400, error.message) from None
     hint = None
     if (fitted := layout.fit_size(size)) != size:
         sizes = "{} x {}".format(*size), "{} x {}".format(*fitted)

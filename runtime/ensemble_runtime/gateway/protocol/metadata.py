@@ -8,11 +8,11 @@ from typing import Any
 
 import orjson
 
+from ensemble_runtime.combine.disagreement import SIGNALS
 from ensemble_runtime.config import Datatype, DeviceKind, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.combination import members_per_row
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.dispatch.port import Health
-from ensemble_runtime.gateway.protocol.parser import SIGNALS
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 
 EXTENSIONS = ("binary_tensor_data", "classification", "model_configuration", "model_repository", "statistics")

@@ -18,6 +18,7 @@ from typing import Any, Generic, TypeVar
 import orjson
 from numpy.typing import NDArray
 
+from ensemble_runtime.combine.disagreement import SIGNALS
 from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.rules import rule_traits
@@ -50,9 +51,8 @@ REQUEST_PARAMETERS = frozenset(
 _OUTPUT_PARAMETERS = frozenset(
     {"binary_data", "classification", "shared_memory_byte_size", "shared_memory_offset", "shared_memory_region"}
 )
-SIGNALS = ("variance", "predictive_entropy", "mutual_information", "vote_margin")
-"""The per-row signals of `Lease.disagreement`."""
 _HOUR_US = 3_600_000_000
+_DEFAULT_OPTIONS = RequestOptions()
 
 
 class ParseCache(Generic[V]):
@@ -130,18 +130,18 @@ class RequestedOutput:
 class InferRequest:
     """A validated inference request. Input indices follow the order of the configuration."""
 
-    id: str | None
     rows: int
     shapes: tuple[tuple[int, ...], ...]
     """The shape of each input, without the batch dimension."""
-    arrays: tuple[tuple[int, NDArray[Any]], ...]
+    arrays: tuple[tuple[int, NDArray[Any]], ...] = ()
     """The index and values of each input sent as JSON."""
-    binary: tuple[int, ...]
+    binary: tuple[int, ...] = ()
     """The indices of the binary inputs, in the order in which they follow the JSON."""
-    binary_bytes: int
+    binary_bytes: int = 0
     """The total size of the binary inputs."""
-    options: RequestOptions
-    outputs: tuple[RequestedOutput, ...]
+    id: str | None = None
+    options: RequestOptions = _DEFAULT_OPTIONS
+    outputs: tuple[RequestedOutput, ...] = ()
     hint: str | None = None
     """A hint for the client, for example about a misspelled parameter."""
     shared_inputs: tuple[tuple[int, RegionSlice], ...] = ()
@@ -156,14 +156,6 @@ class InferRequest:
     """The image to decode into the only input."""
     v1_key: str | None = None
     """The key of the tensors in the response to a V1 request."""
-
-    def check_size(self, rest: int) -> None:
-        """Reject the request unless `rest`, the number of bytes after the JSON, matches its binary inputs."""
-        if rest != self.binary_bytes:
-            raise bad_request(
-                f"the inputs' binary_data_size add up to {self.binary_bytes} bytes, but {rest} follow the JSON; "
-                "check Inference-Header-Content-Length and Content-Length"
-            )
 
 
 class RequestParser:
@@ -233,7 +225,7 @@ class RequestParser:
         """
         parameters = {name: _parse_query_value(value) for name, value in query.items()}
         image = read_image_header(body, self._specs, parameters, self._max_pixels)
-        request = InferRequest(None, 1, (image.shape,), (), (), 0, RequestOptions(), (), image.hint, image=image)
+        request = InferRequest(1, (image.shape,), hint=image.hint, image=image)
         if is_v1:
             return self._complete_v1(request, parameters, "predictions")
         top_k = {"classification": parameters.pop("classification", None)}
@@ -276,32 +268,23 @@ class RequestParser:
         spec = self._specs[0]
         outputs = tuple(RequestedOutput(name, True, i) for name, i in self._outputs.items())
         encoded_sizes = ((0, size),) if spec.datatype in self.encoded_types else ()
-        if spec.text:
+        if is_text := spec.text:
             if not all(dim in (1, -1) for dim in spec.shape):
                 raise bad_request("Inference-Header-Content-Length: 0 requires an input with one string per row")
-            shape = (1,) * len(spec.shape)
-            return InferRequest(
-                None,
-                1,
-                (shape,),
-                (),
-                (0,),
-                size,
-                RequestOptions(),
-                outputs,
-                encoded_sizes=encoded_sizes,
-                is_raw_text=True,
-            )
-        known = (2 if encoded_sizes else spec.itemsize) * prod(dim for dim in spec.shape if dim != -1)
-        variable = spec.shape.count(-1)
-        length, rest = divmod(size, known)
-        if variable > 1 or rest or (variable == 0 and length != 1) or not 1 <= length <= spec.max_length:
-            raise bad_request(
-                f"the body has {size} bytes; expected one row of input '{spec.name}', shape {list(spec.shape)} "
-                f"{spec.datatype}, with at most one variable dimension of 1 to {spec.max_length}"
-            )
+            length = 1
+        else:
+            known = (2 if encoded_sizes else spec.itemsize) * prod(dim for dim in spec.shape if dim != -1)
+            variable = spec.shape.count(-1)
+            length, rest = divmod(size, known)
+            if variable > 1 or rest or (variable == 0 and length != 1) or not 1 <= length <= spec.max_length:
+                raise bad_request(
+                    f"the body has {size} bytes; expected one row of input '{spec.name}', shape {list(spec.shape)} "
+                    f"{spec.datatype}, with at most one variable dimension of 1 to {spec.max_length}"
+                )
         shape = tuple(length if dim == -1 else dim for dim in spec.shape)
-        return InferRequest(None, 1, (shape,), (), (0,), size, RequestOptions(), outputs, encoded_sizes=encoded_sizes)
+        return InferRequest(
+            1, (shape,), (), (0,), size, outputs=outputs, encoded_sizes=encoded_sizes, is_raw_text=is_text
+        )
 
     def _parse_inputs(self, document: dict[str, Any]) -> InferRequest:
         tensors = document.get("inputs")
@@ -323,9 +306,11 @@ class RequestParser:
         for position, item in enumerate(tensors):
             path = f"inputs[{position}]"
             tensor = _require_object(item, path)
-            index = _lookup_name(tensor.get("name"), self._inputs, f"{path}.name")
+            if not isinstance(name := tensor.get("name"), str) or name not in self._inputs:
+                raise bad_request(f"{path}.name: expected one of {', '.join(self._inputs)}, got {_format_value(name)}")
+            index = self._inputs[name]
             if index in shapes:
-                raise bad_request(f"{path}.name: input '{tensor['name']}' is given twice")
+                raise bad_request(f"{path}.name: input '{name}' is given twice")
             spec = self._specs[index]
             shape = self._shape(tensor, spec, path)
             if shapes and shape[0] != rows:
@@ -349,11 +334,9 @@ class RequestParser:
         ordered = tuple(shapes[i] for i in range(len(self._specs)))
         if sum(region_slice.size for _, region_slice in shared_inputs) > self._max_bytes:
             raise payload_too_large(self._max_bytes)
-        found = InferRequest(None, rows, ordered, tuple(arrays), tuple(binary), binary_bytes, RequestOptions(), ())
-        return (
-            replace(found, shared_inputs=tuple(shared_inputs), encoded_sizes=tuple(encoded_sizes))
-            if shared_inputs or encoded_sizes
-            else found
+        shared, encoded = tuple(shared_inputs), tuple(encoded_sizes)
+        return InferRequest(
+            rows, ordered, tuple(arrays), tuple(binary), binary_bytes, shared_inputs=shared, encoded_sizes=encoded
         )
 
     def _is_table(self, document: dict[str, Any]) -> bool:
@@ -390,8 +373,9 @@ class RequestParser:
     def _map_fields(self, fields: Mapping[str, Field]) -> InferRequest:
         found = map_fields(self._specs, fields, self._max_rows)
         binary, size = tuple(index for index, _ in found.binary), sum(size for _, size in found.binary)
-        request = InferRequest(None, found.rows, found.shapes, (), binary, size, RequestOptions(), (), found.hint)
-        return replace(request, parts=found.parts, encoded_sizes=found.binary)
+        return InferRequest(
+            found.rows, found.shapes, (), binary, size, hint=found.hint, encoded_sizes=found.binary, parts=found.parts
+        )
 
     def _binary_size(
         self, size: object, spec: TensorSpec, shape: tuple[int, ...], tensor: dict[str, Any], path: str, name: str
@@ -578,12 +562,6 @@ def _require_object(value: object, path: str) -> dict[str, Any]:
 def _get_parameters(document: dict[str, Any], path: str) -> dict[str, Any]:
     value = document.get("parameters")
     return {} if value is None else _require_object(value, path)
-
-
-def _lookup_name(name: object, names: dict[str, int], path: str) -> int:
-    if not isinstance(name, str) or name not in names:
-        raise bad_request(f"{path}: expected one of {', '.join(names)}, got {_format_value(name)}")
-    return names[name]
 
 
 def _get_flag(parameters: dict[str, Any], name: str, default: bool = False, path: str = "parameters") -> bool:
