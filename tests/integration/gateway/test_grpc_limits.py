@@ -19,7 +19,7 @@ import pytest
 from tritonclient.grpc import service_pb2, service_pb2_grpc
 
 from ensemble_runtime.gateway import limits
-from ensemble_runtime.gateway.grpc import receiving, server
+from ensemble_runtime.gateway.grpc import server
 from support import http2
 from support.http2 import DATA, HEADERS, PING, RST_STREAM, SETTINGS, WINDOW_UPDATE, frame, pop_frames
 from support.testbed.certificates import certificate
@@ -168,13 +168,13 @@ def test_silent_calls_do_not_block_health_checks(start: Start) -> None:
         assert stub.ServerLive(service_pb2.ServerLiveRequest(), timeout=TIMEOUT).live
 
 
-@pytest.mark.parametrize(("growth", "expected"), [(0, 10), (2 << 20, receiving.MAX_READS)])
+@pytest.mark.parametrize(("growth", "expected"), [(0, 10), (2 << 20, server.MAX_READS)])
 def test_stalled_reads_give_up_their_slots_unless_memory_grows(
     monkeypatch: pytest.MonkeyPatch, growth: int, expected: int
 ) -> None:
     sizes = iter([0])
-    monkeypatch.setattr(receiving, "_read_private_bytes", lambda: next(sizes, growth))
-    monkeypatch.setattr(receiving, "_POLL_SECONDS", 0)
+    monkeypatch.setattr(server, "_read_private_bytes", lambda: next(sizes, growth))
+    monkeypatch.setattr(server, "_POLL_SECONDS", 0)
     started: list[object] = []
 
     async def read(mark_complete: object) -> None:
@@ -182,7 +182,7 @@ def test_stalled_reads_give_up_their_slots_unless_memory_grows(
         await asyncio.Event().wait()
 
     async def main() -> None:
-        gate = receiving.ReadGate(1 << 20, TIMEOUT)
+        gate = server.ReadGate(1 << 20, TIMEOUT)
         reads = [asyncio.create_task(gate.run(read)) for _ in range(10)]
         for _ in range(100):
             await asyncio.sleep(0)

@@ -10,8 +10,10 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from math import ceil, inf
+from mmap import PAGESIZE
+from pathlib import Path
 from time import monotonic
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 import grpc
 from grpc_reflection.v1alpha import reflection
@@ -35,7 +37,6 @@ from ensemble_runtime.gateway.grpc.messages import (
     REFLECTION_SERVICES,
     parse_message,
 )
-from ensemble_runtime.gateway.grpc.receiving import ReadGate
 from ensemble_runtime.gateway.grpc.service import DecodedRequest, GrpcService, InferenceError, Method
 from ensemble_runtime.gateway.request import BUDGET_BODIES, INLINE_BYTES, InferenceService
 from ensemble_runtime.util.trace_context import TRACE_HEADERS
@@ -43,6 +44,7 @@ from ensemble_runtime.util.trace_context import TRACE_HEADERS
 Context: TypeAlias = Any
 """A `grpc.aio.ServicerContext`; grpcio has no type annotations."""
 Handler: TypeAlias = Callable[[Context, ApiClient | None], Awaitable[bytes | None]]
+Result = TypeVar("Result")
 
 MAX_CALLS = 1024
 """Concurrent calls and streams per gateway, not counting those of the health methods."""
@@ -52,6 +54,13 @@ STREAM_CONCURRENCY = 64
 """Requests of one stream that run at a time. Unsent responses are limited by their size."""
 KEEPALIVE_SECONDS = 20.0
 """A silent connection is pinged after this time, and closed if it does not reply within the same time."""
+MAX_READS = 4
+"""The reads that one `ReadGate` runs at a time, not counting stalled ones."""
+_POLL_SECONDS = 0.05
+_MAX_HOLD_SECONDS = 1.0
+"""A slow upload gives up its slot after this time, even if it makes progress."""
+_PROGRESS_BYTES = 1 << 20
+"""If the process grows by less than this during a poll, no large message is arriving."""
 _PUBLIC_READ_SECONDS = 2.0
 """The time for the message of a call that needs no API key."""
 _MIN_WINDOW_BYTES = 1 << 18
@@ -485,6 +494,68 @@ class _Stream:
         self._running -= 1
         self._progress.set()
         return response
+
+
+class ReadGate:
+    """Limits the memory of messages that are still arriving, by running a few reads at a time.
+
+    grpcio buffers only a small flow-control window for a call until its handler reads. From then on it receives the
+    whole message, and reveals neither its size nor its progress. A stalled read gives up its slot, so silent clients
+    cannot lock out others.
+    """
+
+    def __init__(self, max_growth: int, window_seconds: float) -> None:
+        """Stalled reads keep their slots once the process has grown by `max_growth` bytes in `window_seconds`."""
+        self._max_growth = max_growth
+        self._window_seconds = window_seconds
+        self._slots = asyncio.Semaphore(MAX_READS)
+        self._holders: dict[object, float] = {}
+        """When each read took its slot. Infinity marks a complete message that waits for memory."""
+        self._waiting = 0
+        self._watchdog: asyncio.Task[None] | None = None
+        self._baseline, self._baseline_expires = 0, 0.0
+
+    async def run(self, read: Callable[[Callable[[], None]], Awaitable[Result]]) -> Result:
+        """Await `read` in a slot. It calls its argument when the message is complete, and then keeps the slot."""
+        if self._slots.locked() and (self._watchdog is None or self._watchdog.done()):
+            self._watchdog = asyncio.create_task(self._watch())
+        self._waiting += 1
+        try:
+            await self._slots.acquire()
+        finally:
+            self._waiting -= 1
+
+        def mark_complete() -> None:
+            if mark_complete in self._holders:
+                self._holders[mark_complete] = inf
+
+        self._holders[mark_complete] = monotonic()
+        try:
+            return await read(mark_complete)
+        finally:
+            self._release(mark_complete)
+
+    def _release(self, holder: object) -> None:
+        if self._holders.pop(holder, None) is not None:
+            self._slots.release()
+
+    async def _watch(self) -> None:
+        while self._waiting:
+            before, started = _read_private_bytes(), monotonic()
+            await asyncio.sleep(_POLL_SECONDS)
+            after = _read_private_bytes()
+            if started > self._baseline_expires:
+                self._baseline, self._baseline_expires = before, started + self._window_seconds
+            if after - self._baseline < self._max_growth:
+                cutoff = started if abs(after - before) < _PROGRESS_BYTES else started - _MAX_HOLD_SECONDS
+                for holder in [holder for holder, since in self._holders.items() if since <= cutoff]:
+                    self._release(holder)
+
+
+def _read_private_bytes() -> int:
+    """Return the resident memory of this process without shared pages, such as the arena's."""
+    _, resident, shared, *_ = map(int, Path("/proc/self/statm").read_text().split())
+    return (resident - shared) * PAGESIZE
 
 
 def _parse_control(request_type: str, raw: bytes) -> Any:

@@ -42,7 +42,7 @@ class AiohttpConnection(web.RequestHandler):
             manager,
             loop=asyncio.get_running_loop(),
             access_log=None,  # type: ignore[arg-type]  # None disables it
-            auto_decompress=False,  # see `http.body`
+            auto_decompress=False,  # see `app.BodyDecompressor`
             max_line_size=_MAX_TARGET_BYTES,
             max_field_size=MAX_HEADER_BYTES,
         )

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import zlib
+from collections.abc import Awaitable, Callable, Iterator
 from hmac import compare_digest
 from typing import Any
 
 import orjson
-from aiohttp import web
+from aiohttp import ClientError, web
 
 from ensemble_runtime.gateway.errors import (
     FailureReason,
@@ -16,22 +18,22 @@ from ensemble_runtime.gateway.errors import (
     load_parameters_unsupported,
     not_found,
     payload_too_large,
+    request_timeout,
     unavailable,
     unload_unsupported,
 )
 from ensemble_runtime.gateway.http.aiohttp_connection import to_aiohttp_response
-from ensemble_runtime.gateway.http.body import BodyDecompressor, read_body
 from ensemble_runtime.gateway.http.headers import (
     defer_continue,
     extract_trace_headers,
     negotiate_encoding,
     parse_length,
+    send_continue,
 )
 from ensemble_runtime.gateway.http.middleware import CLIENT, Handler, build_middlewares
 from ensemble_runtime.gateway.protocol import metadata
-from ensemble_runtime.gateway.protocol.metadata import openapi_document
 from ensemble_runtime.gateway.request import INLINE_BYTES, InferenceCall, InferenceService
-from ensemble_runtime.gateway.response import Response, error_response
+from ensemble_runtime.gateway.response import ZLIB_WBITS, Response, error_response
 from ensemble_runtime.gateway.telemetry.prometheus import CONTENT_TYPE, render_metrics
 from ensemble_runtime.gateway.ui import build_status, load_page, read_first_row
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
@@ -50,6 +52,8 @@ _PUBLIC_ROUTES = frozenset(
 
 MAX_CONTROL_BODY_BYTES = 4096
 """The body limit of requests other than inference and the web UI's tables."""
+_YIELD_BYTES = 2**18
+"""Bytes of a body to consume before yielding to the event loop."""
 _REGIONS = "/v2/systemsharedmemory"
 _V1_MODELS = ("/v1/models/{model:[^/:]+}", "/v1/models/{model:[^/:]+}/versions/{version:[^/:]+}")
 
@@ -152,7 +156,7 @@ class Endpoints:
 
     async def openapi(self, request: web.Request) -> web.Response:
         """Return the OpenAPI document."""
-        return _json_response(openapi_document(self._service.config))
+        return _json_response(metadata.openapi_document(self._service.config))
 
     async def live(self, request: web.Request) -> web.Response:
         """Report liveness: 503 with the reason if the runtime cannot recover by restarting its own processes."""
@@ -357,6 +361,101 @@ class Endpoints:
             raise not_found(
                 f"{error}; send inference requests to POST /v2/models/{self._service.config.name}/infer"
             ) from None
+
+
+class BodyDecompressor:
+    """Decompresses one gzip or deflate body, chunk by chunk and on demand.
+
+    aiohttp would keep decompressing the rest of a rejected body, so a decompression bomb could block the event loop.
+    """
+
+    def __init__(self, encoding: str) -> None:
+        self._encoding = encoding
+        self._inflater: Any = None
+
+    @staticmethod
+    def for_request(request: web.BaseRequest) -> BodyDecompressor | None:
+        """Return a decompressor for the request's Content-Encoding, or None if it needs none.
+
+        Raises:
+            RequestError: 415 for an unknown encoding.
+        """
+        declared = request.headers.get("Content-Encoding", "identity").strip().lower()
+        if declared in ("", "identity"):
+            return None
+        encoding = declared.removeprefix("x-")  # x-gzip is a legacy alias (RFC 9110, 8.4.1.3)
+        if encoding not in ZLIB_WBITS:
+            raise RequestError(415, f"Content-Encoding: expected gzip or deflate, got '{declared[:80]}'")
+        return BodyDecompressor(encoding)
+
+    def decompress_chunks(self, chunk: bytes) -> Iterator[bytes]:
+        """Yield the decompressed contents of `chunk` in bounded pieces.
+
+        Raises:
+            RequestError: 400 if the data is corrupt.
+        """
+        while chunk:
+            if self._inflater is None or self._inflater.eof:  # gzip may have several members (RFC 1952, 2.2)
+                self._inflater = zlib.decompressobj(self._format(chunk))
+            try:
+                piece = self._inflater.decompress(chunk, INLINE_BYTES)
+            except zlib.error:
+                raise bad_request(f"the body cannot be read: it is not valid {self._encoding} data") from None
+            if piece:
+                yield piece
+            chunk = self._inflater.unconsumed_tail or self._inflater.unused_data
+
+    def end(self) -> None:
+        """Check that the compressed stream is complete.
+
+        Raises:
+            RequestError: 400 if it is truncated.
+        """
+        if self._inflater is not None and not self._inflater.eof:
+            raise bad_request(f"the body cannot be read: the {self._encoding} data is truncated")
+
+    def _format(self, chunk: bytes) -> int:
+        # Some clients omit the zlib header that RFC 9110, 8.4.1.2, requires for deflate.
+        return -zlib.MAX_WBITS if self._encoding == "deflate" and chunk[0] & 0xF != 8 else ZLIB_WBITS[self._encoding]
+
+
+async def read_body(
+    request: web.Request,
+    seconds: float,
+    consume: Callable[[bytes], bool],
+    wait: Callable[[], Awaitable[bool]] | None = None,
+) -> None:
+    """Pass the body to `consume` in chunks, until it ends or a callback returns False.
+
+    Args:
+        request: The request to read.
+        seconds: The timeout for the whole body.
+        consume: Receives each chunk, and returns whether to continue.
+        wait: Awaited after each chunk for backpressure, and returns whether to continue.
+
+    Raises:
+        RequestError: 408 on timeout, and 400 or 415 if the body does not match its headers.
+    """
+    decompressor = BodyDecompressor.for_request(request)
+    received = 0
+    await send_continue(request)
+    try:
+        async with asyncio.timeout(seconds):
+            async for chunk in request.content.iter_any():
+                for part in decompressor.decompress_chunks(chunk) if decompressor else (chunk,):
+                    if not consume(part) or (wait is not None and not await wait()):
+                        return
+                    received += len(part)
+                    if received > _YIELD_BYTES:
+                        received = 0
+                        await asyncio.sleep(0)  # a small chunk can decompress to megabytes
+        if decompressor:
+            decompressor.end()
+    except TimeoutError:
+        raise request_timeout(seconds) from None
+    except (web.RequestPayloadError, ClientError, ValueError) as error:
+        detail = str(error).rpartition("\n")[2].strip()  # drop aiohttp's status line
+        raise bad_request(f"the body cannot be read: {detail}") from None
 
 
 async def _encode_body(response: Response, request: web.Request) -> Response:

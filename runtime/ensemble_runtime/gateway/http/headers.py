@@ -146,10 +146,10 @@ class HeaderParser:
             return None
         if not fields.complete or fields.body or fields.url not in self._targets:
             return None
-        hosts = fields.get_all(b"host")
+        hosts = fields.values.get(b"host", [])
         if len(hosts) != 1 or not _HOST_PATTERN.fullmatch(hosts[0].decode("latin-1")):  # see RFC 9112, 3.2
             return None
-        if parser.get_method() != b"POST" or parser.get_http_version() != "1.1" or fields.names & _FALLBACK_HEADERS:
+        if parser.get_method() != b"POST" or parser.get_http_version() != "1.1" or _FALLBACK_HEADERS & {*fields.values}:
             return None
         length = fields.get_single(b"content-length")
         if length is None or not length.isdigit() or not 1 <= int(length) <= self._max_body:
@@ -166,7 +166,7 @@ class HeaderParser:
             length=int(length),
             json_bytes=None if json_bytes is None else parse_length(json_bytes.decode("latin-1")),
             keep_alive=parser.should_keep_alive(),
-            encoding=negotiate_encoding(b",".join(fields.get_all(b"accept-encoding")).decode("latin-1")),
+            encoding=negotiate_encoding(b",".join(fields.values.get(b"accept-encoding", ())).decode("latin-1")),
             client=client,
         )
         self._cache.put(raw, headers)
@@ -189,15 +189,14 @@ class _HeaderCollector:
         self.url = b""
         self.complete = False
         self.body = False
-        self.names: set[bytes] = set()
-        self._fields: list[tuple[bytes, bytes]] = []
+        self.values: dict[bytes, list[bytes]] = {}
+        """The values of each header, by its lower-case name."""
 
     def on_url(self, url: bytes) -> None:
         self.url += url
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self.names.add(name.lower())
-        self._fields.append((name.lower(), value))
+        self.values.setdefault(name.lower(), []).append(value)
 
     def on_headers_complete(self) -> None:
         self.complete = True
@@ -208,14 +207,10 @@ class _HeaderCollector:
     def on_message_complete(self) -> None:
         self.body = True
 
-    def get_all(self, name: bytes) -> list[bytes]:
-        return [value for key, value in self._fields if key == name]
-
     def get_single(self, name: bytes) -> bytes | None:
-        values = self.get_all(name)
-        if len(values) > 1:
-            return b"repeated"
-        return values[0].strip() if values else None
+        if not (values := self.values.get(name)):
+            return None
+        return values[0].strip() if len(values) == 1 else b"repeated"
 
 
 def extract_trace_headers(headers: CIMultiDictProxy[str]) -> Mapping[str, str] | None:
