@@ -149,7 +149,9 @@ class HeaderParser:
         hosts = fields.values.get(b"host", [])
         if len(hosts) != 1 or not _HOST_PATTERN.fullmatch(hosts[0].decode("latin-1")):  # see RFC 9112, 3.2
             return None
-        if parser.get_method() != b"POST" or parser.get_http_version() != "1.1" or _FALLBACK_HEADERS & {*fields.values}:
+        if parser.get_method() != b"POST" or parser.get_http_version() != "1.1":
+            return None
+        if not _FALLBACK_HEADERS.isdisjoint(fields.values):
             return None
         length = fields.get_single(b"content-length")
         if length is None or not length.isdigit() or not 1 <= int(length) <= self._max_body:

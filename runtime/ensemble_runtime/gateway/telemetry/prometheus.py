@@ -139,13 +139,11 @@ class EnsembleCollector(Collector):
         yield self._model_gauge("ensemble_cascade_widened_ratio", text, cascade.widened)
 
     def _prediction_log(self) -> Iterator[Metric]:
-        counts, counter = self._counters.logged, self._model_counter
-        yield counter(
-            "ensemble_inference_logged_requests", "Requests written to the prediction log.", counts.pop("written")
-        )
-        yield counter(
-            "ensemble_inference_log_dropped_requests", "Sampled requests that were not logged.", counts, "reason"
-        )
+        dropped, counter = self._counters.logged, self._model_counter
+        written = dropped.pop("written")
+        yield counter("ensemble_inference_logged_requests", "Requests written to the prediction log.", written)
+        text = "Sampled requests that were not logged."
+        yield counter("ensemble_inference_log_dropped_requests", text, dropped, "reason")
 
 
 def _collect_cells(cells: Mapping[tuple[str, str], CellStatus]) -> Iterator[Metric]:
@@ -164,9 +162,8 @@ def _collect_cells(cells: Mapping[tuple[str, str], CellStatus]) -> Iterator[Metr
     yield _gauge("ensemble_cell_engine_demoted", "1 for each demoted engine.", demoted, *labels, "engine")
     ready = {key: float(cell.state == "Ready") for key, cell in cells.items()}
     yield _gauge("ensemble_cell_ready", "Whether the cell is ready.", ready, *labels)
-    yield _gauge(
-        "ensemble_cell_batch_size", "Maximum batch size.", {key: c.batch_size for key, c in cells.items()}, *labels
-    )
+    sizes = {key: cell.batch_size for key, cell in cells.items()}
+    yield _gauge("ensemble_cell_batch_size", "Maximum batch size.", sizes, *labels)
 
 
 def _collect_remotes(remotes: Collection[RemoteStatus]) -> Iterator[Metric]:
@@ -195,12 +192,9 @@ def _collect_processes(health: Health) -> Iterator[Metric]:
 
 
 def _collect_clients(clients: Collection[ApiClient]) -> Iterator[Metric]:
-    yield _counter(
-        "ensemble_client_requests", "Requests per API client.", {c.name: c.requests for c in clients}, "client"
-    )
-    yield _gauge(
-        "ensemble_client_pending_requests", "Requests in flight.", {c.name: c.in_flight for c in clients}, "client"
-    )
+    requests, pending = {c.name: c.requests for c in clients}, {c.name: c.in_flight for c in clients}
+    yield _counter("ensemble_client_requests", "Requests per API client.", requests, "client")
+    yield _gauge("ensemble_client_pending_requests", "Requests in flight.", pending, "client")
 
 
 def render_metrics(pipeline: Pipeline[Any], counters: RequestCounters, clients: Collection[ApiClient] = ()) -> bytes:
