@@ -133,9 +133,9 @@ class Response:
             headers["WWW-Authenticate"] = "Bearer"
         return headers
 
-    def should_compress(self, encoding: str | None) -> bool:
+    def should_compress(self) -> bool:
         """Return whether to compress. Errors are never compressed, because clients read them without decoding."""
-        return encoding is not None and self.status == 200 and self.size >= MIN_COMPRESS_BYTES
+        return self.status == 200 and self.size >= MIN_COMPRESS_BYTES
 
     def compress(self, encoding: str) -> Response:
         """Return a copy compressed with gzip or deflate (in zlib format, as RFC 9110 specifies)."""

@@ -142,7 +142,6 @@ async def serve(
     """
     closing = closing or asyncio.Event()
     config = pipeline.config
-    tables = tables or GatewayTables.alone(config)
     service = (
         InferenceService(pipeline, tables, gateway)
         if config.shard is None

@@ -199,10 +199,9 @@ class Endpoints:
         """Return the inference statistics in Triton's format."""
         if "model" in request.match_info:
             self._check_model(request)
-        state = self._service.read_update_state()
-        document = metadata.model_statistics(
-            self._service.config, self._service.counters, self._service.pipeline.health()
-        )
+        service = self._service
+        state = service.read_update_state()
+        document = metadata.model_statistics(service.config, service.counters, service.pipeline.health())
         if state is not None:
             document["model_stats"][0]["update"] = state.model_dump(mode="json", by_alias=True)
         return _json_response(document)
@@ -460,7 +459,7 @@ async def read_body(
 
 async def _encode_body(response: Response, request: web.Request) -> Response:
     encoding = negotiate_encoding(request.headers.get("Accept-Encoding", ""))
-    if encoding is None or not response.should_compress(encoding):
+    if encoding is None or not response.should_compress():
         return await asyncio.get_running_loop().run_in_executor(None, response.join) if response.is_large else response
     if response.size <= INLINE_BYTES:
         return response.compress(encoding)

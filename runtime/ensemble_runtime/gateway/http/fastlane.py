@@ -367,7 +367,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
 
     def _on_response(self, response: Response) -> None:
         encoding = self._headers.encoding
-        if encoding is not None and response.should_compress(encoding):
+        if encoding is not None and response.should_compress():
             self._compress(response, encoding)
         else:
             self._write(response)

@@ -77,21 +77,18 @@ class SharedMemoryRegistry:
         if not self._enabled:
             raise bad_request("shared memory is disabled; set serving.sharedMemory in the manifest")
         with self._transaction():
-            self._add(name, key, offset, byte_size)
-
-    def _add(self, name: str, key: str, offset: int, byte_size: int) -> None:
-        if name in self._regions:
-            raise bad_request(f"region '{name}' is already registered; unregister it first")
-        if len(self._regions) >= _MAX_REGIONS:
-            raise bad_request(f"the limit of {_MAX_REGIONS} regions is reached; unregister some")
-        if not _KEY_PATTERN.fullmatch(key):
-            raise bad_request(f"key: expected the name of a shared memory object, got '{key[:80]}'")
-        file = _open_object(key)
-        info = os.fstat(file.fd)
-        if not stat.S_ISREG(info.st_mode) or info.st_size < offset + byte_size:
-            raise bad_request(f"'{key[:80]}' has {info.st_size} bytes, expected at least {offset + byte_size}")
-        self._regions[name] = _Region(name, key, offset, byte_size, info.st_ino)
-        self._files[name] = file
+            if name in self._regions:
+                raise bad_request(f"region '{name}' is already registered; unregister it first")
+            if len(self._regions) >= _MAX_REGIONS:
+                raise bad_request(f"the limit of {_MAX_REGIONS} regions is reached; unregister some")
+            if not _KEY_PATTERN.fullmatch(key):
+                raise bad_request(f"key: expected the name of a shared memory object, got '{key[:80]}'")
+            file = _open_object(key)
+            info = os.fstat(file.fd)
+            if not stat.S_ISREG(info.st_mode) or info.st_size < offset + byte_size:
+                raise bad_request(f"'{key[:80]}' has {info.st_size} bytes, expected at least {offset + byte_size}")
+            self._regions[name] = _Region(name, key, offset, byte_size, info.st_ino)
+            self._files[name] = file
 
     def unregister(self, name: str = "") -> None:
         """Unregister a region, or all regions if `name` is empty. An unknown name is not an error."""
