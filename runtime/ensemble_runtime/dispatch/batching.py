@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import os
 from array import array
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from math import inf
 
 import numpy as np
 
@@ -89,7 +89,7 @@ class VersionedPipeline:
         """The flags of every request. A fused group with a shadow must write each member's output."""
         self.needed = required_members(config)
         self.timeout = config.serving.timeout_ms / 1000
-        self.quorum_deadline = config.serving.quorum.deadline_ms / 1000 if config.serving.quorum else math.inf
+        self.quorum_deadline = config.serving.quorum.deadline_ms / 1000 if config.serving.quorum else inf
         self.shadow_agreement = AgreementTracker(arena, gateway, shadows=True)
         self.member_agreement = AgreementTracker(arena, gateway, shadows=False)
         self._health = HealthReader(arena, self.needed)
@@ -147,9 +147,9 @@ class Batcher:
         self.current = self.at(arena.versions.read().current)
         """The pipeline of the version that serves clients."""
         # Not numpy arrays, because they are written one word at a time; see `Arena`.
-        self._timeouts, self._deadlines = (array("d", [math.inf] * geometry.slots) for _ in range(2))
+        self._timeouts, self._deadlines = (array("d", [inf] * geometry.slots) for _ in range(2))
         self._sweep: asyncio.TimerHandle | None = None
-        self._shortest = math.inf
+        self._shortest = inf
         loop.add_reader(self._doorbell, self._read_completions)
 
     def _adopt_orphans(self, gateway: int) -> list[RowLease]:
@@ -224,7 +224,7 @@ class Batcher:
         requests.version[slot] = pipeline.version.number
         requests.base[slot] = lease.base
         requests.row_count[slot] = rows
-        has_deadline = options.deadline or pipeline.quorum_deadline < math.inf
+        has_deadline = options.deadline or pipeline.quorum_deadline < inf
         now = self._loop.time()
         if now >= self._next_sample and options.only is None and (self._all_local or options.individually):
             lease.sampled, self._next_sample = len(pipeline.member_agreement) > 1, now + _SAMPLE_SECONDS
@@ -315,7 +315,7 @@ class Batcher:
         lease.state = ENDED
         lease.done = None
         self._requests.phase[lease.slot] = RESPONDED
-        self._timeouts[lease.slot] = self._deadlines[lease.slot] = math.inf
+        self._timeouts[lease.slot] = self._deadlines[lease.slot] = inf
 
     # -- sending to the members ----------------------------------------------------------------------------------------
 
@@ -390,7 +390,8 @@ class Batcher:
         assert lease.version is not None
         outcome = COMPLETE if verdict == DONE else read_outcome(self.at(lease.version).arena, lease, verdict)
         self._end(lease)
-        lease.answered = (lease.sampled or len(lease.shadows) > 0) and verdict in (DONE, DONE_PARTIAL)
+        if lease.sampled or lease.shadows:
+            lease.answered = verdict in (DONE, DONE_PARTIAL)
         if verdict != DONE and not lease.settled:
             # Members that have not started the request can skip it: the response does not wait for them.
             self._requests.flags[lease.slot] |= CANCELLED
@@ -409,7 +410,7 @@ class Batcher:
         shortest = timeout = options.timeout or pipeline.timeout
         self._timeouts[slot] = arrival + timeout
         deadline = options.deadline or pipeline.quorum_deadline
-        if deadline < math.inf:
+        if deadline < inf:
             shortest = min(deadline, timeout)  # a quorum can still respond at the timeout
             self._deadlines[slot] = arrival + shortest
         if shortest < self._shortest:

@@ -449,9 +449,8 @@ class InferenceCall:
 
     def _feed_tensors(self, data: memoryview | bytes) -> None:
         view = self._view
-        if view is not None and not self._offset and len(view) == len(data):  # common case: the whole tensor at once
-            view[:] = data
-            self.advance(len(data))
+        if view is not None and not self._offset and not self._views and len(view) == len(data):
+            view[:], self._view = data, None  # common case: the whole last tensor at once
             return
         while data:
             buffer = self.get_buffer()
@@ -503,7 +502,7 @@ class InferenceCall:
             self.feed(rest)
         if self.is_waiting or self._error is not None:
             return
-        if self.get_buffer() is not None:
+        if self._view is not None and self.get_buffer() is not None:
             raise bad_request("the body has fewer bytes than the sum of its inputs' binary_data_size")
 
     def _needs_decode_thread(self) -> bool:

@@ -89,9 +89,10 @@ class Response:
         retry_after: The Retry-After value in seconds.
         encoding: The Content-Encoding, or None.
         cached_headers: Serialized headers for a keep-alive connection, without the status line and Date.
+        is_large: Whether joining the parts would block the event loop. By default, the parts' types decide.
     """
 
-    __slots__ = ("cached_headers", "encoding", "json_bytes", "parts", "retry_after", "status")
+    __slots__ = ("cached_headers", "encoding", "is_large", "json_bytes", "parts", "retry_after", "status")
 
     def __init__(
         self,
@@ -101,6 +102,7 @@ class Response:
         retry_after: float | None = None,
         encoding: str | None = None,
         cached_headers: bytes | None = None,
+        is_large: bool | None = None,
     ) -> None:
         self.status = status
         self.parts = parts
@@ -108,6 +110,7 @@ class Response:
         self.retry_after = retry_after
         self.encoding = encoding
         self.cached_headers = cached_headers
+        self.is_large = memoryview in map(type, parts) if is_large is None else is_large
 
     @property
     def body(self) -> bytes:
@@ -148,19 +151,14 @@ class Response:
         """Return a copy with the body in one part. Call this in a thread for a large body."""
         return Response(self.status, (join_buffers(self.parts),), self.json_bytes, self.retry_after, self.encoding)
 
-    @property
-    def is_large(self) -> bool:
-        """Whether joining the parts would block the event loop."""
-        return memoryview in map(type, self.parts)
-
     def serialize(self, keep_alive: bool) -> bytes:
         """Return the complete HTTP/1.1 response as bytes."""
+        if keep_alive and self.cached_headers is not None:
+            return b"".join((_CachedHeaders.ok, self.cached_headers, *self.parts))
         return b"".join(self.to_buffers(keep_alive))
 
     def to_buffers(self, keep_alive: bool) -> Sequence[bytes | memoryview]:
         """Return the complete HTTP/1.1 response as buffers, without copying the body."""
-        if keep_alive and self.cached_headers is not None:
-            return _CachedHeaders.ok, self.cached_headers, *self.parts
         status = f"HTTP/1.1 {self.status} {_REASON_PHRASES[self.status]}\r\n".encode("latin-1")
         return status, _CachedHeaders.date, serialize_headers(self, self.size, keep_alive), *self.parts
 
@@ -186,7 +184,7 @@ class ResponseTemplate:
             if len(tensor) != size:
                 return None
             parts.append(tensor)
-        return Response(200, parts, len(self.json), cached_headers=self.cached_headers)
+        return Response(200, parts, len(self.json), None, None, self.cached_headers, self.is_large)
 
 
 def serialize_headers(response: Response, content_length: int, keep_alive: bool) -> bytes:
