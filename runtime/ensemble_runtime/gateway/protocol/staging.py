@@ -6,6 +6,7 @@ BF16.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping, Sequence
 from functools import cache
@@ -52,7 +53,11 @@ class InfinityCheck:
             raw = lease.input(index)
             if len(raw) <= _MAX_SCAN_BYTES and search(raw) is None:
                 continue
-            if np.count_nonzero(is_infinite := np.isinf(np.frombuffer(raw, dtype))):
+            values = np.frombuffer(raw, dtype)
+            # A finite sum of squares needs no mask. BLAS has no FP16, for which it would be slower.
+            if dtype.char != "e" and math.isfinite(np.vdot(values, values)):
+                continue
+            if np.count_nonzero(is_infinite := np.isinf(values)):
                 row, *position = map(
                     int, np.unravel_index(is_infinite.argmax(), (request.rows, *request.shapes[index]))
                 )
