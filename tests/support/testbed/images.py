@@ -7,6 +7,7 @@ Archives are cached by what is in them, so that nodes load the same file again.
 from __future__ import annotations
 
 import fcntl
+import hashlib
 import os
 import shutil
 import subprocess
@@ -101,10 +102,29 @@ def _built(images: tuple[Image, ...], say: Callable[[str], None]) -> None:
         say("building the base image (once, half a minute) ...")
         _base()
     for i, image in enumerate(images, start=1):
+        stamp, sources = _cache() / f"{_to_file_name(image.name)}.stamp", _hash_sources(image)
+        if stamp.exists() and stamp.read_text() == f"{sources} {_identity(image.name)}":
+            continue  # buildah takes 20 seconds to find that all layers are cached
         first = "" if _identity(image.name) else " (the first time: some minutes)"
         say(f"[{i}/{len(images)}] building {image.name} from {image.dockerfile} ...{first}")
         _build(image)
+        stamp.write_text(f"{sources} {_identity(image.name)}")
     _prune()
+
+
+def _hash_sources(image: Image) -> str:
+    """Hash the build arguments, the base image, and the paths that .dockerignore admits."""
+    rules = (REPOSITORY / ".dockerignore").read_text()
+    digest = hashlib.sha256(repr((image, _identity(BASE), rules)).encode())
+    for root in (REPOSITORY / rule[1:] for rule in rules.splitlines() if rule.startswith("!")):
+        for path in sorted([root, *root.rglob("*")]):
+            if path.is_file() and path.suffix != ".pyc" and path.parent.suffix != ".egg-info":
+                digest.update(repr((str(path.relative_to(REPOSITORY)), path.read_bytes())).encode())
+    return digest.hexdigest()
+
+
+def _to_file_name(image: str) -> str:
+    return image.replace("/", "_").replace(":", "_")
 
 
 def _pause() -> None:
@@ -153,7 +173,7 @@ def _prune() -> None:
 
 def _archive(image: str) -> Path:
     """A file with an image, for nodes to load."""
-    stem = image.replace("/", "_").replace(":", "_")
+    stem = _to_file_name(image)
     archive = _cache() / f"{stem}-{_identity(image)[:16]}.tar"
     if not archive.exists():
         for old in _cache().glob(f"{stem}-*.tar"):
