@@ -129,6 +129,7 @@ def check_measured_plan_is_kept(known: PlanningInput) -> None:
         assert found.plan.problem.folded == plan.problem.folded
 
 
+@pytest.mark.extended
 def test_only_changed_or_added_members_are_profiled(manifest: Path, capsys: pytest.CaptureFixture[str]) -> None:
     prepare_planning(manifest, [])
     wanted = yaml.safe_load(manifest.read_text())

@@ -69,6 +69,7 @@ def test_triton_repository_gives_one_member_per_model() -> None:
     assert "repo/wide/2" in stderr and "intra_op_thread_count" in stderr
 
 
+@pytest.mark.extended
 def test_triton_configuration_gives_shapes_of_scripted_model() -> None:
     write("net/config.pbtxt", 'input { name: "INPUT__0" data_type: TYPE_FP32 dims: [ -1, 5 ] }')
     Path("net/1").mkdir()

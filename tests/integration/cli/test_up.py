@@ -174,6 +174,7 @@ def test_signal_stops_server_and_all_child_processes(up: Up, manifest: Path, num
             assert probe.connect_ex(("127.0.0.1", served.port)) != 0
 
 
+@pytest.mark.extended
 def test_runtime_stops_when_cli_is_killed(up: Up, manifest: Path) -> None:
     with up(manifest) as served:
         assert served.send_signal_and_wait(signal.SIGKILL) == -signal.SIGKILL

@@ -235,6 +235,7 @@ print(model.predict([np.ones((2, 4), np.float32)])[0].tolist())
 """
 
 
+@pytest.mark.extended
 def test_output_of_unimported_class_is_matched_by_field(tmp_path):
     torch.export.register_dataclass(ModelOutput, serialized_type_name="transformers.modeling_outputs.ModelOutput")
     module = HuggingFace().eval()
@@ -268,6 +269,7 @@ print(model.predict([np.stack([boxes, boxes[::-1]])])[0].tolist())
 
 
 @pytest.mark.parametrize("model_format", [SCRIPT, pytest.param(EXPORT, marks=pytest.mark.slow)])
+@pytest.mark.extended
 def test_torchvision_operators_are_loaded_on_demand(tmp_path, model_format):
     import torchvision  # noqa: F401  # exports need it as well
 

@@ -106,7 +106,7 @@ for fold in range(3):
 """
 
 
-@pytest.mark.parametrize("way", ["traced", "scripted"])
+@pytest.mark.parametrize("way", ["traced", pytest.param("scripted", marks=pytest.mark.slow)])
 def test_models_saved_by_one_script_have_one_architecture(way: str, tmp_path: Path) -> None:
     """torch names the classes of the first model differently from those of later ones."""
     subprocess.run([sys.executable, "-W", "ignore", "-c", SAVE_THREE_MODELS], cwd=tmp_path, check=True)

@@ -49,6 +49,7 @@ async def every_process(client: Any) -> int:
 
 
 @pytest.mark.parametrize("devices", [50, pytest.param(130, marks=pytest.mark.slow)])
+@pytest.mark.extended
 def test_hundreds_of_prediction_processes_serve(
     run: Callable[..., Any], simulated: Callable[..., Any], devices: int
 ) -> None:

@@ -138,6 +138,7 @@ def test_shared_gpu_process_restarts_after_kill(serve: Serve, ensemble: Any, che
     server.assert_gone()
 
 
+@pytest.mark.extended
 def test_lost_context_restarts_process_without_failing_request(
     serve: Serve, ensemble: Any, check: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -176,6 +177,7 @@ def test_ensemble_spans_gpu_and_cpu(serve: Serve, ensemble: Any, check: Any) -> 
     assert processes(server).isdisjoint(processes(server, "cpu0"))
 
 
+@pytest.mark.extended
 def test_fused_group_is_served(serve: Serve, ensemble: Any, check: Any) -> None:
     server = serve(ensemble(5, folds=[[f"m{i}" for i in range(5)]]))
     check(server, 5)

@@ -82,6 +82,7 @@ def test_steps_of_one_file_do_not_share_rows(serve, config, weights, tmp_path: P
     np.testing.assert_allclose(serve(config).infer(ROWS), (2 * ROWS @ first - ROWS @ second) / 2, atol=1e-5)
 
 
+@pytest.mark.extended
 def test_init_needs_opt_in_and_plan_profiles_printing_member(weights, tmp_path: Path) -> None:
     def ensemblectl(*arguments: object) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "ensemble_operator.cli.main", *map(str, arguments)]

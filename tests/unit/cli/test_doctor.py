@@ -90,6 +90,7 @@ def test_doctor_reports_each_framework_that_cannot_use_the_gpu(ensemblectl: Run)
     assert "'ensemblectl[gpu]'" in done.stdout and "'ensemblectl[gpu,torch]'" in done.stdout
 
 
+@pytest.mark.extended
 def test_doctor_tells_right_wrong_and_crashing_engines_apart(
     ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

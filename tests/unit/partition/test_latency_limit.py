@@ -118,6 +118,7 @@ def test_replan_succeeds_when_latency_limit_is_missed(
     assert len(caplog.records) == 3 and "latencyMs permits 0.001" in caplog.records[0].getMessage()
 
 
+@pytest.mark.extended
 def test_schedule_stays_within_memory_budget(small_stack: Graph, two_cores: Devices) -> None:
     """This holds for both workers and plans: the fastest schedule is chosen within the budget."""
     costs = CostModel(two_cores, reserved_bytes=sum(small_stack.weights.values()) // 2)
