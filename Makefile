@@ -25,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-system test-all test-slow test-e2e test-full-image announce collect cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
+.PHONY: help venv demo test test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
 	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autoscale bench-plumbing bench-grpc bench-folds bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-images bench-partition bench-partition-gpu \
 	bench-gpu bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
 
@@ -35,13 +35,8 @@ help: ## List these commands
 demo: $(DEMO_READY) ## Train five members, serve them as one ensemble, show what it is worth
 	$(BIN)/python examples/digits/demo.py
 
-test: lint ## Check style, types and layers, then run the unit and integration tests
-	@$(MAKE) --no-print-directory --jobs 2 typecheck collect
+test: lint typecheck ## Check style, types and layers, then run the unit and integration tests
 	$(BIN)/pytest tests/integration tests/unit --numprocesses 3 --durations 10 -m "not (slow or hub or browser or proxy or extended)"
-
-# Compiles the test modules once, beside mypy. Otherwise every worker would. The test run reports any error.
-collect: $(DEV_READY)
-	-@$(BIN)/pytest tests/integration tests/unit --collect-only >/dev/null 2>&1
 
 test-system: announce $(DEV_READY) ## Run the cluster, browser, proxy and extended tests (needs root, Go, Chromium and nginx)
 	$(ENCLOSED) $(BIN)/pytest tests/cluster tests/integration tests/unit --numprocesses 3 --durations 10 \
