@@ -239,7 +239,7 @@ def test_tls_server_with_api_keys_accepts_only_a_valid_key(
     [
         ({"tls": {"secretName": "x"}}, "serving.tls: expected certificateFile and keyFile"),
         pytest.param({"tls": {"certificateFile": "a", "keyFile": "b"}}, "No such file", marks=pytest.mark.slow),
-        pytest.param({"apiKeys": {"secretName": "x"}}, "serving.apiKeys: expected a file", marks=pytest.mark.slow),
+        pytest.param({"apiKeys": {"secretName": "x"}}, "serving.apiKeys: expected `file`", marks=pytest.mark.slow),
         ({"apiKeys": {"file": "nowhere"}}, "serving.apiKeys: cannot read keys"),
         ({"metricsPort": 9, "grpcPort": 9}, "serving.metricsPort: got 9, expected another port than that of grpcPort"),
     ],
