@@ -503,7 +503,7 @@ class Reconciler:
             self._record_failure("ensemble", uid, error)
             logger.warning("cannot apply changes: %s", problem, extra=_log_fields(snapshot))
         try:
-            await self.reporter.report(
+            written = await self.reporter.report(
                 StatusInput(
                     record,
                     ensemble,
@@ -517,6 +517,8 @@ class Reconciler:
                     snapshot.scaling,
                 )
             )
+            if not written:  # usually the ensemble was deleted, but a conflict can have other causes
+                self._backoff.record_failure(uid, "the status was not written", time.monotonic())
         except KubeError as error:
             self._record_failure("status", uid, error)
             logger.warning("cannot write the status: %s", error, extra=_log_fields(snapshot))

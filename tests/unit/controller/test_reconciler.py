@@ -225,3 +225,25 @@ def test_rejected_profiling_pod_is_reported_without_another_event(monkeypatch):
         return cluster.objects["InferenceEnsemble", "digits"]["status"]["reason"]
 
     assert asyncio.run(scenario()) == "ProfilingFailed"
+
+
+def test_status_is_retried_after_a_conflict(monkeypatch):
+    """The client returns None for a conflict, as it does for a deleted ensemble."""
+    clock = [1000.0]
+    monkeypatch.setattr(time, "monotonic", lambda: clock[0])
+
+    async def conflict(_):
+        return None
+
+    async def scenario():
+        cluster = Cluster(ensemble(), node(), profile())
+        reconciler = await started(cluster)
+        cluster.apply_status = conflict
+        for _ in range(5):
+            await reconciler.cycle()
+            clock[0] += 60
+        del cluster.apply_status
+        await reconciler.cycle()
+        assert "status" in cluster.objects["InferenceEnsemble", "digits"]
+
+    asyncio.run(scenario())

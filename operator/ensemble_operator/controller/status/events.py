@@ -162,8 +162,8 @@ class StatusReporter:
         for uid in self.states.keys() - uids:
             del self.states[uid]
 
-    async def report(self, view: StatusInput) -> None:
-        """Write an ensemble's status and Events if they changed.
+    async def report(self, view: StatusInput) -> bool:
+        """Write an ensemble's status and Events if they changed. Return False after a conflict, or if it is gone.
 
         Raises:
             KubeError: The status cannot be written.
@@ -181,7 +181,7 @@ class StatusReporter:
             record.namespace, record.name, 0 if is_idle else desired, after["readyReplicas"], statuses
         )
         if to_canonical_json(after) == written:
-            return
+            return True
         metadata = {"name": record.name, "namespace": record.namespace, "uid": record.uid}
         try:
             result = await self._kube.apply_status(ENSEMBLES.build_object(metadata, status=after))
@@ -190,12 +190,13 @@ class StatusReporter:
                 await self.emit(record, Event("Warning", "StatusRefused", str(error)))
             raise
         if result is None:
-            return
+            return False
         # The watch event of an edit that the response contains is now outdated, and will not trigger a cycle.
         if self._cache.observe(ENSEMBLES, result):  # a record's equality ignores the status
             self._on_edit()
         for event in events_for_transitions(before, after):
             await self.emit(record, event)
+        return True
 
     async def emit(self, record: EnsembleRecord, event: Event, *, always: bool = False) -> None:
         """Write an Event. A recent one is repeated only with `always`."""
