@@ -147,6 +147,28 @@ class Datatype(Choice):
 _CONVERTED_TYPES = (Datatype.BF16, Datatype.BYTES)
 
 
+class ColumnType(Choice):
+    """The type of a table's column, which the elements of its input encode. A column of any type may be null.
+
+    In a numeric input, null is NaN, and a Boolean is 0 or 1. In a BYTES input, null is the empty string, and every
+    other value has one spelling: decimal digits, `true` or `false`, or ISO 8601.
+    """
+
+    FLOAT = "Float"
+    INTEGER = "Integer"
+    BOOLEAN = "Boolean"
+    STRING = "String"
+    CATEGORY = "Category"
+    """A pandas `category`: of strings in a BYTES input, and of numbers in a numeric one."""
+    DATE = "Date"
+    TIMESTAMP = "Timestamp"
+
+    @property
+    def needs_text(self) -> bool:
+        """Whether only a BYTES input can hold the values."""
+        return self in (ColumnType.STRING, ColumnType.DATE, ColumnType.TIMESTAMP)
+
+
 class Rule(Choice):
     """The built-in combination rules."""
 

@@ -356,6 +356,20 @@ def check_inputs(inputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
             if spec.shape[-1:] != (len(spec.columns),):
                 message = f"got {len(spec.columns)} names, expected one for each entry of the last dimension"
                 yield ("inputs", i, "columns"), f"{message} of `shape`, {list(spec.shape)}"
+        for message in _check_column_types(spec):
+            yield ("inputs", i, "columnTypes"), message
+
+
+def _check_column_types(spec: TensorSpec) -> Iterator[str]:
+    if spec.column_types is None:
+        return
+    columns = spec.columns or ()
+    if len(spec.column_types) != len(columns):
+        yield f"got {len(spec.column_types)} types, expected one for each of the {len(columns)} `columns`"
+        return
+    for name, column_type in zip(columns, spec.column_types, strict=True):
+        if column_type.needs_text and not spec.text:
+            yield f"column '{name}' is a {column_type}, which {spec.datatype} cannot hold; move it to a BYTES input"
 
 
 def check_classes(

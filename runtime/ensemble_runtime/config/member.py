@@ -12,6 +12,7 @@ from pydantic import BeforeValidator, Field, StringConstraints, WithJsonSchema, 
 from ensemble_runtime.config.base import (
     MAX_DIMENSIONS,
     BoxFormat,
+    ColumnType,
     Datatype,
     DetectionLayout,
     ModelFormat,
@@ -140,6 +141,11 @@ class TensorSpec(Schema):
         (), description="For an output, the class names along its class axis, which clients can query."
     )
     columns: Classes | None = optional("For an input, the column names along its last dimension.", min_length=1)
+    column_types: tuple[ColumnType, ...] | None = optional(
+        "For an input, the type of each of its `columns`. String, Date and Timestamp need the datatype BYTES.",
+        min_length=1,
+        max_length=65536,
+    )
     kind: OutputKind | None = optional(
         "For an output, its meaning. Without it, `combination.predictions` applies, with classes on the last axis."
     )

@@ -138,6 +138,8 @@ def _check_declarations(ensemble: Declarations) -> Iterator[FieldError]:
 def _check_fields(spec: TensorSpec, _: Declarations) -> Iterator[tuple[str, str]]:
     if spec.columns is not None:
         yield "columns", "only inputs have columns; an output names its entries in `classes`"
+    if spec.column_types is not None:
+        yield "columnTypes", "only inputs have columns; remove it"
     for field, kinds in _KINDS_OF_FIELD.items():
         if getattr(spec, field) is not None and spec.kind not in kinds:
             yield field, f"requires `kind` {' or '.join(kinds)}, got {spec.kind or 'none'}; set it or remove this field"

@@ -573,6 +573,30 @@ spec:
                         maxLength: 256
                         minLength: 1
                         type: string
+                    columnTypes:
+                      description: For an input, the type of each of its `columns`. String, Date and Timestamp need the datatype
+                        BYTES.
+                      maxItems: 65536
+                      minItems: 1
+                      type: array
+                      items:
+                        description: 'The type of a table''s column, which the elements of its input encode. A column of any
+                          type may be null.
+
+
+                          In a numeric input, null is NaN, and a Boolean is 0 or 1. In a BYTES input, null is the empty string,
+                          and every
+
+                          other value has one spelling: decimal digits, `true` or `false`, or ISO 8601.'
+                        enum:
+                        - Float
+                        - Integer
+                        - Boolean
+                        - String
+                        - Category
+                        - Date
+                        - Timestamp
+                        type: string
                     kind:
                       description: For an output, its meaning. Without it, `combination.predictions` applies, with classes
                         on the last axis.
@@ -775,6 +799,30 @@ spec:
                       items:
                         maxLength: 256
                         minLength: 1
+                        type: string
+                    columnTypes:
+                      description: For an input, the type of each of its `columns`. String, Date and Timestamp need the datatype
+                        BYTES.
+                      maxItems: 65536
+                      minItems: 1
+                      type: array
+                      items:
+                        description: 'The type of a table''s column, which the elements of its input encode. A column of any
+                          type may be null.
+
+
+                          In a numeric input, null is NaN, and a Boolean is 0 or 1. In a BYTES input, null is the empty string,
+                          and every
+
+                          other value has one spelling: decimal digits, `true` or `false`, or ISO 8601.'
+                        enum:
+                        - Float
+                        - Integer
+                        - Boolean
+                        - String
+                        - Category
+                        - Date
+                        - Timestamp
                         type: string
                     kind:
                       description: For an output, its meaning. Without it, `combination.predictions` applies, with classes
