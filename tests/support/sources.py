@@ -19,7 +19,7 @@ import yaml
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_operator.cli.commands.init import write_manifest
-from ensemble_operator.cli.init.tensors import Hints
+from ensemble_operator.cli.init.evidence import Hints
 
 MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 Reply = tuple[int, Mapping[str, str], bytes]

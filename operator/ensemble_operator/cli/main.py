@@ -224,7 +224,7 @@ def init(
         ensemblectl init rerankers/ --text --shape text=2 > ensemble.yaml
     """
     from ensemble_operator.cli.commands.init import ImageOptions, parse_rule, read_sample_table, write_manifest
-    from ensemble_operator.cli.init.tensors import Hints
+    from ensemble_operator.cli.init.evidence import Hints
 
     if image is None and normalize is not None:
         raise typer.BadParameter("required by --normalize", param_hint="--image")

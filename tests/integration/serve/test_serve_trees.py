@@ -17,8 +17,8 @@ from sklearn import impute, neural_network, pipeline
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.commands.init import find_model_files
-from ensemble_operator.cli.init.signature import infer_signature, require_runnable
-from ensemble_operator.cli.init.tensors import Hints
+from ensemble_operator.cli.init.evidence import Hints, require_runnable
+from ensemble_operator.cli.init.signature import infer_signature
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tools.describe import describe

@@ -27,13 +27,11 @@ from ensemble_operator.cli.commands.init import (
     file_uri,
     find_model_files,
 )
+from ensemble_operator.cli.init.classes import merge_class_orders
+from ensemble_operator.cli.init.evidence import InspectedModel
 from ensemble_operator.cli.init.manifest import MemberEntry, render_manifest
-from ensemble_operator.cli.init.signature import (
-    EnsembleSignature,
-    MemberOverrides,
-    infer_signature,
-)
-from ensemble_operator.cli.init.tensors import EnsembleTensor, InspectedModel, merge_class_orders
+from ensemble_operator.cli.init.signature import EnsembleSignature, MemberOverrides, infer_signature
+from ensemble_operator.cli.init.tensors import EnsembleTensor
 from ensemble_runtime.backends.base import match_tensors
 from ensemble_runtime.config import Datatype, ModelFormat, OutputKind, Predictions, Rule, TensorSpec
 from ensemble_runtime.config.model_description import Sample, SampleOutput, Signature, TensorSignature

@@ -19,18 +19,13 @@ from ensemble_operator.api.ensemble import ServiceName
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.data.files import TextFormat, read_rows
 from ensemble_operator.cli.data.images import ImageFolder, natural_key
+from ensemble_operator.cli.init.evidence import Hints, InspectedModel, require_runnable
+from ensemble_operator.cli.init.image_graph import ImageGraph, graph_digest, is_image_graph, write_graphs
+from ensemble_operator.cli.init.images import infer_image_signature
 from ensemble_operator.cli.init.manifest import MemberEntry, render_manifest
-from ensemble_operator.cli.init.preprocessing import (
-    ImageGraph,
-    graph_digest,
-    infer_image_signature,
-    infer_text_signature,
-    is_image_graph,
-    write_graphs,
-)
-from ensemble_operator.cli.init.signature import infer_signature, require_runnable
+from ensemble_operator.cli.init.signature import infer_signature
 from ensemble_operator.cli.init.tasks import parse_task
-from ensemble_operator.cli.init.tensors import Hints, InspectedModel
+from ensemble_operator.cli.init.text import infer_text_signature
 from ensemble_operator.cli.local.models import fetch_digests
 from ensemble_operator.cli.options import Normalization
 from ensemble_operator.cli.output import format_names, note, progress

@@ -6,19 +6,16 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ensemble_operator.cli.init.tensors import (
-    Decisions,
-    EnsembleTensor,
+from ensemble_operator.cli.init.decisions import Decisions
+from ensemble_operator.cli.init.evidence import (
     Hints,
     InspectedModel,
     Names,
-    map_names,
-    merge_tensors,
     most_common,
     require_equal,
     select_by_member,
-    with_fields,
 )
+from ensemble_operator.cli.init.tensors import EnsembleTensor, map_names, merge_tensors, with_fields
 from ensemble_operator.cli.output import format_names
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.formats import format_info

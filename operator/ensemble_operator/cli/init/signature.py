@@ -6,6 +6,9 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from ensemble_operator.cli.init.classes import align_classes
+from ensemble_operator.cli.init.decisions import Decisions
+from ensemble_operator.cli.init.evidence import NO_HINTS, Hints, InspectedModel, Names, most_common, require_equal
 from ensemble_operator.cli.init.inputs import infer_inputs
 from ensemble_operator.cli.init.tasks import (
     CLASSIFYING_KINDS,
@@ -28,26 +31,12 @@ from ensemble_operator.cli.init.tasks import (
     parse_task,
     row_shape,
 )
-from ensemble_operator.cli.init.tensors import (
-    NO_HINTS,
-    Decisions,
-    EnsembleTensor,
-    Hints,
-    InspectedModel,
-    Names,
-    align_classes,
-    map_names,
-    merge_tensors,
-    most_common,
-    require_equal,
-    sanitize_name,
-    with_fields,
-)
+from ensemble_operator.cli.init.tensors import EnsembleTensor, map_names, merge_tensors, sanitize_name, with_fields
 from ensemble_operator.cli.output import format_names
 from ensemble_runtime.config import Datatype, Precision, Predictions, Rule
 from ensemble_runtime.config.base import DetectionLayout, OutputKind, Spread
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.model_description import DescribedModel, LastOperator, SampleOutput
+from ensemble_runtime.config.model_description import LastOperator, SampleOutput
 from ensemble_runtime.config.outputs import BOX_COLUMNS
 from ensemble_runtime.config.rules import LABEL_RULE
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
@@ -82,17 +71,6 @@ class EnsembleSignature:
     predictions: Predictions
     overrides: tuple[MemberOverrides, ...]
     decisions: Decisions = field(default_factory=Decisions)
-
-
-def require_runnable(described: DescribedModel) -> InspectedModel:
-    """Convert a model description into an `InspectedModel`.
-
-    Raises:
-        ModelInvalidError: The file cannot be a member.
-    """
-    if described.refused is not None or described.signature is None or described.sample is None:
-        raise ModelInvalidError(f"{described.file}: {described.refused}")
-    return InspectedModel(**dict(described))
 
 
 def infer_signature(models: Sequence[InspectedModel], hints: Hints = NO_HINTS) -> EnsembleSignature:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from ensemble_operator.cli.init.tensors import InspectedModel, require_equal
+from ensemble_operator.cli.init.evidence import InspectedModel, require_equal
 from ensemble_runtime.config import Predictions
 from ensemble_runtime.config.base import DetectionLayout, OutputKind, Spread
 from ensemble_runtime.config.model_description import LastOperator, SampleOutput
