@@ -27,12 +27,13 @@ from ensemble_runtime.config import (
     Serving,
     TensorSpec,
 )
-from ensemble_runtime.config.base import Choice
+from ensemble_runtime.config.base import Choice, optional
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.gpu_support import list_frameworks
 from ensemble_runtime.config.member import with_short_labels
 from ensemble_runtime.config.outputs import check_ensemble
 from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.verification import Verification
 
 API_VERSION = "ensembles.dev/v1alpha1"
 MAX_TENSORS = 64
@@ -172,6 +173,9 @@ class EnsembleSpec(Schema):
         json_schema_extra=keyed_list("name"),
     )
     combination: Combination = Field(Combination(), description="How the members' predictions are combined.")
+    verification: Verification | None = optional(
+        "Sample rows with each member's outputs, which every replica must reproduce before it serves."
+    )
     objective: Objective = Field(Objective(), description="The planner's objective.")
     serving: Serving = Field(Serving(), description="Timeouts, queue limits, ports, TLS and authentication.")
     devices: DeviceChoice = Field(DeviceChoice(), description="Devices that may serve the ensemble.")

@@ -20,6 +20,7 @@ from ensemble_operator.api.plugins import check_plugin_names
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_runtime.config import ModelSource, Serving
 from ensemble_runtime.config.prediction_log import PredictionLog
+from ensemble_runtime.config.verification import Verification
 from ensemble_runtime.errors import ManifestError
 
 _KINDS: dict[str, type[InferenceEnsemble | ModelProfile]] = {
@@ -146,7 +147,10 @@ def _resolve_files(spec: EnsembleSpec, folder: str, faults: list[Fault]) -> Ense
     if serving.prediction_log is not None:
         log = _resolve_uri(serving.prediction_log, folder, ("spec", "serving", "predictionLog"), faults)
         serving = serving.model_copy(update={"prediction_log": log})
-    return spec.model_copy(update={"members": members, "combination": combination, "serving": serving})
+    resolved = {"members": members, "combination": combination, "serving": serving}
+    if spec.verification is not None:
+        resolved["verification"] = _resolve_uri(spec.verification, folder, ("spec", "verification"), faults)
+    return spec.model_copy(update=resolved)
 
 
 def _resolve_serving_files(serving: Serving, folder: str) -> Serving:
@@ -160,7 +164,7 @@ def _resolve_serving_files(serving: Serving, folder: str) -> Serving:
     return serving.model_copy(update={"tls": tls, "api_keys": keys})
 
 
-_Located = TypeVar("_Located", ModelSource, PredictionLog)
+_Located = TypeVar("_Located", ModelSource, PredictionLog, Verification)
 
 
 def _resolve_uri(source: _Located, folder: str, path: Path, faults: list[Fault]) -> _Located:

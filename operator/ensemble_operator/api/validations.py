@@ -21,6 +21,7 @@ from ensemble_operator.api.schema import Validation
 from ensemble_runtime.config import Combination, ModelSource, Partition, Serving, TensorSpec
 from ensemble_runtime.config.prediction_log import PredictionLog
 from ensemble_runtime.config.rules import builtin_rules
+from ensemble_runtime.config.verification import Verification
 
 _EFFECTIVE_KINDS = (
     "(has(self.devices.kinds) ? self.devices.kinds : "
@@ -36,6 +37,26 @@ _WITHOUT_MODEL = builtin_rules(lambda traits: not traits.needs_model)
 _ACROSS_CLASSES = builtin_rules(lambda traits: traits.needs_classes)
 _WITHOUT_QUORUM = builtin_rules(lambda traits: traits.needs_all_members)
 _MODEL_RULE = " or ".join(_WITH_MODEL)
+
+_LOCATION_RULES = (
+    Validation(
+        "!self.uri.startsWith('file://.')",
+        "file://. is relative to a manifest on a disk; a cluster needs file:///path (in the image), "
+        "pvc://CLAIM/path, https://... or s3://...",
+        ".uri",
+    ),
+    Validation(
+        "!self.uri.startsWith('pvc://') || self.uri.matches('^pvc://[a-z0-9]([-a-z0-9.]*[a-z0-9])?/[^/]')",
+        "expected pvc://CLAIM/path",
+        ".uri",
+    ),
+    Validation(
+        "!has(self.secretName) || !(self.uri.startsWith('pvc://') || self.uri.startsWith('file://'))",
+        "only files that are fetched need credentials; this one is mounted",
+        ".secretName",
+    ),
+)
+"""The rules for the `uri` and `secretName` of a file that pods read."""
 
 
 def _immutable(tensors: str) -> Validation:
@@ -173,23 +194,9 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             "in a cluster, format Python needs `className` and `sha256`",
             ".format",
         ),
-        Validation(
-            "!self.uri.startsWith('file://.')",
-            "file://. is relative to a manifest on a disk; a cluster needs file:///path (in the image), "
-            "pvc://CLAIM/path, https://... or s3://...",
-            ".uri",
-        ),
-        Validation(
-            "!self.uri.startsWith('pvc://') || self.uri.matches('^pvc://[a-z0-9]([-a-z0-9.]*[a-z0-9])?/[^/]')",
-            "expected pvc://CLAIM/path",
-            ".uri",
-        ),
-        Validation(
-            "!has(self.secretName) || !(self.uri.startsWith('pvc://') || self.uri.startsWith('file://'))",
-            "only files that are fetched need credentials; this one is mounted",
-            ".secretName",
-        ),
+        *_LOCATION_RULES,
     ),
+    Verification: _LOCATION_RULES,
     Combination: (
         Validation(
             f"!has(self.rule) || !(self.rule in {_WITH_MODEL}) || has(self.model)",

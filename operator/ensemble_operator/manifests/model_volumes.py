@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.manifests.objects import Object, dump_without_defaults
 from ensemble_runtime.config import Member, ModelSource
+from ensemble_runtime.config.verification import Verification
 
 CACHE = "/var/cache/ensembles"
 """The mount path of the model cache."""
@@ -34,6 +35,18 @@ class FetchStep:
 def resolve_source_in_pod(source: ModelSource) -> ModelSource:
     """Return the source as the pod sees it, with claims replaced by mount paths and without a Secret."""
     return source.model_copy(update={"uri": resolve_uri_in_pod(source.uri), "secret_name": None})
+
+
+def resolve_verification_in_pod(verification: Verification | None) -> Verification | None:
+    """Return the samples file as the pod sees it; see `resolve_source_in_pod`."""
+    if verification is None:
+        return None
+    return Verification(uri=resolve_uri_in_pod(verification.uri), sha256=verification.sha256)
+
+
+def list_samples_to_fetch(spec: EnsembleSpec) -> list[Member]:
+    """Return the samples file, if there is one, as a member for `plan_fetch_steps`."""
+    return [] if spec.verification is None else [Member(name="verification", model=spec.verification.source)]
 
 
 def resolve_uri_in_pod(uri: str) -> str:
@@ -84,9 +97,13 @@ def list_ensemble_claims(spec: EnsembleSpec) -> tuple[str, ...]:
 
 
 def list_sources(spec: EnsembleSpec) -> list[ModelSource]:
-    """Return all model files of an ensemble."""
-    stacking = spec.combination.model
-    return [source for member in spec.members for source in member.sources] + ([stacking] if stacking else [])
+    """Return all files of an ensemble: its models, and its samples."""
+    sources = [source for member in spec.members for source in member.sources]
+    if spec.combination.model is not None:
+        sources.append(spec.combination.model)
+    if spec.verification is not None:
+        sources.append(spec.verification.source)
+    return sources
 
 
 def build_claim_volumes(claims: Iterable[str]) -> list[Object]:

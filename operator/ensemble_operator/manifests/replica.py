@@ -192,4 +192,6 @@ def _list_members_to_fetch(ensemble: InferenceEnsemble, part: PodPlan, digests: 
     loaded = {name for device, name, _ in part.cells if device.kind is not DeviceKind.SIMULATED}
     found = [to_runtime_member(m, digests[m.name]) for m in ensemble.spec.members if m.name in loaded]
     stacking = ensemble.spec.combination.model if part.head else None
+    if loaded:
+        found += model_volumes.list_samples_to_fetch(ensemble.spec)
     return found + ([Member(name=STACKING, model=stacking)] if stacking else [])

@@ -10,7 +10,11 @@ from ensemble_operator.api.ensemble import InferenceEnsemble, MemberSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.exposure import TOKEN_FILE, configure_head_serving, configure_shard_serving
 from ensemble_operator.manifests.fusion import split_groups_by_stage
-from ensemble_operator.manifests.model_volumes import resolve_member_in_pod, resolve_source_in_pod
+from ensemble_operator.manifests.model_volumes import (
+    resolve_member_in_pod,
+    resolve_source_in_pod,
+    resolve_verification_in_pod,
+)
 from ensemble_operator.manifests.planning_problem import apply_planned_stages
 from ensemble_operator.manifests.resources import (
     PodPlan,
@@ -57,6 +61,7 @@ def build_local_config(
         listen=listen,
         folds=split_groups_by_stage(plan.problem.folded, combination),
         predicted_rows_per_second=plan.rate,
+        verification=spec.verification,
     )
 
 
@@ -97,6 +102,7 @@ def build_head_config(
         folds=split_groups_by_stage(plan.problem.folded, combination),
         predicted_rows_per_second=plan.rate,
         under_load_requests=_compute_under_load_requests(ensemble, plan),
+        verification=resolve_verification_in_pod(spec.verification),
     )
 
 
@@ -118,6 +124,8 @@ def build_shard_config(
     members = [to_runtime_member(member, digests[member.name]) for member in spec.members if member.name in present]
     folds = split_groups_by_stage(plan.problem.folded, _build_combination(ensemble, plan))
     predictions, has_kinds = spec.combination.predictions, any(output.kind for output in spec.outputs)
+    # The digests in a samples file cover the ensemble's `predictions`.
+    needs_predictions = has_kinds or any(member.classes for member in members) or spec.verification is not None
     return RuntimeConfig(
         name=ensemble.metadata.name,
         members=tuple(_to_shard_member(m, None if has_kinds else predictions) for m in members),
@@ -127,13 +135,14 @@ def build_shard_config(
         cells=tuple(_build_cell(*cell, plan) for cell in part.cells),
         shard=config.Shard(
             token_file=TOKEN_FILE,
-            predictions=predictions if has_kinds or any(member.classes for member in members) else None,
+            predictions=predictions if needs_predictions else None,
         ),
         serving=configure_shard_serving(_extend_member_timeout(spec.serving, plan)).model_copy(
             update={"quorum": None, "gateways": None}
         ),
         listen=_ALL_ADDRESSES,
         folds=tuple(fold for fold in folds if fold[0] in present),
+        verification=resolve_verification_in_pod(spec.verification),
     )
 
 

@@ -8,11 +8,21 @@ from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, StringConstraints, model_validator
 
-from ensemble_runtime.config.base import MAX_MEMBERS, BatchSize, DeviceKind, Name, Predictions, Schema, format_path
+from ensemble_runtime.config.base import (
+    MAX_MEMBERS,
+    BatchSize,
+    DeviceKind,
+    Name,
+    Predictions,
+    Schema,
+    format_path,
+    optional,
+)
 from ensemble_runtime.config.combination import Combination
 from ensemble_runtime.config.member import Member, TensorSpec, with_short_labels
 from ensemble_runtime.config.outputs import check_ensemble, combined_spec
 from ensemble_runtime.config.serving import Serving
+from ensemble_runtime.config.verification import Verification
 
 IN_FLIGHT = 3
 """The batches in flight on a device that overlaps copies with compute: upload, compute and download."""
@@ -143,6 +153,7 @@ class RuntimeConfig(Schema):
     under_load_requests: int | None = Field(
         None, ge=1, description="Requests in one gateway's pipeline above which a cascade's `underLoad` applies."
     )
+    verification: Verification | None = optional("The samples that every cell must reproduce before it serves.")
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
@@ -188,6 +199,11 @@ class RuntimeConfig(Schema):
     def combined_members(self) -> list[int]:
         """The indices of the members that are not shadows."""
         return [i for i, member in enumerate(self.members) if not member.shadow]
+
+    @property
+    def predictions(self) -> Predictions:
+        """The form to which members convert their outputs. A shard follows its head."""
+        return (self.shard and self.shard.predictions) or self.combination.predictions
 
     @property
     def has_fixed_shapes(self) -> bool:

@@ -15,7 +15,7 @@ from typing import Annotated, Any, Self
 from pydantic import Field, StringConstraints, ValidationError
 
 from ensemble_runtime.config.analysis import Analysis, AnalysisSums
-from ensemble_runtime.config.base import MAX_MEMBERS, DeviceKind, Name, Schema, format_path
+from ensemble_runtime.config.base import MAX_MEMBERS, DeviceKind, Name, Schema, format_path, optional
 from ensemble_runtime.config.combination import Cascade
 from ensemble_runtime.config.fusion import expand_fused_groups
 from ensemble_runtime.config.member import Member
@@ -24,6 +24,7 @@ from ensemble_runtime.config.runtime_config import RuntimeConfig
 from ensemble_runtime.config.serving import Quorum
 from ensemble_runtime.config.sharding import shard_summed_members
 from ensemble_runtime.config.sizes import batches_in_flight
+from ensemble_runtime.config.verification import Verification
 from ensemble_runtime.errors import ManifestError
 
 MAX_UPDATE_BYTES = 2**20
@@ -58,6 +59,7 @@ class Version(Schema):
     quorum: Quorum | None = None
     timeout_ms: float
     member_timeout_ms: float | None = None
+    verification: Verification | None = optional("The samples that the models of this version must reproduce.")
 
     @classmethod
     def of(cls, config: RuntimeConfig, id: str) -> Self:
@@ -69,7 +71,8 @@ class Version(Schema):
             for m in config.members
         }
         serving = {name: getattr(config.serving, name) for name in _SERVING_FIELDS}
-        return cls(id=id, members=members, cascade=config.combination.cascade, **serving)
+        cascade = config.combination.cascade
+        return cls(id=id, members=members, cascade=cascade, verification=config.verification, **serving)
 
     def apply(self, config: RuntimeConfig) -> RuntimeConfig:
         """Return a configuration with the fields of this version.
@@ -86,6 +89,7 @@ class Version(Schema):
             member |= {"weight": own.weight, "shadow": own.shadow, "calibration": own.calibration}
             member["model"] |= {"uri": own.uri, "sha256": own.sha256}
         document["combination"]["cascade"] = self.cascade
+        document["verification"] = self.verification
         document["serving"] |= {name: getattr(self, name) for name in _SERVING_FIELDS}
         try:
             return RuntimeConfig.model_validate(document)
@@ -189,6 +193,9 @@ def _check_settings(running: RuntimeConfig, desired: RuntimeConfig, *, has_new_s
     rule = desired.combination.rule
     if has_new_shadows and (rule_traits(rule).needs_model or running.combined_outputs != desired.combined_outputs):
         yield f"`shadow` cannot change in place, because rule {rule} depends on the number of members"
+    has_new_samples = desired.verification not in (None, running.verification)
+    if has_new_samples and desired.verification is not None and desired.verification.secret_name is not None:
+        yield "`verification` is downloaded with a Secret, which the serving container does not have"
     if shard_summed_members(running) != shard_summed_members(desired):
         yield "`shadow` cannot change in place for a member whose output a shard adds to those of others"
 

@@ -1135,6 +1135,41 @@ spec:
                               type: number
                         required:
                         - agreement
+              verification:
+                description: Sample rows with each member's outputs, which every replica must reproduce before it serves.
+                type: object
+                x-kubernetes-validations:
+                - rule: '!self.uri.startsWith(''file://.'')'
+                  message: file://. is relative to a manifest on a disk; a cluster needs file:///path (in the image), pvc://CLAIM/path,
+                    https://... or s3://...
+                  reason: FieldValueInvalid
+                  fieldPath: .uri
+                - rule: '!self.uri.startsWith(''pvc://'') || self.uri.matches(''^pvc://[a-z0-9]([-a-z0-9.]*[a-z0-9])?/[^/]'')'
+                  message: expected pvc://CLAIM/path
+                  reason: FieldValueInvalid
+                  fieldPath: .uri
+                - rule: '!has(self.secretName) || !(self.uri.startsWith(''pvc://'') || self.uri.startsWith(''file://''))'
+                  message: only files that are fetched need credentials; this one is mounted
+                  reason: FieldValueInvalid
+                  fieldPath: .secretName
+                properties:
+                  uri:
+                    description: The file that `ensemblectl verify --write` wrote, with any scheme that `model.uri` accepts.
+                    maxLength: 2048
+                    pattern: ^[a-z][a-z0-9+.-]*://.+
+                    type: string
+                  sha256:
+                    description: SHA-256 digest of the file, verified before it is parsed.
+                    pattern: ^[0-9a-f]{64}$
+                    type: string
+                  secretName:
+                    description: In a cluster, a Secret whose keys become environment variables for the download.
+                    maxLength: 253
+                    pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                    type: string
+                required:
+                - uri
+                - sha256
               objective:
                 default: {}
                 description: The planner's objective.

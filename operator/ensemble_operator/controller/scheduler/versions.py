@@ -26,6 +26,7 @@ _IN_PLACE_FIELDS: dict[str, Any] = {
     "members": {"__all__": {"weight": True, "shadow": True, "calibration": True, "model": _LOCATION}},
     "combination": {"cascade"},
     "serving": {"quorum", "timeout_ms", "member_timeout_ms"},
+    "verification": True,
 }
 _SCHEDULING_FIELDS: dict[str, Any] = dict.fromkeys(("weight", "shadow", "batch_sizes", "device_kinds", "fuse"), True)
 """The fields of a member that do not affect its output."""
@@ -102,7 +103,19 @@ def _check_specs(good: ServedSpec, spec: EnsembleSpec, digests: Mapping[str, str
             return f"member '{new.name}' needs Secret {new.model.secret_name}, which only init containers get"
         elif claims := set(list_claims([new.model])) - set(list_ensemble_claims(good.spec)):
             return f"member '{new.name}' is on claim {min(claims)}, which the pods do not mount"
-    return None
+    return _check_verification(good.spec, spec)
+
+
+def _check_verification(running: EnsembleSpec, desired: EnsembleSpec) -> str | None:
+    """Return why the running pods cannot use the desired samples file."""
+    if desired.verification is None or desired.verification == running.verification:
+        return None
+    if running.verification is None:  # the pods may run a release that does not know the field
+        return "spec.verification cannot be added in place"
+    if desired.verification.secret_name is not None:
+        return f"spec.verification needs Secret {desired.verification.secret_name}, which only init containers get"
+    claims = set(list_claims([desired.verification.source])) - set(list_ensemble_claims(running))
+    return f"spec.verification is on claim {min(claims)}, which the pods do not mount" if claims else None
 
 
 def _check_pods(revision: str, pods: Sequence[AdoptedPod]) -> str | None:

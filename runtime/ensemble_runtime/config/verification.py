@@ -1,0 +1,79 @@
+"""The manifest's reference to a samples file, and the digests that tie the file's outputs to a member."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Sequence
+from typing import Annotated
+
+from pydantic import Field, StringConstraints
+
+from ensemble_runtime.config.base import ObjectName, Predictions, Schema, Sha256, optional
+from ensemble_runtime.config.member import Member, ModelSource, TensorSpec
+from ensemble_runtime.util.member_digests import MemberDigests
+
+SAMPLES_FORMAT = "Samples"
+"""The format under which a samples file is fetched like a model. No backend loads it."""
+
+_MEMBER_SETTINGS = {"inputs", "outputs", "classes", "columns", "detection"}
+_INPUT_SETTINGS = {"name", "datatype", "shape", "columns", "column_types"}
+_IGNORED_OUTPUT_SETTINGS = {"rule", "max_length", "max_bytes"}
+
+
+class Verification(Schema):
+    """The location and digest of a samples file, which holds input rows and each member's outputs for them."""
+
+    uri: Annotated[str, StringConstraints(pattern=r"^[a-z][a-z0-9+.-]*://.+", max_length=2048)] = Field(
+        description="The file that `ensemblectl verify --write` wrote, with any scheme that `model.uri` accepts."
+    )
+    sha256: Sha256 = Field(description="SHA-256 digest of the file, verified before it is parsed.")
+    secret_name: ObjectName | None = optional(
+        "In a cluster, a Secret whose keys become environment variables for the download."
+    )
+
+    @property
+    def source(self) -> ModelSource:
+        """The file in the form in which models are fetched."""
+        return ModelSource(uri=self.uri, format=SAMPLES_FORMAT, sha256=self.sha256, secret_name=self.secret_name)
+
+
+def hash_member(
+    member: Member,
+    model_sha256: str,
+    inputs: Sequence[TensorSpec],
+    outputs: Sequence[TensorSpec],
+    predictions: Predictions,
+) -> MemberDigests:
+    """Return the digests of everything that determines a member's outputs.
+
+    Weights, precisions, engines and locations are left out, so that the stored outputs still apply when they change.
+    So are fields with their default value, so that a field added by a later version changes no digest.
+
+    Args:
+        member: The member.
+        model_sha256: The digest of its model file, which the manifest need not pin.
+        inputs: The ensemble's inputs.
+        outputs: The ensemble's outputs.
+        predictions: The ensemble's `combination.predictions`.
+    """
+    settings = {
+        "member": member.model_dump(mode="json", include=_MEMBER_SETTINGS, exclude_defaults=True),
+        "classNames": [source.class_name for source in member.sources],
+        "inputs": [_dump_input(spec) for spec in inputs],
+        "outputs": [
+            x.model_dump(mode="json", exclude=_IGNORED_OUTPUT_SETTINGS, exclude_defaults=True) for x in outputs
+        ],
+        "returns": [member.predictions or spec.predictions or predictions for spec in outputs],
+        "predictions": predictions,
+    }
+    settings_sha256 = hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
+    prepare_sha256 = None if member.prepare is None else member.prepare.sha256
+    return MemberDigests(model=model_sha256, prepare=prepare_sha256, settings=settings_sha256)
+
+
+def _dump_input(spec: TensorSpec) -> dict[str, object]:
+    # A tokenizer truncates a text to `maxLength`. For other inputs it is only a limit, which `up` may lower.
+    is_truncated = spec.text and spec.fixed
+    fields = _INPUT_SETTINGS | {"max_length"} if is_truncated else _INPUT_SETTINGS
+    return spec.model_dump(mode="json", include=fields, exclude_defaults=True)
