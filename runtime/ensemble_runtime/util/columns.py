@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 import unicodedata
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ensemble_runtime.util.tables import DataError, TextColumns, Warn, ignore_warning, no_text_columns, parse_number
@@ -40,6 +40,14 @@ class TableInput(Protocol):
     def columns(self) -> Sequence[str] | None:
         """The column names, if they are known."""
 
+    @property
+    def column_types(self) -> Sequence[str] | None:
+        """The `ColumnType` of each column, if they are declared."""
+
+    @property
+    def max_bytes(self) -> int | None:
+        """The size limit of a text element, if it is declared."""
+
 
 def text_columns_for(inputs: Sequence[TableInput], exclude: str | None = None) -> TextColumns:
     """Select the columns that feed text inputs: all of them if every input is text, otherwise by name.
@@ -60,6 +68,14 @@ def text_columns_for(inputs: Sequence[TableInput], exclude: str | None = None) -
         return not others or _sanitize(name) in named or numbered.fullmatch(name) is not None
 
     return is_text
+
+
+def typed_columns_for(inputs: Sequence[TableInput]) -> Callable[[str], bool]:
+    """Select the columns that have a declared type. Readers pass their values on as stored, not as text."""
+    typed = [tensor for tensor in inputs if tensor.column_types]
+    names = {_sanitize(name) for tensor in typed for name in (tensor.name, *(tensor.columns or ()))}
+    is_all_typed = len(typed) == len(inputs)  # then columns that are taken by position have a type too
+    return lambda name: is_all_typed or _sanitize(name) in names
 
 
 def find_columns(wanted: Sequence[str], found: Collection[str]) -> dict[str, str]:
@@ -111,6 +127,7 @@ def map_columns(
 
     Raises:
         DataError: The mapping is ambiguous or impossible, or a column has invalid values.
+        ColumnValueError: A value does not fit the type of its column. This `DataError` has the row and the column.
     """
     parts = select_columns(inputs, arrays, chosen, warn)
     used = {name for part in parts.values() for name in part}
@@ -222,21 +239,57 @@ def _assemble_input(tensor: TableInput, names: Sequence[str], columns: Arrays) -
     import numpy as np
 
     if len(names) == 1 and columns[names[0]].ndim != 1:
-        return columns[names[0]]
+        return convert_typed_input(tensor, columns[names[0]])
     if len({columns[name].shape for name in names}) > 1:
         raise DataError(f"data: the columns {_format_names(names)} differ in length")
-    stacked = np.stack([_convert_column(tensor, name, columns[name]) for name in names], axis=1)
+    if tensor.column_types:
+        converted = [convert_typed_column(tensor, position, columns[name]) for position, name in enumerate(names)]
+    else:
+        converted = [_convert_column(tensor, name, columns[name]) for name in names]
+    stacked = np.stack(converted, axis=1)
     if -1 in tensor.shape or math.prod(tensor.shape) != math.prod(stacked.shape[1:]):
         return stacked
     return stacked.reshape(len(stacked), *tensor.shape)
 
 
-def _convert_column(tensor: TableInput, name: str, column: Array) -> Array:
-    """Check a column's values; for an integer input, convert integral floats such as 5.0."""
+def convert_typed_input(tensor: TableInput, array: Array) -> Array:
+    """Convert a whole input of shape (rows, ..., columns). Without types, or with another shape, it is unchanged.
+
+    Raises:
+        ColumnValueError: A value does not fit the type of its column.
+    """
     import numpy as np
 
+    types = tensor.column_types
+    if not types or array.ndim < 2 or array.shape[-1] != len(types):
+        return array
+    is_plain = array.dtype.kind == "f" and not np.ma.isMaskedArray(array)
+    if is_plain and "FP" in tensor.datatype and set(types) == {"Float"}:
+        return array
+    return np.stack([convert_typed_column(tensor, i, array[..., i]) for i in range(len(types))], axis=-1)
+
+
+def convert_typed_column(tensor: TableInput, position: int, values: Array) -> Array:
+    """Convert the values for one position in the flattened row of a typed input; see `convert_column`."""
+    from ensemble_runtime.util.column_values import convert_column
+
+    names = tensor.columns or ()
+    types = tensor.column_types or ()
+    column = position % len(types)
+    return convert_column(names[column], values, types[column], tensor.datatype, tensor.max_bytes)
+
+
+def _convert_column(tensor: TableInput, name: str, column: Array) -> Array:
+    """Check a column without a declared type; for an integer input, convert integral floats such as 5.0."""
+    import numpy as np
+
+    from ensemble_runtime.util.column_values import convert_untyped_texts
+
     if _is_text_input(tensor):
-        return column
+        return convert_untyped_texts(name, column)
+    if np.ma.is_masked(column) and column.dtype.kind in "biuf":
+        column = np.ma.filled(column.astype(np.float64), np.nan)
+    column = np.asarray(column)
     if column.dtype.kind not in "biuf":
         row = _find_non_numeric_row(column) or 0
         raise DataError(f"data: column '{name}': got '{str(column[row])[:40]}' in row {row}, expected a number")

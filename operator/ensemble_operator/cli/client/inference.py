@@ -7,7 +7,7 @@ import json
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -23,8 +23,11 @@ from ensemble_operator.cli.client.server import (
     auth_headers,
     format_http_error,
 )
+from ensemble_operator.cli.client.unknown_categories import UnknownCategories, read_unknown_categories
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError
 from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.util.columns import convert_typed_input
+from ensemble_runtime.util.unknown_categories import RESPONSE_PARAMETER
 from ensemble_runtime.util.wire_elements import decode_texts, encode_texts, from_bf16, to_bf16
 
 Arrays = Mapping[str, NDArray[Any]]
@@ -112,7 +115,7 @@ def _validate_input(tensor: TensorMetadata, array: NDArray[Any]) -> NDArray[Any]
     )
     if not fits:
         raise DataError(f"data '{tensor.name}': got shape {list(array.shape)}, expected {['rows', *tensor.shape]}")
-    return _cast(tensor, array)
+    return _cast(tensor, convert_typed_input(tensor, array))
 
 
 def _cast(tensor: TensorMetadata, array: NDArray[np.generic]) -> NDArray[np.generic]:
@@ -181,6 +184,8 @@ class InferenceResult:
 
     outputs: Arrays
     parameters: Mapping[str, object]
+    unknown_categories: UnknownCategories = field(default_factory=UnknownCategories)
+    """For `describe_unknown_categories`."""
 
 
 def decode_response(body: bytes, header_length: int | None) -> InferenceResult:
@@ -202,8 +207,9 @@ def decode_response(body: bytes, header_length: int | None) -> InferenceResult:
                 values = _decode_tensor(datatype, body[end : end + size], math.prod(shape))
                 end += size
             outputs[output["name"]] = values.reshape(shape)
-        return InferenceResult(outputs, document.get("parameters", {}))
-    except (ValueError, LookupError, TypeError) as error:
+        parameters = document.get("parameters", {})
+        return InferenceResult(outputs, parameters, read_unknown_categories(parameters))
+    except (ValueError, LookupError, TypeError, AttributeError) as error:
         raise ServerRefusedError(f"the response violates the Open Inference Protocol: {error!r}") from error
 
 
@@ -286,7 +292,10 @@ def _concatenate(results: Sequence[InferenceResult], parts: Sequence[Rows]) -> I
                 f"data: the shape of output '{name}' differs between rows; predict rows of each size separately"
             )
         outputs[name] = np.concatenate(arrays)[order]
-    return InferenceResult(outputs, {key: value for result in results for key, value in result.parameters.items()})
+    parameters = {key: value for result in results for key, value in result.parameters.items()}
+    parameters.pop(RESPONSE_PARAMETER, None)  # it covers only the last request
+    unknown_categories = sum((result.unknown_categories for result in results), UnknownCategories())
+    return InferenceResult(outputs, parameters, unknown_categories)
 
 
 def mask_nan_labels(outputs: Arrays, specs: Mapping[str, TensorSpec]) -> tuple[Arrays, NDArray[Any]]:

@@ -15,7 +15,7 @@ from urllib.parse import quote, urlsplit
 
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError, ServerUnreachableError
 from ensemble_operator.cli.manifest_file import read_manifest
-from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 
 API_KEY_VARIABLE = "ENSEMBLES_KEY"
 """Environment variable that holds the API key; an option would be visible in the process list."""
@@ -43,6 +43,8 @@ class TensorMetadata:
     """Valid example texts, for an input that rejects arbitrary text."""
     columns: tuple[str, ...] = ()
     """The column names of a tabular input, if reported."""
+    column_types: tuple[ColumnType, ...] = ()
+    """The type of each column, if reported."""
 
 
 @dataclass(frozen=True)
@@ -126,7 +128,8 @@ def _parse_tensor(document: Mapping[str, Any], parameters: Mapping[str, str | No
     bounds = (parameters.get(f"{bound}.{name}") for bound in ("max_length", "max_bytes"))
     max_length, max_bytes = (int(bound) if bound else None for bound in bounds)
     examples, columns = (tuple(json.loads(parameters.get(f"{key}.{name}") or "[]")) for key in ("examples", "columns"))
-    return TensorMetadata(name, Datatype(document["datatype"]), shape, max_length, max_bytes, examples, columns)
+    types = tuple(map(ColumnType, json.loads(parameters.get(f"column_types.{name}") or "[]")))
+    return TensorMetadata(name, Datatype(document["datatype"]), shape, max_length, max_bytes, examples, columns, types)
 
 
 def get_json(base: str, path: str, *, own: bool = False) -> Any:

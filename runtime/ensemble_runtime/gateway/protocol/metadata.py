@@ -86,6 +86,9 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
     parameters |= {f"classes.{spec.name}": encode_class_names(spec) for spec in config.outputs if spec.classes}
     parameters |= {f"columns.{x.name}": orjson.dumps(x.columns).decode() for x in config.inputs if x.columns}
     parameters |= {
+        f"column_types.{x.name}": orjson.dumps(x.column_types).decode() for x in config.inputs if x.column_types
+    }
+    parameters |= {
         f"output.{spec.name}": spec.model_dump_json(by_alias=True, exclude_defaults=True, exclude={"classes"})
         for spec in config.combined_outputs
     }
