@@ -149,6 +149,10 @@ spec:
                       description: The location, format and digest of a model file.
                       type: object
                       x-kubernetes-validations:
+                      - rule: '!has(self.truncation) || self.format == ''Tokenizer'''
+                        message: only for format Tokenizer
+                        reason: FieldValueInvalid
+                        fieldPath: .truncation
                       - rule: self.format != 'Python' || (has(self.allowCode) && self.allowCode)
                         message: format Python runs the file's code; if you trust it, set it to true
                         reason: FieldValueInvalid
@@ -206,6 +210,23 @@ spec:
                           description: Permit format Python, which runs the file's code. A cluster also needs the Helm value
                             `allowCustomCode`.
                           type: boolean
+                        truncation:
+                          description: For format Tokenizer, the length and the side of its truncation.
+                          type: object
+                          properties:
+                            maxLength:
+                              description: 'The most tokens of a row, including special tokens: `model_max_length` in transformers.
+                                The input''s `maxLength` and the model''s own limit apply too.'
+                              maximum: 16777216
+                              minimum: 1
+                              type: integer
+                            side:
+                              description: 'Right keeps the beginning of a text, and Left its end. Default: the side in tokenizer.json,
+                                or else Right.'
+                              enum:
+                              - Left
+                              - Right
+                              type: string
                       required:
                       - uri
                       - format
@@ -379,6 +400,10 @@ spec:
                         to resize and normalize images), a tokenizer or a Python class. Both files must be pinned by `sha256`.'
                       type: object
                       x-kubernetes-validations:
+                      - rule: '!has(self.truncation) || self.format == ''Tokenizer'''
+                        message: only for format Tokenizer
+                        reason: FieldValueInvalid
+                        fieldPath: .truncation
                       - rule: self.format != 'Python' || (has(self.allowCode) && self.allowCode)
                         message: format Python runs the file's code; if you trust it, set it to true
                         reason: FieldValueInvalid
@@ -436,6 +461,23 @@ spec:
                           description: Permit format Python, which runs the file's code. A cluster also needs the Helm value
                             `allowCustomCode`.
                           type: boolean
+                        truncation:
+                          description: For format Tokenizer, the length and the side of its truncation.
+                          type: object
+                          properties:
+                            maxLength:
+                              description: 'The most tokens of a row, including special tokens: `model_max_length` in transformers.
+                                The input''s `maxLength` and the model''s own limit apply too.'
+                              maximum: 16777216
+                              minimum: 1
+                              type: integer
+                            side:
+                              description: 'Right keeps the beginning of a text, and Left its end. Default: the side in tokenizer.json,
+                                or else Right.'
+                              enum:
+                              - Left
+                              - Right
+                              type: string
                       required:
                       - uri
                       - format
@@ -991,6 +1033,10 @@ spec:
                     description: 'For Stacking: the model that combines the members'' outputs.'
                     type: object
                     x-kubernetes-validations:
+                    - rule: '!has(self.truncation) || self.format == ''Tokenizer'''
+                      message: only for format Tokenizer
+                      reason: FieldValueInvalid
+                      fieldPath: .truncation
                     - rule: self.format != 'Python' || (has(self.allowCode) && self.allowCode)
                       message: format Python runs the file's code; if you trust it, set it to true
                       reason: FieldValueInvalid
@@ -1047,6 +1093,23 @@ spec:
                         description: Permit format Python, which runs the file's code. A cluster also needs the Helm value
                           `allowCustomCode`.
                         type: boolean
+                      truncation:
+                        description: For format Tokenizer, the length and the side of its truncation.
+                        type: object
+                        properties:
+                          maxLength:
+                            description: 'The most tokens of a row, including special tokens: `model_max_length` in transformers.
+                              The input''s `maxLength` and the model''s own limit apply too.'
+                            maximum: 16777216
+                            minimum: 1
+                            type: integer
+                          side:
+                            description: 'Right keeps the beginning of a text, and Left its end. Default: the side in tokenizer.json,
+                              or else Right.'
+                            enum:
+                            - Left
+                            - Right
+                            type: string
                     required:
                     - uri
                     - format

@@ -136,6 +136,7 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
     ({"members": model(format="Tokenizer")}, "spec.members[0].model.format", "move it to `prepare`"),
     ({"members": prepared(format="TorchExport")}, "spec.members[0].prepare.format", "expected ONNX, Python or"),
     ({"members": model(**PYTHON | {"allowCode": False})}, "spec.members[0].model.allowCode", "runs the file's code"),
+    ({"members": model(truncation={"side": "Left"})}, "spec.members[0].model.truncation", "for format Tokenizer"),
     ({"members": prepared(sha256=None)}, "spec.members[0].prepare", "needs the digests of both files"),
     (
         {"members": [{**m, "partition": {"objective": "Latency"}} for m in prepared()]},

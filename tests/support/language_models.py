@@ -22,7 +22,7 @@ def write_tokenizer(path: Path, words: Sequence[str]) -> Tokenizer:
     tokenizer.post_processor = processors.TemplateProcessing(
         single="[CLS] $A [SEP]", pair="[CLS] $A [SEP] $B:1 [SEP]:1", special_tokens=[("[CLS]", 2), ("[SEP]", 3)]
     )
-    tokenizer.enable_padding(length=9)  # some repositories set this; the runtime must ignore it
+    tokenizer.enable_padding(length=9)  # some repositories set these lengths, which transformers ignores
     tokenizer.enable_truncation(4)
     tokenizer.save(str(path))
     return tokenizer
@@ -47,6 +47,7 @@ def write_repository(
     """
     folder.mkdir(parents=True)
     write_tokenizer(folder / "tokenizer.json", list(scores))
+    (folder / "tokenizer_config.json").write_text(json.dumps({"model_max_length": positions}))
     (folder / "config.json").write_text(json.dumps({"id2label": dict(enumerate(classes))}))
     width = len(next(iter(scores.values())))
     table = np.array([*[[0.0] * width] * len(SPECIAL), *scores.values()], np.float32)

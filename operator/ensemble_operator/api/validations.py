@@ -184,6 +184,7 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
         ),
     ),
     ModelSource: (
+        Validation("!has(self.truncation) || self.format == 'Tokenizer'", "only for format Tokenizer", ".truncation"),
         Validation(
             "self.format != 'Python' || (has(self.allowCode) && self.allowCode)",
             "format Python runs the file's code; if you trust it, set it to true",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -11,9 +12,11 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model, ModelBackend, dtype_of
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.config import Datatype, Device, Member, TensorSpec
+from ensemble_runtime.config import Datatype, Device, Member, TensorSpec, Truncation
 from ensemble_runtime.config.model_description import Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
+
+logger = logging.getLogger(__name__)
 
 TOKEN_TENSORS = {"input_ids": "ids", "attention_mask": "attention_mask", "token_type_ids": "type_ids"}
 """Maps a model's input name to the corresponding attribute of a `tokenizers.Encoding`."""
@@ -57,13 +60,21 @@ class TokenizerBackend(ModelBackend):
 class Tokenizer:
     """Tokenizes texts or text pairs, and pads each batch to its longest row."""
 
-    def __init__(self, path: Path, tensors: Sequence[TensorSpec], longest: int, limits: BucketLimits) -> None:
+    def __init__(
+        self,
+        path: Path,
+        tensors: Sequence[TensorSpec],
+        longest: int,
+        limits: BucketLimits,
+        truncation: Truncation | None = None,
+    ) -> None:
         """Load a tokenizer.
 
         Args:
-            path: A ``tokenizer.json``. Its truncation and padding lengths are ignored; the model determines them.
+            path: A ``tokenizer.json``. As in transformers, its truncation and padding lengths are ignored.
             tensors: The tensors to produce, named as in `TOKEN_TENSORS`.
-            longest: Truncation length. Texts are truncated on the right, the longer text of a pair first.
+            longest: Truncation length; see `find_truncation_length`. The longer text of a pair is truncated first.
+            truncation: The member's settings. Without a side, the file's applies.
 
         Raises:
             ModelInvalidError: The file cannot be read, or the package is not installed.
@@ -88,11 +99,21 @@ class Tokenizer:
         self.lengths: Sequence[int] = ()
         """If set, rows are padded to the next of these ascending token counts."""
         self._tokenizer.no_padding()
+
+        truncation = truncation or Truncation()
+        saved = self._tokenizer.truncation or {"direction": "right", "max_length": longest}
+        self._side = truncation.side.value.lower() if truncation.side else saved["direction"]
+        if truncation.max_length is None and saved["max_length"] < longest:
+            logger.warning(
+                "a tokenizer.json was saved with a length of %d tokens, which is not applied; "
+                "to choose a length, set `maxLength` in the member's `prepare.truncation`",
+                saved["max_length"],
+            )
         self.set_truncation(longest)
 
     def set_truncation(self, longest: int) -> None:
         """Set the truncation length, including special tokens."""
-        self._tokenizer.enable_truncation(longest)
+        self._tokenizer.enable_truncation(longest, direction=self._side)
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """Tokenize a batch into integer tensors of shape (rows, length); see `Model.predict`."""
@@ -121,6 +142,13 @@ class Tokenizer:
             for array, (field, _, _) in zip(arrays, self._fields, strict=True):
                 array[index, taken] = getattr(row, field)
         return arrays
+
+
+def find_truncation_length(text: TensorSpec, truncation: Truncation | None) -> int:
+    """Return the most tokens that the manifest allows a member for one row of the text input."""
+    if truncation is None or truncation.max_length is None:
+        return text.max_length
+    return min(text.max_length, truncation.max_length)
 
 
 def bucket_by_length(lengths: Sequence[int], limits: BucketLimits) -> list[Sequence[int]]:

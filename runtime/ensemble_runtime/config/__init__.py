@@ -27,6 +27,7 @@ from ensemble_runtime.config.base import (
     Sha256,
     Spread,
     TensorName,
+    TruncationSide,
     format_path,
 )
 from ensemble_runtime.config.combination import Cascade, Combination, check_cascade, check_classes, check_inputs
@@ -37,6 +38,7 @@ from ensemble_runtime.config.member import (
     ModelSource,
     Partition,
     TensorSpec,
+    Truncation,
     with_short_labels,
 )
 from ensemble_runtime.config.runtime_config import (
@@ -98,6 +100,8 @@ __all__ = [
     "TensorSpec",
     "Tls",
     "Tracing",
+    "Truncation",
+    "TruncationSide",
     "core_count",
     "with_short_labels",
 ]

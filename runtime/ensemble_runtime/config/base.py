@@ -239,6 +239,13 @@ class OutputKind(Choice):
     UNCERTAINTY = "Uncertainty"
 
 
+class TruncationSide(Choice):
+    """The end of a long text from which tokens are removed."""
+
+    LEFT = "Left"
+    RIGHT = "Right"
+
+
 class Spread(Choice):
     """The encoding of a Gaussian's variance."""
 

@@ -27,6 +27,7 @@ from ensemble_runtime.config.base import (
     Sha256,
     Spread,
     TensorName,
+    TruncationSide,
     optional,
 )
 from ensemble_runtime.config.calibration import MAX_CALIBRATION_LENGTH, Calibration
@@ -52,6 +53,20 @@ TEXT_BYTES, LABEL_BYTES = 4096, 256
 CLASSIFYING_KINDS = (OutputKind.MULTI_CLASS, OutputKind.BINARY, OutputKind.MULTI_LABEL, OutputKind.SEGMENTATION)
 
 
+class Truncation(Schema):
+    """How a tokenizer shortens long texts."""
+
+    max_length: int | None = optional(
+        "The most tokens of a row, including special tokens: `model_max_length` in transformers. The input's "
+        "`maxLength` and the model's own limit apply too.",
+        ge=1,
+        le=2**24,
+    )
+    side: TruncationSide | None = optional(
+        "Right keeps the beginning of a text, and Left its end. Default: the side in tokenizer.json, or else Right."
+    )
+
+
 class ModelSource(Schema):
     """The location, format and digest of a model file."""
 
@@ -74,11 +89,18 @@ class ModelSource(Schema):
     allow_code: bool | None = optional(
         "Permit format Python, which runs the file's code. A cluster also needs the Helm value `allowCustomCode`."
     )
+    truncation: Truncation | None = optional("For format Tokenizer, the length and the side of its truncation.")
 
     @property
-    def identity(self) -> tuple[str | None, str | None]:
-        """The digest and the class, which together determine what a pinned source computes."""
-        return self.sha256, self.class_name
+    def identity(self) -> tuple[str | None, str | None, Truncation | None]:
+        """The digest and the settings that together determine what a pinned source computes."""
+        return self.sha256, self.class_name, self.truncation
+
+    @model_validator(mode="after")
+    def _check_truncation(self) -> Self:
+        if self.truncation is not None and self.format != ModelFormat.TOKENIZER:
+            raise ValueError(f"`truncation` is for format Tokenizer, and `format` is {self.format}; remove it")
+        return self
 
     @model_validator(mode="after")
     def _check_code(self) -> Self:
@@ -403,13 +425,16 @@ class Member(Schema):
         """The key of the member's profiles; None if the model is not pinned.
 
         It is the model's digest, or a hash that also covers the other factors of its cost: the `prepare` file,
-        `className`, `rowsInteract`, `engines` and `calibration`.
+        `className`, `rowsInteract`, `engines`, `calibration` and the truncation length.
         """
         independent_rows = self.partition is not None or not self.rows_interact
         others = list(filter(None, (*(source.class_name for source in self.sources), self.calibration)))
         if self.model.sha256 is None or (not (self.prepare or self.engines or others) and independent_rows):
             return self.model.sha256
         parts = [*(source.sha256 for source in reversed(self.sources)), *([] if independent_rows else ["rowsInteract"])]
+        truncation = self.prepare and self.prepare.truncation
+        if truncation and truncation.max_length:
+            parts += ["truncation", str(truncation.max_length)]
         if self.engines is not None:
             parts += ["pin", *sorted(self.engines.pin or ()), "disable", *sorted(self.engines.disable or ())]
         return hashlib.sha256(" ".join(map(str, [*parts, *others])).encode()).hexdigest()

@@ -6,7 +6,7 @@ from enum import StrEnum
 
 from pydantic import Field
 
-from ensemble_runtime.config.base import Datatype, Schema
+from ensemble_runtime.config.base import Datatype, Schema, TruncationSide
 from ensemble_runtime.config.formats import FormatName
 
 
@@ -127,6 +127,9 @@ class TokenizerInfo(Schema):
     uri: str
     sha256: str
     vocabulary: str = Field(description="A hash of the vocabulary.")
+    max_length: int | None = Field(None, description="The length to which it truncates; None if it sets no limit.")
+    saved_length: int | None = Field(None, description="The truncation length in tokenizer.json.")
+    side: TruncationSide = TruncationSide.RIGHT
 
 
 class DescribedModel(Schema):

@@ -19,7 +19,14 @@ from ensemble_runtime.backends.checks import (
     summarize_error,
 )
 from ensemble_runtime.backends.registry import read_signature
-from ensemble_runtime.backends.tokenizer import CPU_BUCKETS, GPU_BUCKETS, Tokenizer, find_text_input, token_specs
+from ensemble_runtime.backends.tokenizer import (
+    CPU_BUCKETS,
+    GPU_BUCKETS,
+    Tokenizer,
+    find_text_input,
+    find_truncation_length,
+    token_specs,
+)
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.config.model_description import TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
@@ -226,9 +233,11 @@ def load_with_tokenizer(
     signature = read_signature(path, member.model.format, member.model)
     try:
         index = find_text_input(inputs)
-        tokens = token_specs(signature.inputs, member.inputs, inputs[index].max_length)
+        truncation = member.prepare.truncation if member.prepare else None
+        max_length = find_truncation_length(inputs[index], truncation)
+        tokens = token_specs(signature.inputs, member.inputs, max_length)
         limits = GPU_BUCKETS if device.kind is DeviceKind.GPU else CPU_BUCKETS
-        tokenizer = Tokenizer(file, tokens, inputs[index].max_length, limits)
+        tokenizer = Tokenizer(file, tokens, max_length, limits, truncation)
     except ModelInvalidError as error:
         raise ModelInvalidError(f"`prepare`: {error}") from error
     if variable := [spec.name for spec in outputs if not spec.fixed]:

@@ -21,15 +21,18 @@ from urllib.parse import urlsplit
 
 from pydantic import ValidationError
 
-from ensemble_runtime.config import ModelFormat, ModelSource
+from ensemble_runtime.config import ModelFormat, ModelSource, TruncationSide
 from ensemble_runtime.config.base import Datatype
 from ensemble_runtime.config.model_description import DeclaredTask, ImagePreprocessing, Sample, Signature, TokenizerInfo
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.storage.cache import FetchedModel, fetch
+from ensemble_runtime.storage.download import redact_uri
 
 _MAX_DOCUMENT_BYTES = 2**24
 """Size limit of a JSON file; most are a few kilobytes."""
 
+_NO_LENGTH_LIMIT = 10**20
+"""transformers writes a larger `model_max_length` if a tokenizer has no limit."""
 _MAX_CLASS_NAME = 256
 _MAX_SAMPLING_RATE = 192_000
 _AUDIO_SECONDS = 10
@@ -73,10 +76,41 @@ def find_tokenizer(model: str, cache: Path) -> TokenizerInfo | None:
         return None
     address, file = found
     try:
-        vocabulary = json.dumps(json.loads(file.path.read_bytes())["model"].get("vocab"), sort_keys=True)
-    except (ValueError, AttributeError, KeyError, TypeError) as error:
-        raise ModelInvalidError(f"{address}: not a valid tokenizer.json") from error
-    return TokenizerInfo(uri=address, sha256=file.sha256, vocabulary=hashlib.sha256(vocabulary.encode()).hexdigest())
+        document = json.loads(file.path.read_bytes())
+        vocabulary = json.dumps(document["model"].get("vocab"), sort_keys=True)
+        saved = document.get("truncation") or {}
+        tokenizer = TokenizerInfo(
+            uri=address,
+            sha256=file.sha256,
+            vocabulary=hashlib.sha256(vocabulary.encode()).hexdigest(),
+            max_length=saved.get("max_length"),
+            saved_length=saved.get("max_length"),
+            side=TruncationSide(saved.get("direction", "Right")),
+        )
+    except (ValueError, AttributeError, KeyError, TypeError, RecursionError) as error:
+        raise ModelInvalidError(f"{redact_uri(address)}: not a valid tokenizer.json") from error
+    return _apply_tokenizer_config(tokenizer, cache)
+
+
+def _apply_tokenizer_config(tokenizer: TokenizerInfo, cache: Path) -> TokenizerInfo:
+    """Return the tokenizer with the settings of the tokenizer_config.json in its folder, if there is one.
+
+    With `truncation=True`, transformers takes the length only from that file, and prefers its side.
+    """
+    found = _fetch_sibling(tokenizer.uri, "tokenizer_config.json", cache)
+    if found is None:
+        return tokenizer
+    address, file = found
+    try:
+        config = json.loads(file.path.read_bytes())
+        side = TruncationSide(config.get("truncation_side", tokenizer.side))
+        length = config.get("model_max_length", config.get("max_len"))
+        max_length = int(length) if length is not None and 0 < length <= _NO_LENGTH_LIMIT else None
+    except (ValueError, AttributeError, TypeError, RecursionError) as error:
+        raise ModelInvalidError(
+            f"{redact_uri(address)}: not a valid tokenizer_config.json; save the tokenizer again"
+        ) from error
+    return tokenizer.model_copy(update={"max_length": max_length, "side": side})
 
 
 def has_sibling_files(model: str) -> bool:
@@ -111,7 +145,7 @@ def _fetch_sibling(model: str, name: str, cache: Path) -> tuple[str, FetchedMode
 
 def _is_not_found(cause: BaseException | None) -> bool:
     """Return whether a fetch failed because the file does not exist."""
-    return isinstance(cause, FileNotFoundError | NotADirectoryError) or getattr(cause, "code", None) in (403, 404)
+    return isinstance(cause, FileNotFoundError | NotADirectoryError) or getattr(cause, "status", None) in (403, 404)
 
 
 def _sibling_uris(model: str, name: str) -> Iterator[str]:

@@ -67,6 +67,20 @@ def test_question_answering_returns_mean_logits(bert, tokenizer, export, predict
         np.testing.assert_allclose(found[name], np.mean([fold(**tokens)[name] for fold in folds], axis=0), atol=1e-4)
 
 
+def test_each_member_truncates_as_its_tokenizer_does(bert, export, predict):
+    """The members share their tokenizer.json, and both networks accept more tokens than their tokenizers allow."""
+    texts = [*TEXTS, "of a " * 2000 + "and one another film"]
+    expected = []
+    for name, length, side in (("start", 8, "right"), ("end", 20, "left")):
+        model = bert(name, "ForSequenceClassification")
+        edit_json(f"{name}/tokenizer_config.json", model_max_length=length, truncation_side=side)
+        own = transformers.AutoTokenizer.from_pretrained(name)
+        expected.append(model(**own(texts, truncation=True, padding=True, return_tensors="pt")).logits.softmax(1))
+    export("start", "end")
+    found = predict(np.array(texts, "S")[:, None], "--text")
+    np.testing.assert_allclose(found["logits"], np.mean(expected, axis=0), atol=1e-4)
+
+
 @pytest.mark.parametrize("architecture", ["BertForMultipleChoice", "OwnBertWithHead", "BertModel"])
 def test_unsupported_head_is_rejected(bert, export, architecture):
     bert("net", "ForMultipleChoice")

@@ -16,7 +16,7 @@ from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.backends.tokenizer import CPU_BUCKETS, GPU_BUCKETS, BucketLimits, bucket_by_length
 from ensemble_runtime.backends.torch.graph import suppress_warnings
-from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, ModelSource, TensorSpec
+from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, ModelSource, TensorSpec, Truncation
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.engines.fusion.group import FusionGroup
 from ensemble_runtime.errors import ModelInvalidError
@@ -75,6 +75,40 @@ def test_text_is_truncated_at_model_or_manifest_limit(
     assert capfd.readouterr().err == ""  # ONNX Runtime would log every probed length
     short = TEXT.model_copy(update={"max_length": 6})
     np.testing.assert_allclose(load_tokenized(*files, short).predict(long)[0], [[16 / 6, 0]], rtol=1e-6)
+
+
+def test_side_comes_from_manifest_or_else_from_file(
+    core: Device, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    folder = write_repository(tmp_path / "films", FILMS, positions=12)
+    model, file = folder / "model.onnx", folder / "tokenizer.json"
+    tokenizer = write_tokenizer(file, list(FILMS))
+    tokenizer.enable_truncation(4, direction="left")
+    tokenizer.save(str(file))
+
+    def predict(truncation: Truncation | None) -> np.ndarray:
+        member = member_of(model, file)
+        prepare = member.prepare.model_copy(update={"truncation": truncation})
+        member = member.model_copy(update={"prepare": prepare})
+        loaded = load_member(member, model, (TEXT,), (LOGITS,), core, prepare=file)
+        return loaded.predict(rows("bad " * 20 + "good " * 20))[0]
+
+    np.testing.assert_allclose(predict(Truncation(max_length=6)), [[0, 16 / 6]], rtol=1e-6)
+    np.testing.assert_allclose(predict(Truncation(max_length=6, side="Right")), [[16 / 6, 0]], rtol=1e-6)
+    assert "prepare.truncation" not in caplog.text
+    np.testing.assert_allclose(predict(None), [[0, 40 / 12]], rtol=1e-6)
+    assert "length of 4 tokens" in caplog.text
+
+
+def test_members_that_truncate_differently_are_not_fused(tmp_path: Path) -> None:
+    folder = write_repository(tmp_path / "films", FILMS)
+    plain = member_of(folder / "model.onnx", folder / "tokenizer.json")
+    members = [plain]
+    for truncation in (Truncation(side="Left"), Truncation(max_length=8)):
+        prepare = plain.prepare.model_copy(update={"truncation": truncation})
+        members.append(plain.model_copy(update={"prepare": prepare}))
+    assert len({member.fusion_key for member in members}) == 3
+    assert members[0].digest == members[1].digest != members[2].digest  # only the length changes the cost
 
 
 def test_text_pairs_get_token_type_ids(load_tokenized: Behind, tmp_path: Path) -> None:

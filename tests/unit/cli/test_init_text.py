@@ -11,7 +11,7 @@ import pytest
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.init.classes import merge_class_orders
-from ensemble_runtime.config import Datatype, ModelFormat
+from ensemble_runtime.config import Datatype, ModelFormat, Truncation
 from support.language_models import write_repository
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
@@ -58,6 +58,49 @@ def test_text_pairs_follow_config_or_shape_option(
     done = ensemblectl("init", folder, "--text", *options)
     assert done.returncode == 0, done.stderr
     assert load_manifest(done.stdout, folder=str(tmp_path)).ensemble.spec.inputs[0].shape == (texts,)
+
+
+@pytest.mark.parametrize(
+    ("config", "positions", "length", "side", "message"),
+    [
+        ({"model_max_length": 8, "truncation_side": "left"}, 12, 8, "Left", "saved with a length of 4"),
+        (None, 12, 4, "Right", "as by its tokenizer"),
+        ({"model_max_length": 512}, 12, 12, "Right", "the most that the model accepts"),
+        ({"model_max_length": 2048}, 2048, 2048, "Right", "as by its tokenizer"),
+        ({"model_max_length": int(1e30)}, 2048, 1024, "Right", "sets no limit"),
+        ({"model_max_length": 131072}, 9000, 8192, "Right", "allows 131072"),
+    ],
+)
+def test_truncation_is_written_and_reported(
+    ensemblectl: Run,
+    tmp_path: Path,
+    config: dict[str, object] | None,
+    positions: int,
+    length: int,
+    side: str,
+    message: str,
+) -> None:
+    folder = write_repository(tmp_path / "a", {"good": (0, 4), "bad": (4, 0)}, positions=positions)
+    (folder / "tokenizer_config.json").unlink()
+    if config is not None:
+        (folder / "tokenizer_config.json").write_text(json.dumps(config))
+    done = ensemblectl("init", folder, "--text")
+    assert done.returncode == 0, done.stderr
+    spec = load_manifest(done.stdout, folder=str(tmp_path)).ensemble.spec
+    assert spec.members[0].prepare.truncation == Truncation(max_length=length, side=side)
+    assert spec.inputs[0].max_length == length
+    assert spec.inputs[0].max_bytes >= max(65536, 16 * length)
+    assert message in done.stderr
+    assert "maxBytes" in done.stderr
+    assert "skipped" not in done.stderr
+
+
+def test_damaged_tokenizer_config_is_rejected(ensemblectl: Run, tmp_path: Path) -> None:
+    folder = write_repository(tmp_path / "a", {"good": (0, 4), "bad": (4, 0)})
+    (folder / "tokenizer_config.json").write_text('{"truncation_side": "le')
+    rejected = ensemblectl("init", folder / "model.onnx", "--text")
+    assert (rejected.returncode, rejected.stdout) == (68, "")
+    assert "not a valid tokenizer_config.json" in rejected.stderr
 
 
 def test_three_texts_per_row_are_rejected(ensemblectl: Run, tmp_path: Path) -> None:

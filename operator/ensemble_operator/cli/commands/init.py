@@ -26,11 +26,12 @@ from ensemble_operator.cli.init.manifest import MemberEntry, render_manifest
 from ensemble_operator.cli.init.signature import infer_signature
 from ensemble_operator.cli.init.tasks import parse_task
 from ensemble_operator.cli.init.text import infer_text_signature
+from ensemble_operator.cli.init.truncation import limit_texts
 from ensemble_operator.cli.local.models import fetch_digests
 from ensemble_operator.cli.options import Normalization
 from ensemble_operator.cli.output import format_names, note, progress
 from ensemble_operator.inventory.runtime_command import run_runtime_command
-from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource
+from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource, Truncation
 from ensemble_runtime.config.formats import is_model_file, model_suffixes
 from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest, ResolvedModel, TokenizerInfo
 from ensemble_runtime.config.rules import installed_rules, rule_traits
@@ -39,7 +40,7 @@ from ensemble_runtime.util.columns import is_text_column, match_columns
 from ensemble_runtime.util.model_files import identify_unsupported
 from ensemble_runtime.util.tables import DataError
 
-_METADATA_FILES = ("config.json", "preprocessor_config.json", "tokenizer.json")
+_METADATA_FILES = ("config.json", "preprocessor_config.json", "tokenizer.json", "tokenizer_config.json")
 """Files beside a model that `init` reads."""
 _SOURCE_FILES = frozenset({"MLmodel", "config.pbtxt"})
 """Files that make their folder an MLflow model or a Triton model."""
@@ -87,6 +88,8 @@ def find_model_files(arguments: Iterable[str]) -> tuple[list[ModelFile], dict[st
         if not paths:
             raise ModelUnavailableError(f"{text}: No such file or folder")
         for path in (path.parent if path.name in _SOURCE_FILES else path for path in paths):
+            if path.suffix == ".pkl":
+                _reject_autogluon(path.parent)
             found += _search_folder(path, skipped) if path.is_dir() else [ModelFile(path)]
     files: dict[str | Path, ModelFile] = {}
     output = _redirected_stdout()
@@ -108,8 +111,11 @@ def _search_folder(folder: Path, skipped: dict[str, list[Path]]) -> list[ModelFi
     suffixes, output = model_suffixes(), _redirected_stdout()
     entries: list[Path] = []
     sources: set[Path] = set()
+    for ancestor in folder.resolve().parents:
+        _reject_autogluon(ancestor)
     for parent, folders, names in os.walk(folder):
         here = Path(parent)
+        _reject_autogluon(here)
         # In a Triton repository, a model needs no configuration of its own.
         is_versioned = here != folder and any(map(str.isdecimal, folders)) and any(here.parent.glob("*/config.pbtxt"))
         if is_versioned or _SOURCE_FILES.intersection(names):
@@ -145,6 +151,16 @@ def _search_folder(folder: Path, skipped: dict[str, list[Path]]) -> list[ModelFi
     for path in others:
         skipped[kinds.get(path) or f"not a supported model file: {', '.join(suffixes)}"].append(path)
     return [ModelFile(path, None, path != folder, str(path) if path in sources else None) for path in models]
+
+
+def _reject_autogluon(folder: Path) -> None:
+    """Reject an AutoGluon predictor. Some of its models are readable, but they take its encoded features."""
+    names = ("predictor.pkl", "learner.pkl", "models")
+    if all(os.path.exists(folder / name) for name in names):  # noqa: PTH110 - false in a folder without access
+        raise ModelInvalidError(
+            f"{folder}: an AutoGluon predictor, whose models are only parts of it; to serve it, write a Python member "
+            "that calls `TabularPredictor.load`, and pass that file with --allow-code"
+        )
 
 
 def resolve_sources(files: Sequence[ModelFile]) -> tuple[list[ModelFile], list[str]]:
@@ -303,10 +319,13 @@ def write_manifest(
     names = derive_member_names(paths)
     inspected = [model.model_copy(update={"name": own}) for (_, model), own in zip(models, names, strict=True)]
     graphs: tuple[ImageGraph, ...] = ()
+    truncations: list[Truncation] = []
     if images:
         signature, graphs = infer_image_signature(inspected, images.size, images.normalize, hints)
+    elif text:
+        signature, truncations = limit_texts(infer_text_signature(inspected, shapes, hints), inspected)
     else:
-        signature = infer_text_signature(inspected, shapes, hints) if text else infer_signature(inspected, hints)
+        signature = infer_signature(inspected, hints)
     decisions = signature.decisions
     decisions.guesses += source_guesses
     if images is None and len({model.images for model in inspected if model.images}) > 1:
@@ -328,8 +347,11 @@ def write_manifest(
             prepare,
             model.signature.class_name,
             model.signature.is_pickled,
+            truncation,
         )
-        for model, file, own, prepare in zip_longest(inspected, files, signature.overrides, preprocessors)
+        for model, file, own, prepare, truncation in zip_longest(
+            inspected, files, signature.overrides, preprocessors, truncations
+        )
     ]
     architectures = Counter(model.architecture for model in inspected if model.architecture)
     groups = [count for _, count in architectures.most_common() if count > 1]

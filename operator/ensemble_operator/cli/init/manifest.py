@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from ensemble_operator.api.ensemble import API_VERSION
 from ensemble_operator.cli.init.signature import EnsembleSignature, MemberOverrides
 from ensemble_operator.cli.init.tensors import EnsembleTensor
-from ensemble_runtime.config import Precision, Predictions, TensorSpec
+from ensemble_runtime.config import Precision, Predictions, TensorSpec, Truncation
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.rules import DEFAULT_RULE
 
@@ -36,6 +36,7 @@ class MemberEntry:
     """URI, digest and format of the member's preprocessor."""
     class_name: str | None = None
     is_pickled: bool = False
+    truncation: Truncation | None = None
 
 
 def render_manifest(
@@ -107,6 +108,8 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
         yield f"        uri: {address}"
         yield f"        format: {model_format}"
         yield f"        sha256: {_format_digest(digest)}"
+    if member.truncation is not None:
+        yield f"        truncation: {_format_value(member.truncation.model_dump(mode='json', by_alias=True))}"
     overrides = member.overrides
     if overrides.precision is not Precision.FP32:
         yield f"      precision: {overrides.precision.value}"

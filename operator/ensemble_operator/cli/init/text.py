@@ -32,13 +32,11 @@ def infer_text_signature(
         ModelInvalidError: A model has no token inputs or no tokenizer, or the models are incompatible.
     """
     inferred = infer_signature([_with_text_input(model) for model in models], hints)
-    # Each member also truncates to its own limit.
-    longest = max((model.sample.max_length for model in models if model.sample.max_length), default=None)
     shape = tuple(shapes.get("text", (2 if any(model.pairs for model in models) else 1,)))
     if shape not in _TEXT_COMMENTS:
         got = ",".join(map(str, shape))
         raise ManifestError(f"--shape: got text={got}, expected text=1, or text=2 for pairs of texts")
-    text = replace(inferred.inputs[0], shape=shape, max_length=longest, comment=_TEXT_COMMENTS[shape])
+    text = replace(inferred.inputs[0], shape=shape, comment=_TEXT_COMMENTS[shape])
     overrides = tuple(replace(o, precision=infer_precision(m)) for o, m in zip(inferred.overrides, models, strict=True))
     return replace(inferred, inputs=(text,), overrides=overrides)
 

@@ -44,8 +44,6 @@ _UNUSED_BY_DESIGN = re.compile(r"pooler\.|position_ids$|num_batches_tracked$")
 _TEXTS = (["a film", "one that was longer than others"], ["of", "yet another length", "And another one"])
 """The texts for tracing, and those for validation."""
 _PROCESSOR = "preprocessor_config.json"
-_PROBED_TOKENS = 1024
-"""The largest `maxLength` that `init` sets."""
 
 
 @dataclass(frozen=True)
@@ -227,6 +225,7 @@ def _save_tokenizer(job: ExportJob, tokenizer: Any) -> list[Tensors]:
     if len(tokenizer) <= len(tokenizer.all_special_tokens):  # transformers builds an empty one if files are missing
         raise ModelInvalidError("has no tokenizer; add it with `tokenizer.save_pretrained(FOLDER)`")
     batches = [tokenizer(texts, return_tensors="pt", padding=True) for texts in _TEXTS]
+    tokenizer.init_kwargs["truncation_side"] = tokenizer.truncation_side  # only these arguments are saved
     tokenizer.save_pretrained(job.folder)  # after a call, so that the file records the padding token and side
     return [{name: tokens[name] for name in TOKEN_TENSORS if name in tokens} for tokens in batches]
 
@@ -328,10 +327,9 @@ def _export_sentence_transformer(job: ExportJob, repository: _Repository, module
         features = {**inputs, "attention_mask": mask * model.allowed[: mask.shape[1]]}
         return {"sentence_embedding": model(features)["sentence_embedding"][:, : model.truncate_dim]}
 
+    model.tokenizer.model_max_length = limit
     examples = [{name: x[:, :limit] for name, x in tokens.items()} for tokens in _save_tokenizer(job, model.tokenizer)]
     job.write_model(model, run, examples)
     job.validate(examples[1], [expected])
     encoder.config.save_pretrained(job.folder)
     job.notes.append(f"modules: {', '.join(kinds)}; max_seq_length: {limit}")
-    if limit > _PROBED_TOKENS:
-        job.warn(f"init sets maxLength to at most {_PROBED_TOKENS}; raise it in the manifest for longer texts")
