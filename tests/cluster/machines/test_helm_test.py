@@ -8,7 +8,7 @@ import pytest
 
 from support.testbed.cluster import Cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 def test_helm_test_serves_an_ensemble_and_reads_a_prediction(cluster: Cluster) -> None:
