@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
+from ensemble_operator.manifests.labels import IN_SERVICE
 from support.testbed.client import ApiError, Manifest
 from support.testbed.kwok import Kwok, gpu_node
-from support.testbed.operating import Operator, Space, ensemble
+from support.testbed.operating import Operator, Space, ensemble, is_ready
 from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
@@ -48,6 +49,8 @@ class History:
     """The revision of each ready endpoint."""
     pods: list[int] = field(default_factory=list)
     """The number of pods that are not terminating."""
+    ready_when_first_selected: int | None = None
+    """The number of new pods that were ready when the Service first selected one of them."""
 
 
 @contextmanager
@@ -71,6 +74,10 @@ def recorded(space: Space) -> Iterator[History]:
 
     revisions = {}
     for pods in replay("pods"):
+        new = [pod for pod in pods if pod["metadata"]["uid"] not in uids(before["pods"]["items"])]
+        is_selected = any(IN_SERVICE.items() <= pod["metadata"]["labels"].items() for pod in new)
+        if is_selected and history.ready_when_first_selected is None:
+            history.ready_when_first_selected = sum(map(is_ready, new))
         revisions |= {pod["metadata"]["uid"]: pod["metadata"]["labels"][REVISION] for pod in pods}
         history.pods.append(sum("deletionTimestamp" not in pod["metadata"] for pod in pods))
     for slices in replay("endpointslices"):
@@ -142,9 +149,11 @@ def test_update_of_four_replicas_keeps_capacity(
 
     assert not uids(before) & uids(after)
     assert (min(map(len, history.serving)), max(history.pods)) == (least, most_pods)
-    assert any(len(set(revisions)) > 1 for revisions in history.serving) == mixes
-    (service,) = space.items("services", "e")
-    assert service["spec"]["selector"][REVISION] == after[0]["metadata"]["labels"][REVISION]
+    assert space.list_selected_revisions("e") == {after[0]["metadata"]["labels"][REVISION]}
+    if mixes:
+        assert any(len(set(revisions)) > 1 for revisions in history.serving)
+    elif nodes_free == 8:  # the revisions overlap only at the switch, once all new pods are ready
+        assert history.ready_when_first_selected == 4
 
 
 def test_update_without_unavailability_waits_for_a_spare(space: Space, use_nodes: Any) -> None:

@@ -26,10 +26,9 @@ def uids(space: Space, name: str) -> dict[str, str]:
 
 
 def served(space: Space, name: str) -> str:
-    """Return the revision that the Service selects."""
-    (service,) = space.items("services", name)
-    found: str = service["spec"]["selector"]["ensembles.dev/revision"]
-    return found
+    """Return the revision of the ready pods that the Service selects."""
+    (revision,) = space.list_selected_revisions(name)
+    return revision
 
 
 def revisions(space: Space, name: str) -> set[str]:

@@ -48,6 +48,16 @@ class Cluster:
         self.record_request("apply", body["kind"])
         return self.store(body)
 
+    async def patch(self, resource: Resource, namespace: str, name: str, uid: str, fields: Body) -> Body | None:
+        """Patch the labels of an object, which is all that these tests need."""
+        self.record_request("patch", resource.kind)
+        body = self.objects.get((resource.kind, name))
+        if body is None:
+            return None
+        merged = body["metadata"]["labels"] | fields["metadata"]["labels"]
+        kept = {key: value for key, value in merged.items() if value is not None}
+        return self.store(body | {"metadata": body["metadata"] | {"labels": kept}})
+
     async def apply_status(self, body: Body) -> Body:
         self.record_request("status", body["kind"])
         return self.store(body)

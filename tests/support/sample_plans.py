@@ -14,7 +14,6 @@ from ensemble_operator.manifests.exposure import with_default_ports
 from ensemble_operator.manifests.objects import Owner
 from ensemble_operator.manifests.replica import build_replica_objects, spans_nodes
 from ensemble_operator.manifests.resources import split_plan_by_pod
-from ensemble_operator.manifests.revision import hash_pod_revision
 from ensemble_operator.manifests.services import (
     build_disruption_budget,
     build_service,
@@ -105,7 +104,7 @@ def children(
     owner = Owner.of(ensemble, uid)
     plans = dict(copies if isinstance(copies, Mapping) else enumerate(copies))
     common = [
-        build_service(owner, hash_pod_revision(ensemble.spec, digests), with_default_ports(ensemble.spec.serving)),
+        build_service(owner, with_default_ports(ensemble.spec.serving)),
         build_disruption_budget(owner, len(plans), sum(len(split_plan_by_pod(plan)) for plan in plans.values())),
     ]
     if spans_nodes(plans.values()):

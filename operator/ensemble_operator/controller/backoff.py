@@ -44,6 +44,10 @@ class Backoff(Generic[K]):
         failure = self._failures.get(key)
         return failure is not None and now < failure.until
 
+    def get_end(self, key: K) -> float:
+        """Return when the delay of a key that has failed ends."""
+        return self._failures[key].until
+
     def active_errors(self, now: float) -> dict[K, str]:
         """Return the last error of every key that is in backoff."""
         return {key: failure.message for key, failure in self._failures.items() if now < failure.until}

@@ -12,11 +12,12 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
+from ensemble_operator.controller.applier import ApplyResult, ChangeApplier
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import ClusterState, Decision, EnsembleParser, ObjectKey
 from ensemble_operator.controller.kube import resources
@@ -32,7 +33,7 @@ from ensemble_operator.controller.preemption import Preemptor
 from ensemble_operator.controller.profiling import ProfilingManager, ProfilingRequest
 from ensemble_operator.controller.rollout.diff import Changes, ChildKey, ObservedObjects, compute_changes
 from ensemble_operator.controller.rollout.in_place import PodReport
-from ensemble_operator.controller.rollout.strategy import DeletionBudget, select_removals
+from ensemble_operator.controller.rollout.strategy import DeletionBudget
 from ensemble_operator.controller.scheduler.rejections import NodeRejections
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.controller.shared_claims import SharedClaims
@@ -70,14 +71,6 @@ async def _run_bounded(limit: int, jobs: Iterable[Awaitable[None]]) -> None:
             group.create_task(one(job))
 
 
-async def _run_all(jobs: Iterable[Awaitable[None]]) -> None:
-    """Run all jobs concurrently to completion, then raise the first error."""
-    outcomes = await asyncio.gather(*jobs, return_exceptions=True)
-    for outcome in outcomes:
-        if outcome is not None:
-            raise outcome
-
-
 @dataclass(frozen=True, slots=True)
 class EnsembleSnapshot:
     """All inputs for reconciling one ensemble. An unchanged snapshot needs no further work."""
@@ -89,6 +82,24 @@ class EnsembleSnapshot:
     contested: str | None
     """Names a second operator that would manage the ensemble."""
     scaling: ScalingReport
+
+
+@dataclass(slots=True)
+class _EnsembleState:
+    """What the reconciler remembers about one ensemble between cycles."""
+
+    snapshot: EnsembleSnapshot | None = None
+    """The latest snapshot."""
+    reconciled: EnsembleSnapshot | None = None
+    """The snapshot that needs no further work before `due`."""
+    reconciled_at: float = 0.0
+    due: float = math.inf
+    """The monotonic time of the next progress deadline or retry."""
+    stuck_pods: frozenset[str] = frozenset()
+    """The UIDs of the pods that are still terminating after their deadline."""
+    updating_pods: list[tuple[ManagedPod, float]] = field(default_factory=list)
+    """The pods that an in-place update waits for, each with the progress deadline."""
+    stats: RuntimeStats = field(default_factory=RuntimeStats)
 
 
 class Reconciler:
@@ -135,13 +146,13 @@ class Reconciler:
         )
         self._dirty = asyncio.Event()
         self._is_first_cycle, self._stale = True, False
-        self._done: dict[str, EnsembleSnapshot] = {}
-        self._reconciled_at: dict[str, float] = {}
-        self._due: dict[str, float] = {}
+        self._states: defaultdict[str, _EnsembleState] = defaultdict(_EnsembleState)
+        """By ensemble UID."""
         self._cycle_started = -math.inf
-        self._stuck: dict[str, frozenset[str]] = {}
-        """By ensemble, the UIDs of its pods that are still terminating after their deadline."""
         self._writer = ObjectWriter(kube, cache, self.trigger)
+        self._applier = ChangeApplier(
+            self._writer, cache, self.trigger, lambda: metrics.errors.labels("ensemble").inc()
+        )
         self._inventory_namespace = settings.static_namespace or settings.namespace
         self._pool_store = f"{settings.static_inventory}-learnt"
         """The ConfigMap that persists the node shapes of pools, since a pool scaled to zero has no node to inspect."""
@@ -149,16 +160,13 @@ class Reconciler:
         self.reporter = StatusReporter(kube, cache, self.trigger)
         self._parsed, self._profiling = EnsembleParser(), ProfilingManager()
         self._backoff, self._rejections = Backoff[Hashable](), NodeRejections(settings.node_patience_seconds)
-        self._observed: dict[str, RuntimeStats] = {}
         self._scaling: Mapping[str, ScalingReport] = {}
-        self._updating: dict[str, list[tuple[ManagedPod, float]]] = {}
-        """By ensemble, the pods that an in-place update waits for, each with the progress deadline."""
         self._reports: Mapping[str, PodReport] = {}
-        self._snapshots: dict[str, EnsembleSnapshot] = {}
         self._preemptor = Preemptor(kube, cache)
         self._claims = SharedClaims(kube, cache, self._pod_settings)
         self._backoffs: tuple[Backoff[Any], ...] = (
             self._backoff,
+            self._applier.backoff,
             self._profiling.backoff,
             self._profiling.write_backoff,
             self._preemptor.backoff,
@@ -176,8 +184,9 @@ class Reconciler:
 
     def update_stats(self, uid: str, observed: RuntimeStats) -> None:
         """Store the runtime statistics of an ensemble, and trigger a cycle if they changed."""
-        if self._observed.get(uid) != observed:
-            self._observed[uid] = observed
+        state = self._states[uid]
+        if state.stats != observed:
+            state.stats = observed
             self.trigger()
 
     def update_scaling(self, reports: Mapping[str, ScalingReport]) -> None:
@@ -188,7 +197,7 @@ class Reconciler:
 
     def list_updating_pods(self) -> list[tuple[ManagedPod, float]]:
         """Return the pods that in-place updates wait for, each with its progress deadline in seconds."""
-        return [one for pods in self._updating.values() for one in pods]
+        return [pod for state in self._states.values() for pod in state.updating_pods]
 
     def update_reports(self, reports: Mapping[str, PodReport]) -> None:
         """Store the reports of those pods by UID, and trigger a cycle if they changed."""
@@ -198,13 +207,14 @@ class Reconciler:
 
     def get_observed_rate(self, uid: str) -> float | None:
         """Return the rows per second that an ensemble served in the last minute, if known."""
-        return self._observed[uid].rate if uid in self._observed else None
+        return self._states[uid].stats.rate if uid in self._states else None
 
     def list_ensembles(self) -> list[tuple[EnsembleRecord, EnsembleSpec, Decision]]:
         """Return the valid ensembles of the last cycle that should serve, with their effective specs and decisions."""
+        snapshots = (state.snapshot for state in self._states.values() if state.snapshot is not None)
         return [
             (one.record, ensemble.spec, one.decision)
-            for one in self._snapshots.values()
+            for one in snapshots
             if one.decision.spec_error is None and not (one.decision.suspended or one.decision.plan_only)
             if not isinstance(ensemble := self._parsed.parse(one.record, one.decision.effective_spec), str)
         ]
@@ -257,7 +267,7 @@ class Reconciler:
 
     def _next_deadline(self) -> float:
         """Return the earliest deadline that the last cycle may not have handled, or infinity. It may have passed."""
-        return min((due for due in self._due.values() if due > self._cycle_started), default=math.inf)
+        return min((state.due for state in self._states.values() if state.due > self._cycle_started), default=math.inf)
 
     async def list_all(self) -> None:
         """List every resource into the cache. The first cycle waits for this, regardless of watch events.
@@ -287,10 +297,11 @@ class Reconciler:
             result = await self._worker.decide(state, self._settings.plan_seconds)
         self._beat()
         snapshots = self._take_snapshots(self._claims.with_errors(self._profiling.with_errors(result.ensembles)), state)
-        self._snapshots |= {snapshot.record.uid: snapshot for snapshot in snapshots}
+        for snapshot in snapshots:
+            self._states[snapshot.record.uid].snapshot = snapshot
         budget = DeletionBudget(0 if self._is_first_cycle else self._settings.max_pod_changes)
         waiting = [snapshot for snapshot in snapshots if self._needs_reconcile(snapshot)]
-        waiting.sort(key=lambda snapshot: self._reconciled_at.get(snapshot.record.uid, 0.0))
+        waiting.sort(key=lambda snapshot: self._states[snapshot.record.uid].reconciled_at)
         until = time.monotonic() + _APPLY_SECONDS
         await _run_bounded(_MAX_CONCURRENT, (self._reconcile_isolated(snapshot, budget, until) for snapshot in waiting))
         if await self._claims.sync(self.is_managed):
@@ -377,8 +388,8 @@ class Reconciler:
             static_inventory=self._read_static_inventory(),
             profiling_failures=self._profiling.backoff.active_errors(now),
             rejections=self._rejections.update(owned, now),
-            stuck_pods=frozenset().union(*self._stuck.values()),
-            reached={uid: stats.reached for uid, stats in self._observed.items() if stats.reached},
+            stuck_pods=frozenset().union(*(state.stuck_pods for state in self._states.values())),
+            reached={uid: state.stats.reached for uid, state in self._states.items() if state.stats.reached},
             scale_targets={uid: one.target for uid, one in self._scaling.items() if one.target is not None},
             traffic={uid: one.rate for uid, one in self._scaling.items() if one.rate is not None},
             pool_shapes=self._read_pool_shapes(),
@@ -444,15 +455,18 @@ class Reconciler:
             uid, own = record.uid, pods[record.namespace, record.uid]
             reports = {name: self._reports[pod.uid] for name, pod in own.items() if pod.uid in self._reports}
             existing = ObservedObjects(own, children[uid], frozenset(edited[uid]), tuple(history[uid]), reports)
-            stats, scaling = self._observed.get(uid, RuntimeStats()), self._scaling.get(uid, _NO_SCALING)
+            stats = self._states[uid].stats
+            scaling = self._scaling.get(uid, _NO_SCALING)
             snapshots.append(EnsembleSnapshot(record, decision, existing, stats, contested, scaling))
         return snapshots
 
     def _needs_reconcile(self, snapshot: EnsembleSnapshot) -> bool:
-        """Return whether the snapshot changed or a progress deadline passed, and the ensemble is not in backoff."""
-        uid, now = snapshot.record.uid, time.monotonic()
-        is_due = self._done.get(uid) != snapshot or self._due.get(uid, math.inf) <= now
-        return is_due and not self._backoff.is_waiting(uid, now)
+        """Return whether the snapshot changed, or a progress deadline or a retry is due.
+
+        An earlier failure never delays a changed snapshot, which may show a lost pod.
+        """
+        state = self._states[snapshot.record.uid]
+        return state.reconciled != snapshot or state.due <= time.monotonic()
 
     async def _reconcile_isolated(self, snapshot: EnsembleSnapshot, budget: DeletionBudget, until: float) -> None:
         """Reconcile one ensemble, and isolate the others from its errors.
@@ -463,25 +477,59 @@ class Reconciler:
         if time.monotonic() > until:
             self.trigger()
             return
-        self._reconciled_at[snapshot.record.uid] = time.monotonic()
+        uid = snapshot.record.uid
+        state = self._states[uid]
+        state.reconciled_at = time.monotonic()
         try:
             await self._reconcile(snapshot, budget)
         except Exception as error:
-            self._record_failure("unexpected", snapshot.record.uid, error)
+            self._record_failure("unexpected", uid, error)
             logger.exception("unexpected error while reconciling", extra=_log_fields(snapshot))
+            state.reconciled = snapshot
+            state.due = self._backoff.get_end(uid)
+        else:
+            self._backoff.reset(uid)
 
     async def _reconcile(self, snapshot: EnsembleSnapshot, budget: DeletionBudget) -> None:
         """Advance one ensemble by one rollout step, and write its status."""
-        record, uid = snapshot.record, snapshot.record.uid
+        record = snapshot.record
+        state = self._states[record.uid]
         ensemble = self._effective_ensemble(record, snapshot.decision) if snapshot.decision.spec_error is None else None
         settings = namespace_pod_settings(record.namespace, self._pod_settings, self._cache)
         changes = compute_changes(record, ensemble, snapshot.decision, snapshot.existing, settings, datetime.now(UTC))
+        progress_due = math.inf if changes.due is None else time.monotonic() + changes.due
         deadline = ensemble.spec.rollout.progress_timeout_seconds if ensemble else 0
-        self._updating[uid] = [(snapshot.existing.pods[name], deadline) for name in changes.update.polled]
-        self._due[uid] = time.monotonic() + changes.due if changes.due is not None else math.inf
+        state.updating_pods = [(snapshot.existing.pods[name], deadline) for name in changes.update.polled]
+        self._record_missed_deadlines(snapshot, changes)
+
+        deletions = None if self._is_first_cycle else budget
+        result = await self._applier.apply(record, snapshot.existing, changes, deletions, _log_fields(snapshot))
+        if _is_surge_rejected(changes, result):
+            self._rejections.block_surge(record.uid, str(result.creation_error), time.monotonic())
+
+        status = StatusInput(
+            record,
+            ensemble,
+            snapshot.decision,
+            snapshot.existing,
+            changes,
+            result.problem,
+            snapshot.observed,
+            snapshot.contested,
+            self._parsed.unknown_fields(record.uid),
+            snapshot.scaling,
+        )
+        status_due = await self._write_status(snapshot, status)
+        state.reconciled = snapshot if result.is_complete else None
+        state.due = min(progress_due, result.retry_at, status_due)
+
+    def _record_missed_deadlines(self, snapshot: EnsembleSnapshot, changes: Changes) -> None:
+        """Pass the pods that stay terminating or unready on to the scheduler's next cycle."""
+        uid = snapshot.record.uid
+        state = self._states[uid]
         stuck = frozenset(snapshot.existing.pods[name].uid for name in changes.stuck)
-        if stuck != self._stuck.get(uid, frozenset()):
-            self._stuck[uid] = stuck
+        if stuck != state.stuck_pods:
+            state.stuck_pods = stuck
             self.trigger()
         if changes.unready is not None:
             node = snapshot.existing.pods[changes.unready.name].node
@@ -490,73 +538,22 @@ class Reconciler:
         if changes.progress.late is not None and changes.steps.ready_replicas and changes.proven:
             self._rejections.block_surge(uid, changes.progress.late, time.monotonic())
             self.trigger()
-        problem: str | None = None
-        complete = written = True
-        try:
-            complete = await self._apply_changes(snapshot, changes, budget)
-        except KubeError as error:
-            problem = str(error)
-            if (error.status == FORBIDDEN and _QUOTA_ERROR in problem) or (
-                changes.evacuating and not error.is_transient
-            ):
-                self._rejections.block_surge(uid, problem, time.monotonic())
-            self._record_failure("ensemble", uid, error)
-            logger.warning("cannot apply changes: %s", problem, extra=_log_fields(snapshot))
-        try:
-            written = await self.reporter.report(
-                StatusInput(
-                    record,
-                    ensemble,
-                    snapshot.decision,
-                    snapshot.existing,
-                    changes,
-                    problem,
-                    snapshot.observed,
-                    snapshot.contested,
-                    self._parsed.unknown_fields(uid),
-                    snapshot.scaling,
-                )
-            )
-            if not written:  # usually the ensemble was deleted, but a conflict can have other causes
-                self._backoff.record_failure(uid, "the status was not written", time.monotonic())
-        except KubeError as error:
-            self._record_failure("status", uid, error)
-            logger.warning("cannot write the status: %s", error, extra=_log_fields(snapshot))
-            written = False
-        self._done.pop(uid, None)
-        if problem is None and written:
-            self._backoff.reset(uid)
-            if complete:
-                self._done[uid] = snapshot
 
-    async def _apply_changes(self, snapshot: EnsembleSnapshot, changes: Changes, budget: DeletionBudget) -> bool:
-        """Apply and delete objects, and return whether everything was done in this cycle."""
-        record, complete = snapshot.record, True
-        await _run_all(self._writer.apply(body) for body in changes.apply if body["kind"] != "Pod")
-        await _run_all(
-            self._writer.annotate_pod(record.namespace, name, snapshot.existing.pods[name].uid, annotations)
-            for name, annotations in changes.update.annotations.items()
-        )
-        pods = {body["metadata"]["name"]: body for body in changes.apply if body["kind"] == "Pod"}
-        for name in [name for name in pods if self._backoff.is_waiting(("pod", record.uid, name), time.monotonic())]:
-            del pods[name]
-            complete = False
-        for name in pods:
-            logger.info("creating pod %s", name, extra=_log_fields(snapshot))
-        await _run_all(map(self._writer.apply, pods.values()))
-        if self._is_first_cycle:
-            return complete and not (changes.remove or changes.delete)
-        granted = budget.take(len(changes.remove))
-        for removal in select_removals(granted, changes.remove):
-            pod = removal.pod
-            if pod.ended:
-                self._backoff.record_failure(("pod", record.uid, pod.name), "ended", time.monotonic())
-            logger.info("deleting pod %s: %s", pod.name, removal.reason, extra=_log_fields(snapshot))
-            await self._writer.delete(PODS, record.namespace, pod.name, pod.uid)
-        for resource, name in changes.delete:
-            if (seen := self._cache.get(resource, record.namespace, name)) is not None:
-                await self._writer.delete(resource, record.namespace, name, seen.uid)
-        return complete and granted == len(changes.remove)
+    async def _write_status(self, snapshot: EnsembleSnapshot, status: StatusInput) -> float:
+        """Write the status unless that is in backoff. Return the time of the retry, or infinity after a success."""
+        key = ("status", snapshot.record.uid)
+        if self._backoff.is_waiting(key, time.monotonic()):
+            return self._backoff.get_end(key)
+        try:
+            if await self.reporter.report(status):
+                self._backoff.reset(key)
+                return math.inf
+            # Usually the ensemble was deleted, but a conflict can have other causes.
+            self._backoff.record_failure(key, "the status was not written", time.monotonic())
+        except KubeError as error:
+            self._record_failure("status", key, error)
+            logger.warning("cannot write the status: %s", error, extra=_log_fields(snapshot))
+        return self._backoff.get_end(key)
 
     async def _run_preemptions(self, snapshots: list[EnsembleSnapshot], budget: DeletionBudget) -> None:
         """Remove the nominated victims. This follows the other writes, so that no victim is recreated in this cycle."""
@@ -600,13 +597,20 @@ class Reconciler:
     def _prune(self) -> None:
         """Drop the state of deleted ensembles."""
         alive = {record.uid for record in self._cache.all(ENSEMBLES).values()}
-        tables: tuple[dict[str, Any], ...] = self._done, self._reconciled_at, self._due, self._observed, self._stuck
-        for table in (*tables, self._snapshots, self._updating):
-            for uid in table.keys() - alive:
-                del table[uid]
+        for uid in self._states.keys() - alive:
+            del self._states[uid]
         self._parsed.retain(alive)
         self.reporter.retain(alive)
         self._writer.retain({(r, *key) for r in _OWNED_RESOURCES for key in self._cache.all(r)})
+
+
+def _is_surge_rejected(changes: Changes, result: ApplyResult) -> bool:
+    """Return whether the API server has rejected an additional pod, so that the old one has to stop first."""
+    error = result.creation_error
+    if error is None:
+        return False
+    exceeds_quota = error.status == FORBIDDEN and _QUOTA_ERROR in str(error)
+    return exceeds_quota or (changes.evacuating and not error.is_transient)
 
 
 def _log_fields(snapshot: EnsembleSnapshot) -> dict[str, str]:

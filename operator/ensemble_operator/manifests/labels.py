@@ -48,6 +48,13 @@ SERVING, PROFILER = "shard", "profiler"
 Labels = dict[str, str]
 Cell = tuple[Device, str, int]
 
+IN_SERVICE: Mapping[str, str] = {SHARD: "0"}
+"""The label without which the Service does not select a head pod. A head lacks it while a rollout holds it back.
+
+The heads of every release have this label. A new one would have to be added to running pods during an upgrade, and the
+EndpointSlice controller might see the new selector first, and find no pod.
+"""
+
 
 def build_common_labels(ensemble: str, component: str = SERVING) -> Labels:
     """Return the labels of every object that the operator creates for an ensemble."""

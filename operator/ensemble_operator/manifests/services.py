@@ -12,14 +12,10 @@ AWAITS_REPLACEMENT = f"{labels.GROUP}/awaits-replacement"
 """Label of a PodDisruptionBudget that blocks every eviction, and that only the operator releases."""
 
 
-def build_service(
-    owner: Owner, revision: str | None, serving: Serving, settings: ServiceSettings | None = None
-) -> Object:
-    """Build the client-facing Service. It is never recreated, so its address is stable.
+def build_service(owner: Owner, serving: Serving, settings: ServiceSettings | None = None) -> Object:
+    """Build the client-facing Service. It is never recreated, so its address is stable, and its selector is constant.
 
     Args:
-        revision: The pod revision that receives requests, or None for all. All plans of one revision return the same
-            predictions, so they replace each other replica by replica.
         serving: The TLS settings and additional ports of the selected pods.
         settings: The ensemble's `spec.service`.
     """
@@ -36,7 +32,7 @@ def build_service(
         "metadata": owner.metadata(owner.name, labels.build_common_labels(owner.name), settings.annotations),
         "spec": {
             "type": (settings.type or ServiceType.CLUSTER_IP).value,
-            "selector": labels.select_heads(owner.name) | ({} if revision is None else {labels.REVISION: revision}),
+            "selector": {**labels.select_heads(owner.name), **labels.IN_SERVICE},
             "ports": ports,
         },
     }
@@ -63,7 +59,7 @@ def make_endpoint_url(owner: Owner, serving: Serving) -> str:
 
 
 _HTTP_PORT = {"name": "http", "port": PORT, "targetPort": "http", "protocol": "TCP", "appProtocol": "http"}
-_GRPC_PORT = {"name": "grpc", "targetPort": "grpc", "protocol": "TCP", "appProtocol": "grpc"}
+_GRPC_PORT = {"name": "grpc", "targetPort": "grpc", "protocol": "TCP", "appProtocol": "kubernetes.io/h2c"}
 _UI_PORT = {"name": "page", "targetPort": "page", "protocol": "TCP"}
 
 

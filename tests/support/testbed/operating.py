@@ -161,6 +161,12 @@ def profile(
     }
 
 
+def is_ready(pod: Manifest) -> bool:
+    """Return whether a pod has the condition Ready."""
+    conditions = pod.get("status", {}).get("conditions", ())
+    return any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
+
+
 class Space:
     """One namespace as a test sees it."""
 
@@ -201,6 +207,13 @@ class Space:
     def pods(self, name: str | None = None) -> list[Manifest]:
         """Pods of an ensemble, or of all, that are not going away."""
         return [pod for pod in self.items("pods", name) if "deletionTimestamp" not in pod["metadata"]]
+
+    def list_selected_revisions(self, name: str) -> set[str]:
+        """Return the revisions of the ready pods that an ensemble's Service selects."""
+        service = self.plane.admin.get(f"/api/v1/namespaces/{self.namespace}/services/{name}")
+        selector = service["spec"]["selector"].items()
+        labels = [pod["metadata"]["labels"] for pod in self.pods(name) if is_ready(pod)]
+        return {one["ensembles.dev/revision"] for one in labels if selector <= one.items()}
 
     def items(self, plural: str, name: str | None = None, group: str = "/api/v1") -> list[Manifest]:
         """Objects that the operator made, of an ensemble or of all."""

@@ -70,7 +70,7 @@ def test_service_has_client_and_ui_ports_with_app_protocols() -> None:
         service = objects(pagePort=80, metricsPort=9000, **tls)["Service"][0]
         assert {port["name"]: (port["port"], port["appProtocol"]) for port in service["spec"]["ports"]} == {
             "http": (8000, spoken),
-            "grpc": (8001, "https" if tls else "grpc"),
+            "grpc": (8001, "https" if tls else "kubernetes.io/h2c"),
             "page": (80, spoken),
         }
 
@@ -91,7 +91,7 @@ def test_local_run_keeps_serving_settings() -> None:
 
 
 def test_ingress_and_gateway_examples_name_ports_of_the_service() -> None:
-    service = build_service(Owner("digits", "default", "uid"), None, with_default_ports(Serving()))
+    service = build_service(Owner("digits", "default", "uid"), with_default_ports(Serving()))
     ports = {port["name"]: port["port"] for port in service["spec"]["ports"]}
     folder = Path(__file__).parents[3] / "examples" / "kubernetes"
 

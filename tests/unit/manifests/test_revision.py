@@ -168,10 +168,10 @@ def test_adding_replica_leaves_first_unchanged() -> None:
     assert all(o in both for o in one)
 
 
-def test_the_service_keeps_its_name_and_selects_a_revision() -> None:
+def test_the_service_keeps_its_name_and_selects_no_revision() -> None:
     (service,) = (o for o in children(make_ensemble(), UID, [PLAN], DIGESTS, SETTINGS) if o["kind"] == "Service")
     assert service["metadata"]["name"] == "trio"
-    assert service["spec"]["selector"] == {labels.ENSEMBLE: "trio", labels.ROLE: "head", labels.REVISION: of()}
+    assert service["spec"]["selector"] == {labels.ENSEMBLE: "trio", labels.ROLE: "head", labels.SHARD: "0"}
     assert labels.format_selector(labels.select_heads("trio")) == "ensembles.dev/ensemble=trio,ensembles.dev/role=head"
 
 

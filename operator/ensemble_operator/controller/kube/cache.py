@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
@@ -35,14 +36,16 @@ class CachedObject:
 class ObjectCache:
     """The latest record of each object.
 
-    Resource versions order late and duplicate events, and a deleted UID is never added again.
+    Resource versions order late and duplicate events. An object that loses a watched label looks deleted, so a deleted
+    UID is added again only with a version that is newer than its deletion.
     """
 
     def __init__(self, parse: Callable[[Resource, Body], object | None] = parse_record) -> None:
         """Create an empty cache that converts object bodies to records with `parse`."""
         self._parse = parse
         self._objects: dict[Resource, dict[tuple[str, str], CachedObject]] = {}
-        self._deleted: OrderedDict[str, None] = OrderedDict()
+        self._deleted: OrderedDict[str, float] = OrderedDict()
+        """By UID, the resource version at which an object disappeared."""
         self.orphans: dict[ResourceKey, str] = {}
         """The operator's objects that have no owner, each with the name of the ensemble that it was created for."""
 
@@ -53,7 +56,7 @@ class ObjectCache:
         key = (meta.get("namespace") or "", meta["name"])
         seen = self._objects.setdefault(resource, {})
         before = seen.get(key)
-        if uid in self._deleted or (before is not None and before.version >= version):
+        if version <= self._deleted.get(uid, -1) or (before is not None and before.version >= version):
             return False
         record = self._parse(resource, body)
         seen[key] = CachedObject(uid, version, record)
@@ -67,15 +70,16 @@ class ObjectCache:
     def forget(self, resource: Resource, body: Body) -> bool:
         """Remove a deleted object, and return whether it had a record."""
         meta = body["metadata"]
-        return self.drop(resource, meta.get("namespace") or "", meta["name"], meta["uid"])
+        version = int(meta["resourceVersion"]) if "resourceVersion" in meta else math.inf
+        return self.drop(resource, meta.get("namespace") or "", meta["name"], meta["uid"], version)
 
-    def drop(self, resource: Resource, namespace: str, name: str, uid: str) -> bool:
-        """Remove the object with this UID, and return whether it had a record."""
-        self._deleted[uid] = None
+    def drop(self, resource: Resource, namespace: str, name: str, uid: str, version: float = math.inf) -> bool:
+        """Remove the object with this UID, unless it is newer than `version`. Return whether it had a record."""
+        self._deleted[uid] = max(version, self._deleted.get(uid, version))
         while len(self._deleted) > _MAX_DELETED_UIDS:
             self._deleted.popitem(last=False)
         before = self._objects.get(resource, {}).get((namespace, name))
-        if before is None or before.uid != uid:
+        if before is None or before.uid != uid or before.version > version:
             return False
         del self._objects[resource][namespace, name]
         self.orphans.pop((resource, namespace, name), None)
@@ -93,7 +97,7 @@ class ObjectCache:
         seen = self._objects.setdefault(resource, {})
         listed = (key for key in seen if key not in present and namespace in ("", key[0]))
         for key in [key for key in listed if seen[key].version <= version]:
-            changed |= self.drop(resource, *key, seen[key].uid)
+            changed |= self.drop(resource, *key, seen[key].uid, version)
         return changed
 
     def all(self, resource: Resource) -> dict[tuple[str, str], Any]:

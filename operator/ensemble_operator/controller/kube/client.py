@@ -29,6 +29,13 @@ _INITIAL_BACKOFF = 0.1
 _MAX_BACKOFF = 5.0
 _MAX_RETRY_AFTER = 30.0
 FORBIDDEN, _NOT_FOUND, CONFLICT, GONE, _TOO_MANY = 403, 404, 409, 410, 429
+INVALID = 422
+_CONTENT_TYPES = {
+    "apply": "application/apply-patch+yaml",
+    "status": "application/apply-patch+yaml",
+    "patch": "application/merge-patch+json",
+}
+"""By verb. Other requests send plain JSON."""
 
 logger = logging.getLogger(__name__)
 
@@ -147,6 +154,17 @@ class KubeClient:
         query = {"fieldManager": manager, "force": str(force).lower()} | ({"dryRun": "All"} if dry_run else {})
         return await self._request("apply", "PATCH", resource, path, query, body)
 
+    async def patch(self, resource: Resource, namespace: str, name: str, uid: str, fields: Body) -> Body | None:
+        """Send a JSON merge patch to the object with this UID. Return the result, or None if the object is gone.
+
+        Unlike an apply, this can remove fields that other managers own.
+        """
+        body = {**fields, "metadata": {**fields.get("metadata", {}), "uid": uid}}
+        path = resource.path(namespace, name)
+        with suppress_status(_NOT_FOUND):
+            return await self._request("patch", "PATCH", resource, path, {"fieldManager": MANAGER}, body)
+        return None
+
     async def create(self, body: Body) -> None:
         """Create an object, unless its name is already taken."""
         resource = BY_KIND[body["kind"]]
@@ -208,7 +226,7 @@ class KubeClient:
         for attempt in range(1, _MAX_ATTEMPTS + 1):
             if method != "GET" and resource is not LEASES and not self.may_write():
                 raise KubeError(f"{verb} {resource.kind} {path}: not sent because the operator's Lease has expired", 0)
-            status, result, retry_after = await self._attempt(method, path, query or {}, body)
+            status, result, retry_after = await self._attempt(verb, method, path, query or {}, body)
             self._observe(verb, resource.kind, status)
             if 200 <= status < 300:
                 return result
@@ -219,10 +237,10 @@ class KubeClient:
         raise KubeError(f"{verb} {resource.kind} {path}: {result.get('message', 'no response')}", status)
 
     async def _attempt(
-        self, method: str, path: str, query: Mapping[str, str], body: Body | None
+        self, verb: str, method: str, path: str, query: Mapping[str, str], body: Body | None
     ) -> tuple[int, Body, float]:
         """Return the HTTP status (0 without a response), the response body, and Retry-After in seconds."""
-        kind = "application/apply-patch+yaml" if method == "PATCH" else "application/json"
+        kind = _CONTENT_TYPES.get(verb, "application/json")
         arguments = await self._client.param_serialize(
             method,
             path + (f"?{urlencode(query)}" if query else ""),

@@ -192,6 +192,8 @@ class ManagedPod:
     """The runtime container's ports by name."""
     tls: bool = False
     """Whether the runtime container serves HTTPS."""
+    has_claim_template: bool = False
+    """Whether it claims its GPUs through the ResourceClaimTemplate that has its name."""
 
     @property
     def replica(self) -> int:
@@ -204,6 +206,11 @@ class ManagedPod:
     @property
     def is_head(self) -> bool:
         return self.labels.get(labels.ROLE) == labels.HEAD
+
+    @property
+    def is_in_service(self) -> bool:
+        """Whether the Service selects it."""
+        return self.is_head and labels.IN_SERVICE.items() <= self.labels.items()
 
     @property
     def is_available(self) -> bool:
@@ -330,6 +337,7 @@ def _parse_managed_pod(body: Body, *, unhealthy: bool) -> ManagedPod:
     before = [c if c.get("ready") else {**c, "started": False} for c in status.get("initContainerStatuses") or ()]
     containers = [*before, *(status.get("containerStatuses") or ())]
     runtime: Body = next((c for c in body["spec"].get("containers") or () if c["name"] == CONTAINER), {})
+    claims = body["spec"].get("resourceClaims") or ()
     return ManagedPod(
         uid=meta["uid"],
         created=meta["creationTimestamp"],
@@ -351,6 +359,7 @@ def _parse_managed_pod(body: Body, *, unhealthy: bool) -> ManagedPod:
         deletion=_parse_deletion(meta),
         ports={port["name"]: port["containerPort"] for port in runtime.get("ports") or () if "name" in port},
         tls=runtime.get("readinessProbe", {}).get("httpGet", {}).get("scheme") == "HTTPS",
+        has_claim_template=any(claim.get("resourceClaimTemplateName") == meta["name"] for claim in claims),
         model_evicted=any(
             _last_termination(container).get("exitCode") == ModelEvictedError.exit_code for container in containers
         ),

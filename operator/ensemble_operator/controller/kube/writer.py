@@ -6,9 +6,19 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ensemble_operator.controller.kube.cache import ObjectCache, ResourceKey
-from ensemble_operator.controller.kube.client import CONFLICT, KubeClient, KubeError, suppress_status
+from ensemble_operator.controller.kube.client import CONFLICT, INVALID, Body, KubeClient, KubeError, suppress_status
 from ensemble_operator.controller.kube.records import ChildRecord, content_hash
-from ensemble_operator.controller.kube.resources import BUDGETS, BY_KIND, PODS, POLICIES, SECRETS, SERVICES, Resource
+from ensemble_operator.controller.kube.resources import (
+    BUDGETS,
+    BY_KIND,
+    CONFIG_MAPS,
+    PODS,
+    POLICIES,
+    SECRETS,
+    SERVICES,
+    TEMPLATES,
+    Resource,
+)
 from ensemble_operator.inventory.usage import MANAGED_BY
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Owner
@@ -42,11 +52,56 @@ class ObjectWriter:
             return
         if resource in _USER_NAMED_RESOURCES:
             await self._check_owner(resource, body)
-        result = await self._kube.apply(body)
+        result = await self._apply_over_edits(resource, body)
         self._cache.observe(resource, result)
         if resource is not PODS:  # hash the response, since the cache may already hold a later edit
             self._applied[resource, meta["namespace"], meta["name"]] = content_hash(result)
         self._on_change()
+
+    async def _apply_over_edits(self, resource: Resource, body: Body) -> Body:
+        """Apply an object. An apply keeps the fields of other managers, so first undo an edit that contradicts it."""
+        try:
+            result = await self._kube.apply(body)
+        except KubeError as error:
+            if error.status != INVALID or not await self._undo_edit(resource, body, error):
+                raise
+            return await self._kube.apply(body)
+        if resource is SERVICES and _list_ports(result) != _list_ports(body):
+            return await self._patch_spec(resource, body, {"ports": body["spec"]["ports"]}) or result
+        return result
+
+    async def _undo_edit(self, resource: Resource, body: Body, error: KubeError) -> bool:
+        """Remove from the existing object what may have made the apply invalid. Return whether there is such a step."""
+        namespace = body["metadata"]["namespace"]
+        name = body["metadata"]["name"]
+        if resource is SERVICES:  # a changed port number makes a second port with the same name
+            return await self._patch_spec(resource, body, {"ports": body["spec"]["ports"]}) is not None
+        if resource is BUDGETS:
+            return await self._patch_spec(resource, body, {**body["spec"], "maxUnavailable": None}) is not None
+        cached = self._cache.get(resource, namespace, name)
+        if resource in (CONFIG_MAPS, TEMPLATES) and cached is not None and "immutable" in str(error):
+            await self.delete(resource, namespace, name, cached.uid)
+            return True
+        return False
+
+    async def _patch_spec(self, resource: Resource, body: Body, fields: Body) -> Body | None:
+        """Overwrite fields in the spec of one of the operator's objects. Return None if it does not exist."""
+        namespace = body["metadata"]["namespace"]
+        name = body["metadata"]["name"]
+        cached = self._cache.get(resource, namespace, name)
+        if cached is None:
+            return None
+        return await self._kube.patch(resource, namespace, name, cached.uid, {"spec": fields})
+
+    async def label_pod(self, namespace: str, name: str, uid: str, values: Mapping[str, str | None]) -> bool:
+        """Set labels of the pod with this UID, or remove those that are None. Return whether the pod exists."""
+        result = await self._kube.patch(PODS, namespace, name, uid, {"metadata": {"labels": dict(values)}})
+        if result is None:
+            self._cache.drop(PODS, namespace, name, uid)
+        else:
+            self._cache.observe(PODS, result)
+        self._on_change()
+        return result is not None
 
     async def adopt(self, resource: Resource, name: str, uid: str, owner: Owner) -> None:
         """Make an ensemble the owner of the object with this UID, and change nothing else."""
@@ -121,3 +176,7 @@ class ObjectWriter:
                 "delete or rename it, or rename the ensemble",
                 CONFLICT,
             )
+
+
+def _list_ports(service: Body) -> set[tuple[str, int]]:
+    return {(port.get("name", ""), port["port"]) for port in service.get("spec", {}).get("ports", ())}

@@ -42,6 +42,13 @@ from ensemble_operator.controller.rollout.strategy import (
     RunningPod,
     next_rollout_step,
 )
+from ensemble_operator.controller.rollout.traffic import (
+    TrafficChanges,
+    choose_exclusive_revision,
+    hold_back,
+    keep_an_endpoint,
+    route_traffic,
+)
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.exposure import build_token_secret, with_default_ports
 from ensemble_operator.manifests.objects import Object, Owner, hash_json, make_config_map_name, make_pod_name
@@ -89,6 +96,7 @@ class Changes:
     """Pods to delete."""
     delete: tuple[ChildKey, ...] = ()
     """Other objects to delete."""
+    traffic: TrafficChanges = field(default_factory=TrafficChanges)
     steps: RolloutStep = field(default_factory=RolloutStep)
     progress: Progress = field(default_factory=Progress)
     proven: bool = False
@@ -123,6 +131,7 @@ def compute_changes(
     """
     if ensemble is None:
         changes = release_held_budget(Owner(record.name, record.namespace, record.uid), existing)
+        changes = replace(changes, traffic=keep_an_endpoint(existing.pods))
     else:
         changes = _compute_object_changes(record, ensemble, decision, existing, settings, now)
     renderable = ensemble if changes.problem is None else None
@@ -161,7 +170,7 @@ def _compute_object_changes(
     running = [to_running_pod(name, pod, decision, stuck=name in stuck) for name, pod in existing.pods.items()]
     if decision.frozen:
         due = _earliest(*terminating.values())
-        return replace(release_held_budget(owner, existing), steps=_count_only(running), stuck=stuck, due=due)
+        return replace(_keep_serving(owner, ensemble, existing, running), stuck=stuck, due=due)
     plans = {} if decision.plan_only else decision.plans
     wanted = desired_pod_sets(ensemble, decision)
     running = _add_gpu_conflicts(running, plans, existing)
@@ -175,35 +184,29 @@ def _compute_object_changes(
     progress = check_progress(wanted, existing.pods, present.created if present else None, timeout, now)
     unready = _find_pod_to_replace(progress, running, existing) if proven else None
     history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, progress)
-    objects: list[Object] = []
     try:
-        for pod_set in wanted:
-            if set(pod_set.pods) & set(step.create) or _is_config_missing(pod_set, ensemble.metadata.name, existing):
-                plan, identity = plans[pod_set.replica], (decision.revision, decision.version)
-                rendered = build_replica_objects(
-                    ensemble, record.uid, pod_set.replica, plan, decision.digests, settings, *identity
-                )
-                objects += [o for o in rendered if o["kind"] != "Pod" or o["metadata"]["name"] in step.create]
+        replica_objects = _build_missing_objects(ensemble, record.uid, decision, wanted, step, existing, settings)
     except EnsembleError as error:
-        return replace(release_held_budget(owner, existing), steps=_count_only(running), problem=str(error))
+        return replace(_keep_serving(owner, ensemble, existing, running), problem=str(error))
     evacuated, patience = _find_evacuated_pods(wanted, running, existing, step, timeout, now)
+    # A single replica switches as soon as its new pod is ready, so that pod need not be held back.
+    may_mix = step.mixed or (len(wanted) == 1 and limits.mix_revisions is not False)
+    exclusive = choose_exclusive_revision(existing.pods, step.serving, may_mix=may_mix)
+    pods = [body for body in replica_objects if body["kind"] == "Pod"]
+    if exclusive not in (None, decision.revision):
+        pods = [hold_back(pod) for pod in pods]
     serving = _find_served_ports(with_default_ports(ensemble.spec.serving), decision, step, existing)
-    shared: list[Object] = []
+    children = [body for body in replica_objects if body["kind"] != "Pod"]
     if not decision.plan_only and decision.revision is not None:
-        selected = None if step.mixed else step.serving or decision.revision
-        shared.append(build_service(owner, selected, serving, ensemble.spec.service))
-        shared += _build_budget(owner, ensemble, decision, wanted, running, evacuated)
-    shard_objects = _shard_objects(owner, plans.values(), existing)
+        children.append(build_service(owner, serving, ensemble.spec.service))
+        children += _build_budget(owner, ensemble, decision, wanted, running, evacuated)
+    children += _shard_objects(owner, plans.values(), existing)
     # The operator cannot read Secrets, so it tries to create the token with every new pod and never updates it.
     token = [build_token_secret(owner)] if step.create and spans_nodes(plans.values()) else []
-    needed = {(o["kind"], o["metadata"]["name"]) for o in (*objects, *shared, *shard_objects)}
+    needed = {(body["kind"], body["metadata"]["name"]) for body in children}
     return Changes(
-        apply=(
-            *(o for o in map(with_digest, (*shared, *shard_objects)) if _needs_apply(o, existing)),
-            *token,
-            *(with_digest(o) for o in objects if o["kind"] != "Pod"),
-            *(o for o in objects if o["kind"] == "Pod"),
-        ),
+        apply=(*(body for body in map(with_digest, children) if _needs_apply(body, existing)), *token, *pods),
+        traffic=route_traffic(existing.pods, exclusive),
         remove=(*step.delete, *([PodRemoval(unready, "it stayed unready past the deadline")] if unready else ())),
         delete=tuple(_find_unused_objects(ensemble.metadata.name, existing, needed, keep_service=decision.suspended)),
         history=history,
@@ -216,6 +219,85 @@ def _compute_object_changes(
         evacuating=bool(evacuated),
         due=_earliest(progress.due, patience, *terminating.values()),
     )
+
+
+def _build_missing_objects(
+    ensemble: InferenceEnsemble,
+    uid: str,
+    decision: Decision,
+    wanted: Sequence[DesiredPodSet],
+    step: RolloutStep,
+    existing: ObservedObjects,
+    settings: PodSettings,
+) -> list[Object]:
+    """Return the new pods with their ConfigMaps and claim templates, and those of running pods that need repair.
+
+    Raises:
+        EnsembleError: A plan cannot be rendered as pods.
+    """
+    objects: dict[ChildKey, Object] = {}
+    for pod_set in wanted:
+        damaged = {name: _find_damaged_dependencies(ensemble.metadata.name, name, existing) for name in pod_set.pods}
+        if not any(name in step.create or damaged[name] for name in pod_set.pods):
+            continue
+        replica = pod_set.replica
+        plan = decision.plans[replica]
+        rendered = build_replica_objects(
+            ensemble, uid, replica, plan, decision.digests, settings, decision.revision, decision.version
+        )
+        dependencies: list[Object] = []
+        for body in rendered:  # each pod follows its dependencies
+            if body["kind"] != "Pod":
+                dependencies.append(body)
+                continue
+            name = body["metadata"]["name"]
+            if name in step.create:
+                objects |= {_get_key(one): one for one in (*dependencies, body)}
+            elif damaged[name]:
+                mounted = [_rename_for_pod(ensemble.metadata.name, one, existing.pods[name]) for one in dependencies]
+                objects |= {_get_key(one): one for one in mounted if _get_key(one) in damaged[name]}
+            dependencies = []
+    return list(objects.values())
+
+
+def _find_damaged_dependencies(ensemble: str, name: str, existing: ObservedObjects) -> set[ChildKey]:
+    """Return the ConfigMap and the claim template of an existing pod, if they were deleted or edited."""
+    pod = existing.pods.get(name)
+    if pod is None or labels.CONFIG not in pod.labels:
+        return set()
+    dependencies = [(CONFIG_MAPS, make_config_map_name(ensemble, pod.labels[labels.CONFIG]))]
+    if pod.has_claim_template:
+        dependencies.append((TEMPLATES, name))
+    return {child for child in dependencies if _is_damaged(child, existing)}
+
+
+def _rename_for_pod(ensemble: str, body: Object, pod: ManagedPod) -> Object:
+    """Give a ConfigMap the name that a running pod mounts. After an in-place update, the content has another hash."""
+    if body["kind"] != CONFIG_MAPS.kind:
+        return body
+    config_hash = pod.labels[labels.CONFIG]
+    metadata = dict(body["metadata"])
+    metadata["name"] = make_config_map_name(ensemble, config_hash)
+    metadata["labels"] = {**metadata["labels"], labels.CONFIG: config_hash}
+    return {**body, "metadata": metadata}
+
+
+def _keep_serving(
+    owner: Owner, ensemble: InferenceEnsemble, existing: ObservedObjects, running: Sequence[RunningPod]
+) -> Changes:
+    """Return the changes for an ensemble whose pods cannot be replaced at present: only repairs of other objects."""
+    changes = release_held_budget(owner, existing)
+    live = [pod for pod in existing.pods.values() if not pod.deleting]
+    heads = [pod for pod in live if pod.is_head]
+    repairs: list[Object | None] = []
+    if heads:
+        oldest = min(heads, key=lambda pod: (not pod.is_in_service, pod.created))
+        repairs.append(build_service(owner, _copy_ports(ensemble.spec.serving, oldest), ensemble.spec.service))
+    if not (changes.apply or changes.delete):
+        repairs.append(build_disruption_budget(owner, len({pod.replica for pod in live}), len(live)))
+    damaged = [with_digest(body) for body in repairs if body is not None and _is_damaged(_get_key(body), existing)]
+    traffic = keep_an_endpoint(existing.pods)
+    return replace(changes, apply=(*changes.apply, *damaged), traffic=traffic, steps=_count_only(running))
 
 
 def _add_gpu_conflicts(
@@ -297,9 +379,14 @@ def _find_served_ports(serving: Serving, decision: Decision, step: RolloutStep, 
     for _, pod in sorted(existing.pods.items(), key=lambda item: (item[1].created, item[0])):
         is_selected = step.mixed or pod.revision == step.serving
         if pod.is_head and pod.ready and pod.revision != decision.revision and is_selected:
-            ports = {"grpc_port": pod.ports.get("grpc"), "page_port": pod.ports.get("page")}
-            return serving.model_copy(update={**ports, "tls": Tls.model_construct() if pod.tls else None})
+            return _copy_ports(serving, pod)
     return serving
+
+
+def _copy_ports(serving: Serving, pod: ManagedPod) -> Serving:
+    """Return the settings with the ports and the protocol of a running pod."""
+    ports = {"grpc_port": pod.ports.get("grpc"), "page_port": pod.ports.get("page")}
+    return serving.model_copy(update={**ports, "tls": Tls.model_construct() if pod.tls else None})
 
 
 def desired_pod_sets(ensemble: InferenceEnsemble, decision: Decision) -> tuple[DesiredPodSet, ...]:
@@ -383,19 +470,18 @@ def _shard_objects(owner: Owner, plans: Iterable[Plan], existing: ObservedObject
     return [build_shards_service(owner), build_shard_network_policy(owner)] if spans else []
 
 
+def _get_key(body: Object) -> ChildKey:
+    return BY_KIND[body["kind"]], body["metadata"]["name"]
+
+
+def _is_damaged(child: ChildKey, existing: ObservedObjects) -> bool:
+    """Return whether a child object is missing or was edited."""
+    return child not in existing.children or child in existing.edited
+
+
 def _needs_apply(body: Object, existing: ObservedObjects) -> bool:
-    key = (BY_KIND[body["kind"]], body["metadata"]["name"])
-    seen = existing.children.get(key)
-    return seen is None or key in existing.edited or seen.digest != body["metadata"]["annotations"][DIGEST]
-
-
-def _is_config_missing(pod_set: DesiredPodSet, name: str, existing: ObservedObjects) -> bool:
-    """Return whether the ConfigMap of an existing, desired pod is missing."""
-    hashes = [existing.pods[pod].labels.get(labels.CONFIG) for pod in pod_set.pods if pod in existing.pods]
-    return any(
-        hash_ is not None and (CONFIG_MAPS, make_config_map_name(name, hash_)) not in existing.children
-        for hash_ in hashes
-    )
+    child = _get_key(body)
+    return _is_damaged(child, existing) or existing.children[child].digest != body["metadata"]["annotations"][DIGEST]
 
 
 def _find_unused_objects(

@@ -15,6 +15,7 @@ from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS
 from ensemble_operator.controller.rollout.diff import ObservedObjects, compute_changes
 from ensemble_operator.controller.rollout.strategy import IN_PLACE
 from ensemble_operator.controller.scheduler.cycle import Scheduler
+from ensemble_operator.manifests.labels import IN_SERVICE, SHARD
 from support.sample_objects import A100, IMAGES, L4, Body, cluster_state, ensemble, make_object, node, pool, profile
 
 GPU = "nvidia.com/gpu"
@@ -69,6 +70,10 @@ class ChaosCluster:
                 {pod["metadata"]["name"]: parse_record(PODS, pod).own for pod in self.pods(name)}, {}
             )
             now = compute_changes(record, manifest, decisions.ensembles["n", name], there, IMAGES, NOW)
+            for pod in now.traffic.add:
+                self.objects["Pod", pod]["metadata"]["labels"] |= IN_SERVICE
+            for pod in now.traffic.remove:
+                del self.objects["Pod", pod]["metadata"]["labels"][SHARD]
             for removal in now.remove:
                 del self.objects["Pod", removal.pod.name]
                 ended.setdefault(name, set()).update({removal.reason} if removal.pod.ready else ())

@@ -22,7 +22,7 @@ spec:
   selector:
     ensembles.dev/ensemble: trio
     ensembles.dev/role: head
-    ensembles.dev/revision: 46eabdf51b
+    ensembles.dev/shard: '0'
   ports:
   - name: http
     port: 8000
@@ -32,7 +32,7 @@ spec:
   - name: grpc
     targetPort: grpc
     protocol: TCP
-    appProtocol: grpc
+    appProtocol: kubernetes.io/h2c
     port: 8001
 ---
 apiVersion: v1
