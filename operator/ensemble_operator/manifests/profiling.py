@@ -184,6 +184,7 @@ _MODEL_FIELDS = {
     "classes",
     "rows_interact",
     "columns",
+    "categories",
     "detection",
     "dropout",
     "engines",

@@ -14,7 +14,7 @@ from ensemble_runtime.backends.base import Array, Model, dtype_of
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.devices.cuda import is_gpu_unavailable, shorten_cuda_message
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.util.synthetic_texts import synthetic_texts
+from ensemble_runtime.util.synthetic_tables import make_synthetic_rows
 
 _MAX_COMPARED_VALUES = 100_000
 """Maximum number of values compared per output."""
@@ -74,12 +74,15 @@ def _warm_up_error(
     hint = "if it expects other inputs, change `shape` and `datatype` of the `inputs`"
     if any(spec.text for spec in inputs):
         hint += ", or list valid texts in their `examples`"
+    elif any(spec.columns for spec in inputs):
+        hint += ", or list a valid row in their `examples`"
     return ModelInvalidError(f"{found}; {hint}")
 
 
 def _constant_rows(spec: TensorSpec, shape: tuple[int, ...], value: int) -> Array:
-    if spec.text:
-        return synthetic_texts(shape, spec.itemsize, np.random.default_rng(value), spec.examples)
+    if spec.text or spec.examples:
+        random = np.random.default_rng(value)
+        return make_synthetic_rows(shape, dtype_of(spec), random, spec.examples, spec.column_types)
     return make_plausible(spec.name, np.full(shape, value, dtype_of(spec)))
 
 
@@ -108,16 +111,14 @@ def find_working_length(model: Model, inputs: Sequence[TensorSpec], preferred: i
 
 
 def random_rows(spec: TensorSpec, rows: int, length: int, random: np.random.Generator) -> Array:
-    """Return synthetic rows for an input: floats in [-1, 1), words, or the integers 0 and 1.
+    """Return synthetic rows for an input: its `examples`, or floats in [-1, 1), words, or the integers 0 and 1.
 
     Values stay small because a model may use them as indices, and an out-of-range index on a GPU kills the process.
     Variable dimensions get `length`, capped at their maximum.
     """
-    shape, dtype = _batch_shape(spec, rows, length), dtype_of(spec)
-    if spec.text:
-        return synthetic_texts(shape, spec.itemsize, random, spec.examples)
-    values = random.uniform(-1, 1, shape) if dtype.kind == "f" else random.integers(0, 2, shape)
-    return make_plausible(spec.name, values.astype(dtype))
+    shape = _batch_shape(spec, rows, length)
+    values = make_synthetic_rows(shape, dtype_of(spec), random, spec.examples, spec.column_types)
+    return values if spec.examples else make_plausible(spec.name, values)
 
 
 def synthetic_inputs(model: Model, inputs: Sequence[TensorSpec], rows: int) -> list[Array]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+import math
+from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from itertools import cycle, islice
 from typing import Annotated, Self
@@ -46,6 +48,8 @@ Classes = Annotated[
 ]
 
 _ClassName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z_][A-Za-z0-9_]*$", max_length=128)]
+_ModuleFile = Annotated[str, StringConstraints(pattern=r"^([A-Za-z0-9_]+/)*[A-Za-z0-9_]+\.py$", max_length=256)]
+_Categories = Annotated[tuple[Annotated[str, StringConstraints(max_length=256)], ...], Field(max_length=65536)]
 
 TEXT_BYTES, LABEL_BYTES = 4096, 256
 """Default `maxBytes` of a text input and of a text output."""
@@ -89,6 +93,11 @@ class ModelSource(Schema):
     allow_code: bool | None = optional(
         "Permit format Python, which runs the file's code. A cluster also needs the Helm value `allowCustomCode`."
     )
+    modules: tuple[_ModuleFile, ...] | None = optional(
+        "For a pickle in format SKLearn, the Python files beside it that it imports. `sha256` covers them too.",
+        min_length=1,
+        max_length=256,
+    )
     truncation: Truncation | None = optional("For format Tokenizer, the length and the side of its truncation.")
 
     @property
@@ -109,6 +118,9 @@ class ModelSource(Schema):
             raise ValueError(f"`allowCode`: format {self.format} runs the file's code; if you trust it, set it to true")
         if runs_code != (self.class_name is not None):
             raise ValueError("`className` is required by format Python and by no other")
+        is_pickle = self.format == ModelFormat.SKLEARN and self.allow_pickle
+        if self.modules is not None and not is_pickle:
+            raise ValueError("`modules` requires format SKLearn and `allowPickle: true`")
         return self
 
 
@@ -151,10 +163,11 @@ class TensorSpec(Schema):
         le=2**24,
         description=f"For BYTES, the maximum string size; by default {TEXT_BYTES}, or {LABEL_BYTES} for an output.",
     )
-    examples: tuple[Annotated[str, StringConstraints(min_length=1, max_length=TEXT_BYTES)], ...] = Field(
+    examples: tuple[Annotated[str, StringConstraints(max_length=TEXT_BYTES)], ...] = Field(
         (),
-        max_length=1024,
-        description="For a BYTES input, valid texts that fill the elements of synthetic rows in rotation.",
+        max_length=65536,
+        description="For an input, valid values that fill the elements of synthetic rows in rotation. Numbers are "
+        "written as strings, and the empty string is null.",
     )
     rule: RuleName | None = Field(
         None, description="For an output, a rule that overrides `combination.rule`; labels are voted on."
@@ -201,11 +214,34 @@ class TensorSpec(Schema):
             raise ValueError("a dimension is 0; expected a positive size, or -1 for variable")
         if self.max_bytes is not None and not self.text:
             raise ValueError(f"`maxBytes` is for text, and `datatype` is {self.datatype}; remove one of them")
-        if self.examples and not self.text:
-            raise ValueError(f"`examples` are for text, and `datatype` is {self.datatype}; remove one of them")
-        if any(len(example.encode()) > self.itemsize for example in self.examples):
-            raise ValueError(f"`examples`: one is longer than `maxBytes`, {self.itemsize}")
+        for example in self.examples:
+            self._check_example(example)
         return self
+
+    def _check_example(self, example: str) -> None:
+        if self.text:
+            if len(example.encode()) > self.itemsize:
+                raise ValueError(f"`examples`: one is longer than `maxBytes`, {self.itemsize}")
+            return
+        parse = float if self.datatype.fractions else int
+        try:
+            parse(example or "nan")
+        except ValueError:
+            raise ValueError(f"`examples`: got '{example[:40]}', expected a value of {self.datatype}") from None
+
+    def select_columns(self, positions: Sequence[int]) -> Self:
+        """Return the input with only these of its `columns`, and with their types and examples."""
+        assert self.columns is not None
+        width = len(self.columns)
+        row_count = math.ceil(len(self.examples) / width)
+        examples = self.texts(row_count * width)
+        fields = {
+            "shape": (*self.shape[:-1], len(positions)),
+            "columns": tuple(self.columns[i] for i in positions),
+            "column_types": self.column_types and tuple(self.column_types[i] for i in positions),
+            "examples": tuple(examples[row * width + i] for row in range(row_count) for i in positions),
+        }
+        return self.model_copy(update=fields)
 
     @property
     def labels(self) -> bool:
@@ -375,6 +411,12 @@ class Member(Schema):
         "The columns that the model takes, in its order. An input without `columns` is listed by its name. "
         "Default: all.",
         min_length=1,
+    )
+    categories: dict[str, _Categories] | None = optional(
+        "By column, the categories of its pandas `category` dtype in training, in order. The model receives the column "
+        "with this dtype, so any other value is null. `init` lists them where a model needs them.",
+        min_length=1,
+        max_length=4096,
     )
     detection: Detection | None = optional("This member's detection settings, which replace the output's.")
     dropout: bool | None = optional("Keep a torch model's dropout on (MC dropout). By default it is switched off.")

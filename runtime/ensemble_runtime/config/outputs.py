@@ -261,6 +261,11 @@ def _check_columns(ensemble: Declarations) -> Iterator[FieldError]:
             yield place, f"got '{unknown[0]}', expected names from the inputs' `columns`, or input names: {shown}"
         elif len(set(names)) < len(names):
             yield place, "a name appears twice; expected distinct names"
+        for name, categories in (member.categories or {}).items():
+            if name not in known:
+                yield ("members", i, "categories"), f"got '{name}', expected names from the inputs' `columns`"
+            elif len(set(categories)) < len(categories):
+                yield ("members", i, "categories"), f"a category of '{name}' appears twice; expected distinct values"
 
 
 def _check_detectors(ensemble: Declarations) -> Iterator[FieldError]:

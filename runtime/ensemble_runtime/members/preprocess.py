@@ -50,8 +50,9 @@ class ColumnSelection:
         for index, spec in enumerate(inputs):
             position = {name: i for i, name in enumerate(spec.columns or ())}
             if names := tuple(name for name in member.columns if name in position):
-                specs.append(spec.model_copy(update={"shape": (*spec.shape[:-1], len(names)), "columns": names}))
-                self._parts.append((index, [position[name] for name in names]))
+                positions = [position[name] for name in names]
+                specs.append(spec.select_columns(positions))
+                self._parts.append((index, positions))
             elif spec.name in member.columns:
                 specs.append(spec)
                 self._parts.append((index, None))

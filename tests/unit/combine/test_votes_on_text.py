@@ -65,7 +65,7 @@ def test_numeric_rule_on_text_is_rejected(
     ("fields", "message"),
     [
         ({"datatype": "FP32", "maxBytes": 3}, "`maxBytes` is for text"),
-        ({"datatype": "FP32", "examples": ["a"]}, "`examples` are for text"),
+        ({"datatype": "FP32", "examples": ["a"]}, "`examples`: got 'a', expected a value of FP32"),
         ({"datatype": "BYTES", "maxBytes": 3, "examples": ["größe"]}, "one is longer than `maxBytes`, 3"),
     ],
 )

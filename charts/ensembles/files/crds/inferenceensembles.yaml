@@ -210,6 +210,16 @@ spec:
                           description: Permit format Python, which runs the file's code. A cluster also needs the Helm value
                             `allowCustomCode`.
                           type: boolean
+                        modules:
+                          description: For a pickle in format SKLearn, the Python files beside it that it imports. `sha256`
+                            covers them too.
+                          maxItems: 256
+                          minItems: 1
+                          type: array
+                          items:
+                            maxLength: 256
+                            pattern: ^([A-Za-z0-9_]+/)*[A-Za-z0-9_]+\.py$
+                            type: string
                         truncation:
                           description: For format Tokenizer, the length and the side of its truncation.
                           type: object
@@ -325,6 +335,19 @@ spec:
                         maxLength: 256
                         minLength: 1
                         type: string
+                    categories:
+                      additionalProperties:
+                        maxItems: 65536
+                        type: array
+                        items:
+                          maxLength: 256
+                          type: string
+                      description: By column, the categories of its pandas `category` dtype in training, in order. The model
+                        receives the column with this dtype, so any other value is null. `init` lists them where a model needs
+                        them.
+                      maxProperties: 4096
+                      minProperties: 1
+                      type: object
                     detection:
                       description: This member's detection settings, which replace the output's.
                       type: object
@@ -461,6 +484,16 @@ spec:
                           description: Permit format Python, which runs the file's code. A cluster also needs the Helm value
                             `allowCustomCode`.
                           type: boolean
+                        modules:
+                          description: For a pickle in format SKLearn, the Python files beside it that it imports. `sha256`
+                            covers them too.
+                          maxItems: 256
+                          minItems: 1
+                          type: array
+                          items:
+                            maxLength: 256
+                            pattern: ^([A-Za-z0-9_]+/)*[A-Za-z0-9_]+\.py$
+                            type: string
                         truncation:
                           description: For format Tokenizer, the length and the side of its truncation.
                           type: object
@@ -585,12 +618,12 @@ spec:
                       type: integer
                     examples:
                       default: []
-                      description: For a BYTES input, valid texts that fill the elements of synthetic rows in rotation.
-                      maxItems: 1024
+                      description: For an input, valid values that fill the elements of synthetic rows in rotation. Numbers
+                        are written as strings, and the empty string is null.
+                      maxItems: 65536
                       type: array
                       items:
                         maxLength: 4096
-                        minLength: 1
                         type: string
                     rule:
                       description: For an output, a rule that overrides `combination.rule`; labels are voted on.
@@ -812,12 +845,12 @@ spec:
                       type: integer
                     examples:
                       default: []
-                      description: For a BYTES input, valid texts that fill the elements of synthetic rows in rotation.
-                      maxItems: 1024
+                      description: For an input, valid values that fill the elements of synthetic rows in rotation. Numbers
+                        are written as strings, and the empty string is null.
+                      maxItems: 65536
                       type: array
                       items:
                         maxLength: 4096
-                        minLength: 1
                         type: string
                     rule:
                       description: For an output, a rule that overrides `combination.rule`; labels are voted on.
@@ -1093,6 +1126,16 @@ spec:
                         description: Permit format Python, which runs the file's code. A cluster also needs the Helm value
                           `allowCustomCode`.
                         type: boolean
+                      modules:
+                        description: For a pickle in format SKLearn, the Python files beside it that it imports. `sha256`
+                          covers them too.
+                        maxItems: 256
+                        minItems: 1
+                        type: array
+                        items:
+                          maxLength: 256
+                          pattern: ^([A-Za-z0-9_]+/)*[A-Za-z0-9_]+\.py$
+                          type: string
                       truncation:
                         description: For format Tokenizer, the length and the side of its truncation.
                         type: object
