@@ -44,6 +44,7 @@ from ensemble_runtime.backends.onnx.batch_axis import (
     find_batch_axes,
     probe_batch_size,
 )
+from ensemble_runtime.backends.onnx.saturation import create_exact_session
 from ensemble_runtime.backends.onnx.session import create_cpu_session, retry_with_extensions
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
@@ -364,7 +365,8 @@ def create_session(
     message = f"{device.name}: ONNX Runtime cannot start CUDA here; check that the CUDA and cuDNN versions match"
     try:
         found = execution_providers(device, stream, tf32=tf32, graphs=graphs)
-        session = onnxruntime.InferenceSession(model, chosen, providers=found, enable_fallback=0)
+        # Quantized operators that CUDA lacks run on the CPU.
+        session = create_exact_session(model, chosen, providers=found, enable_fallback=0)
     except RuntimeError as error:  # provider errors; model errors have other classes
         if not is_out_of_memory(error):
             raise DeviceUnavailableError(f"{message}: {summarize_error(error)}") from error

@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 
 import onnxruntime
 
+from ensemble_runtime.backends.onnx.saturation import create_exact_session
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_parent
 
@@ -82,7 +83,7 @@ def create_cpu_session(model: bytes | str, options: Any, **kwargs: Any) -> Any:
     """
 
     def create() -> Any:
-        return onnxruntime.InferenceSession(model, options, providers=["CPUExecutionProvider"], **kwargs)
+        return create_exact_session(model, options, providers=["CPUExecutionProvider"], **kwargs)
 
     if options.graph_optimization_level == _FULL_OPTIMIZATION and _may_have_fp16_weights(model):
         _choose_optimization_level(options, lambda: has_fp16_weights(model) and create())
