@@ -120,6 +120,10 @@ class Batcher:
         geometry, config = arena.geometry, arena.config
         self._tensors = TensorViews(arena)
         self._gateway = gateway
+        self._unknown_categories = arena.gateway_tables.unknown_categories
+        self._has_categories = self._unknown_categories.is_used
+        if self._has_categories[0]:  # a gateway that died may have left some
+            self._unknown_categories.clear(own_rows.start, len(own_rows))
         self._next_sample = 0.0
         self._all_local = not config.remotes  # remote members return only their sum by default
         self._leases: list[RowLease | None] = [None] * geometry.slots
@@ -305,6 +309,9 @@ class Batcher:
             lease.on_free(lease)
         if lease.trace is not None and lease.trace.records_batches:
             lease.trace.settled(read_batches(self._arena, lease, lease.trace.since))
+        if self._has_categories[0]:  # counted only now, when the shadow members have finished too
+            gateway = self._gateway if lease.counts_unknown_categories else None
+            self._unknown_categories.clear(lease.base, lease.rows, gateway)
         self._requests.flags[slot] = 0
         self._leases[slot] = None
         self._rows.give(lease.base, lease.rows)

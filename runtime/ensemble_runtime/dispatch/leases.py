@@ -26,6 +26,7 @@ from ensemble_runtime.shm.codes import (
     UNREACHABLE,
 )
 from ensemble_runtime.shm.rings import view_packed_rows
+from ensemble_runtime.shm.unknown_categories import UnknownRows
 from ensemble_runtime.shm.versions import LiveVersion
 
 _STRIP_ROWS = 16
@@ -173,6 +174,8 @@ class RowLease:
     released: bool = False
     settled: bool = True
     """Whether no cell can write the rows any more."""
+    counts_unknown_categories: bool = False
+    """Whether the rows are a client's, as opposed to those that an analysis mirrors."""
 
     def input(self, index: int) -> memoryview:
         """See `port.Lease.input`."""
@@ -202,6 +205,11 @@ class RowLease:
         """See `port.Lease.disagreement`."""
         rows = self.tensors.arena.disagreement[self.base : self.base + self.rows]
         return {name: rows[:, i] for i, name in enumerate(SIGNALS)}
+
+    def read_unknown_categories(self, *, is_counted: bool) -> UnknownRows:
+        """See `port.Lease.read_unknown_categories`."""
+        self.counts_unknown_categories = is_counted
+        return self.tensors.arena.gateway_tables.unknown_categories.read(self.base, self.rows)
 
     def find_results(self) -> list[bool]:
         """Return for each member whether it has computed all rows."""

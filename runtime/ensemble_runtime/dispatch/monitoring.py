@@ -67,6 +67,7 @@ class HealthReader:
             in_flight=held,
             lost_wakeups=sum(arena.lost_wakeups),
             live=not reasons or not self._is_crash_looping(unserved),
+            unknown_categories=arena.gateway_tables.unknown_categories.read_totals(),
         )
 
     def _is_crash_looping(self, unserved: Sequence[str]) -> bool:

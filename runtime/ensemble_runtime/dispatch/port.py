@@ -6,8 +6,8 @@ All calls are made from the gateway's event loop, and none of them blocks.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol, TypeVar
 
@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.shm.unknown_categories import UnknownRows
 from ensemble_runtime.util.trace_context import TraceContext
 
 
@@ -39,6 +40,8 @@ class Outcome:
     """For a cascade: the members that processed at least one row."""
     agreement: float | None = None
     """For a cascade under load: the expected fraction of such responses that have the full ensemble's class."""
+    unknown_categories: UnknownRows | None = None
+    """Added by the gateway, if the request has any."""
 
     @property
     def answered(self) -> bool:
@@ -142,6 +145,9 @@ class Lease(Protocol):
     def disagreement(self) -> dict[str, NDArray[np.float32]]:
         """Return variance, predictive_entropy, mutual_information and vote_margin per row, if they were requested."""
 
+    def read_unknown_categories(self, *, is_counted: bool) -> UnknownRows:
+        """Return the rows with unknown categories. With `is_counted`, `release` adds them to the metric."""
+
 
 @dataclass(frozen=True, slots=True)
 class CellStatus:
@@ -236,6 +242,8 @@ class Health:
     """Timed waits that expired with work waiting and no wake-up sent; expected to stay 0."""
     live: bool = True
     """False if the pipeline is not ready and restarting its processes keeps failing."""
+    unknown_categories: Mapping[tuple[str, str], int] = field(default_factory=dict)
+    """Rows of answered requests that had an unknown category, by member and column."""
 
 
 L = TypeVar("L", bound=Lease)

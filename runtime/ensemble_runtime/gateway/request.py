@@ -51,6 +51,7 @@ from ensemble_runtime.gateway.protocol.staging import InfinityCheck, StagedInput
 from ensemble_runtime.gateway.response import Response, ResponseTemplate, error_response
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters, RequestHistory
 from ensemble_runtime.gateway.telemetry.tracing import Tracer
+from ensemble_runtime.gateway.telemetry.unknown_categories import UnknownCategoryReporter
 from ensemble_runtime.shm.gateway_tables import GatewayTables, RecentErrors, SharedCounters
 
 if TYPE_CHECKING:
@@ -111,6 +112,9 @@ class InferenceService:
         self._was_ready = False
         self._hints: set[str] = set()
         self.recent_errors = RecentErrors(tables, gateway)
+        self.has_categories = tables.unknown_categories.is_used
+        """One shared word: whether any member has categories."""
+        self.unknown_categories = UnknownCategoryReporter(is_shard=config.shard is not None)
 
     def use_pipeline(self, pipeline: Pipeline[Any], revision: str | None = None) -> None:
         """Send new requests to the pipeline of a version, whose responses name `revision`."""
@@ -650,7 +654,12 @@ class InferenceCall:
         if self._trace is not None:
             self._trace.missing = outcome.missing
         self._lease = None  # released below, even if the client disconnects meanwhile
-        service, template = self._service, self._template
+        service = self._service
+        if service.has_categories[0]:
+            outcome = service.unknown_categories.annotate(outcome, lease)
+            if outcome.unknown_categories:
+                self._template = None  # the response's parameters differ from the cached ones
+        template = self._template
         is_small = template is not None and not template.is_large
         if is_small and template is not None and outcome is COMPLETE and (response := template.fill(lease)) is not None:
             self._pipeline.release(lease)

@@ -25,7 +25,12 @@ from ensemble_runtime.gateway.protocol.parser import InferRequest, RequestParser
 from ensemble_runtime.gateway.request import InferenceService
 from ensemble_runtime.gateway.response import Response, ResponseTemplate
 from ensemble_runtime.shm.gateway_tables import GatewayTables
-from ensemble_runtime.workers.remote.wire import PARTIAL_SUM_FIELD, PartialSumSpec, read_authorization
+from ensemble_runtime.workers.remote.wire import (
+    PARTIAL_SUM_FIELD,
+    UNKNOWN_ROWS_FIELD,
+    PartialSumSpec,
+    read_authorization,
+)
 
 _MAX_JSON_BYTES = 65_536
 """The allowance for a request's JSON header."""
@@ -110,8 +115,12 @@ class ShardEncoder(ResponseEncoder):
         return self._encode_outputs(request, outcome, _PartialSums(lease, request.partial, summed))
 
     def _parameters(self, request: InferRequest, outcome: Outcome) -> dict[str, Any]:
-        hint: dict[str, Any] = {} if request.hint is None else {"hint": request.hint}
-        return hint | {"missing": outcome.missing} if outcome.missing else hint
+        parameters: dict[str, Any] = {} if request.hint is None else {"hint": request.hint}
+        if outcome.missing:
+            parameters["missing"] = outcome.missing
+        if outcome.unknown_categories:
+            parameters[UNKNOWN_ROWS_FIELD] = outcome.unknown_categories
+        return parameters
 
 
 class _PartialSums:

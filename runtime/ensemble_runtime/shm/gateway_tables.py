@@ -18,8 +18,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.sizes import CLIENT_LINES, REGIONS_BYTES
+from ensemble_runtime.config.sizes import CLIENT_LINES, REGIONS_BYTES, queue_rows
 from ensemble_runtime.shm.rings import BumpAllocator, SharedText
+from ensemble_runtime.shm.unknown_categories import UnknownCategoryTable
 
 REQUEST_WORDS = 56
 """Words for a gateway's request counters, in addition to one per member."""
@@ -84,6 +85,7 @@ class GatewayTables:
         shared, serving = lock if len(gateways) > 1 else None, config.serving
         self.clients = ClientTable(allocator, len(gateways), shared) if shared and serving.api_keys else None
         self.regions = RegionRegistry(allocator, shared) if shared and serving.shared_memory else None
+        self.unknown_categories = UnknownCategoryTable(config, queue_rows(config) * len(gateways), len(gateways))
 
     @staticmethod
     def alone(config: RuntimeConfig) -> GatewayTables:

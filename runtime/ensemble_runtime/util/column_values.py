@@ -20,8 +20,8 @@ from ensemble_runtime.util.tables import DataError, parse_number
 
 Array = NDArray[Any]
 
-_MAX_EXACT_INTEGER = {"BF16": 2**8, "FP16": 2**11, "FP32": 2**24, "FP64": 2**53}
-"""Above these magnitudes, neighboring integers round to the same float."""
+INTEGER_LIMITS = {"BF16": 2**8, "FP16": 2**11, "FP32": 2**24, "FP64": 2**53}
+"""From these magnitudes on, a float may be the result of rounding another integer."""
 _MAX_FLOAT = {"BF16": 3.3895313892515355e38, "FP16": 65504.0, "FP32": 3.4028235677973362e38, "FP64": math.inf}
 """The largest magnitudes that do not round to infinity."""
 _EXPECTED = {
@@ -29,7 +29,7 @@ _EXPECTED = {
     "Integer": "an integer",
     "Boolean": "true or false",
     "String": "a string",
-    "Category": "a string",
+    "Category": "a string, a number or a Boolean",
     "Date": "an ISO 8601 date such as 2024-01-31",
     "Timestamp": "an ISO 8601 timestamp such as 2024-01-31T09:30:00 or 2024-01-31T09:30:00+01:00",
 }
@@ -153,7 +153,10 @@ class _Column:
             return self._cast_to_integers(numbers, datatype)
         self._reject(np.abs(floats) > _MAX_FLOAT[datatype], f"a value that {datatype} can represent")
         if self._type in ("Integer", "Category"):
-            self._reject_rounded_integers(numbers, floats, datatype)
+            limit = INTEGER_LIMITS[datatype]
+            remedy = "a BYTES input" if datatype == "FP64" else "an FP64 input"
+            expected = f"less than {limit} in magnitude, which {datatype} holds exactly; move the column to {remedy}"
+            self._reject(np.abs(floats) >= limit, expected)
         return floats
 
     def _list_values(self) -> list[Any]:
@@ -175,15 +178,6 @@ class _Column:
             position = next((position for position in wrong if not _is_number_as_text(values[position])), wrong[0])
             raise self._make_error(position, "a number" if self._type == "Category" else _EXPECTED[self._type])
         return np.array(numbers, object)
-
-    def _reject_rounded_integers(self, numbers: Array, floats: Array, datatype: str) -> None:
-        limit = _MAX_EXACT_INTEGER[datatype]
-        remedy = "a BYTES input, as an Integer" if datatype == "FP64" else "an FP64 input"
-        # The floats are rounded already, so the original number decides at the limit.
-        for position in np.flatnonzero(np.abs(floats) >= limit).tolist():
-            if abs(int(numbers[position])) > limit:
-                expected = f"at most {limit} in magnitude, or {datatype} would round it; move the column to {remedy}"
-                raise self._make_error(position, expected)
 
     def _cast_to_integers(self, numbers: Array, datatype: str) -> Array:
         dtype = np.dtype(datatype.lower())
@@ -273,7 +267,7 @@ def _spell_boolean(value: object) -> str:
 
 def _spell_integer(value: object) -> str:
     number = _to_number(value)
-    if isinstance(number, float) and abs(number) > _MAX_EXACT_INTEGER["FP64"]:
+    if isinstance(number, float) and abs(number) >= INTEGER_LIMITS["FP64"]:
         raise _UnfitValueError("an integer or its digits, because a float of this size has lost digits")
     match = _INTEGER.fullmatch(_spell_string(value) if number is None else str(number))
     if match is None:
@@ -287,6 +281,17 @@ def _spell_float(value: object) -> str:
     if not _FLOAT.fullmatch(text) or math.isinf(float(text)):
         raise ValueError(value)
     return repr(float(text))
+
+
+def _spell_category(value: object) -> str:
+    """Accept any scalar, because some model files do not show the type of their categories."""
+    if isinstance(value, bool | np.bool_):
+        return _spell_boolean(value)
+    number = _to_number(value)
+    if number is None:
+        return _spell_string(value)
+    is_integral = isinstance(number, int) or number.is_integer()
+    return _spell_integer(number) if is_integral else _spell_float(number)
 
 
 def _spell_timestamp(value: object) -> str:
@@ -325,7 +330,7 @@ _SPELLERS: dict[str, Callable[[object], str]] = {
     "Integer": _spell_integer,
     "Boolean": _spell_boolean,
     "String": _spell_string,
-    "Category": _spell_string,
+    "Category": _spell_category,
     "Date": _spell_date,
     "Timestamp": _spell_timestamp,
 }

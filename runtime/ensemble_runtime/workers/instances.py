@@ -33,6 +33,8 @@ from ensemble_runtime.shm.arena import Arena, batch_input_shapes, read_variable_
 from ensemble_runtime.shm.codes import ROW_COUNT
 from ensemble_runtime.shm.doorbells import ring, wait_for_ring_timeout
 from ensemble_runtime.shm.rings import Entries, entry_rows
+from ensemble_runtime.util.unknown_categories import collect_unknown_categories
+from ensemble_runtime.workers.unknown_categories import record_unknown_categories
 
 NonFiniteRows = NDArray[np.bool_] | None
 """Mask of the rows in a batch that hold NaN or infinity; None if there are none."""
@@ -177,10 +179,13 @@ class VariableShapeAdapter:
             for i, shape in enumerate(batch_input_shapes(self._arena, batch))
         ]
         inputs = [found[0] if len(found) == 1 else np.concatenate(found) for found in parts]
-        if self._shared is None:
-            outputs = self._model.predict(inputs)
-        else:
-            outputs = self._shared.predict(self._model, entry_rows(batch), inputs)
+        with collect_unknown_categories() as reports:
+            if self._shared is None:
+                outputs = self._model.predict(inputs)
+            else:
+                outputs = self._shared.predict(self._model, entry_rows(batch), inputs)
+        if reports:
+            record_unknown_categories(self._arena.gateway_tables.unknown_categories, entry_rows(batch), reports)
         own = len(config.outputs)
         check_outputs(self._name, outputs, config.outputs * len(self._members), int(batch[:, ROW_COUNT].sum()))
         misfits = np.zeros(len(batch), np.bool_)

@@ -28,6 +28,7 @@ from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import FAILED, LOADING, WARMING
 from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, spin_wait
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
+from ensemble_runtime.util.unknown_categories import collect_unknown_categories
 from ensemble_runtime.workers.instances import (
     AsyncInstance,
     GpuInstance,
@@ -37,6 +38,7 @@ from ensemble_runtime.workers.instances import (
     list_members,
 )
 from ensemble_runtime.workers.overlapping import OverlappingWorker, serve_overlapping
+from ensemble_runtime.workers.unknown_categories import add_recording
 from ensemble_runtime.workers.versions import VersionLoader, claim_tuning_caches
 from ensemble_runtime.workers.worker import Worker, wait_for_work
 
@@ -64,12 +66,14 @@ def create_instance(
     working = [cell for cell in cells if arena.geometry.computed[cell]]
     planned = [arena.config.cells[cell] for cell in cells]
     limit_torch(arena.config, planned)
-    loaded = {cell: _load_cell(arena, cell, device, models) for cell in working}
+    with collect_unknown_categories() as reports:  # the warm-up shows which members have categories
+        loaded = {cell: _load_cell(arena, cell, device, models) for cell in working}
     limit_torch(arena.config, planned)
     if device.kind is not DeviceKind.SIMULATED:
         trim_heap()
     is_fixed = arena.config.has_fixed_shapes
     adapters = {cell: _create_adapter(arena, cell, model) for cell, model in loaded.items()} if is_fixed else {}
+    adapters = add_recording(arena, adapters, {member for member, _ in reports})
     instance: ModelInstance
     if max(arena.geometry.in_flight[cell] for cell in cells) == 1:
         instance = SyncInstance(loaded, adapters)

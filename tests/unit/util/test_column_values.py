@@ -31,6 +31,7 @@ def convert(datatype: str, column_type: str, values: Any, **fields: Any) -> list
         ("Integer", [2**63 + 1, "+007", 3.0, "12.0", Decimal(5)], [str(2**63 + 1), "7", "3", "12", "5"]),
         ("Integer", np.ma.masked_array([2**60 + 1, 0], [False, True]), [str(2**60 + 1), ""]),
         ("Boolean", [True, "FALSE", 1, 0.0], ["true", "false", "true", "false"]),
+        ("Category", ["007", 7, 7.0, 1.5, True], ["007", "7", "7", "1.5", "true"]),
         ("Float", [1, "1e-3", 0.1], ["1.0", "0.001", "0.1"]),
         ("Date", [date(2024, 2, 29), "2024-02-29 00:00:00", datetime(2024, 2, 29)], ["2024-02-29"] * 3),
         ("Date", np.array(["2024-02-29", "NaT"], "datetime64[ns]"), ["2024-02-29", ""]),
@@ -56,7 +57,7 @@ def test_every_marker_of_a_missing_value_is_null(column_type: str) -> None:
 
 
 def test_numbers_stay_exact() -> None:
-    assert convert("FP64", "Category", np.array([2**53, -(2**53), 12345679])) == [2**53, -(2**53), 12345679]
+    assert convert("FP64", "Category", np.array([2**53 - 1, 1 - 2**53])) == [2**53 - 1, 1 - 2**53]
     assert convert("INT64", "Integer", [2**63 - 1, 2.0, True]) == [2**63 - 1, 2, 1]
     assert convert("BOOL", "Boolean", [1, False]) == [True, False]
 
@@ -85,7 +86,7 @@ def test_numbers_stay_exact() -> None:
         ("BYTES", "Boolean", ["true", "yes"]),
         ("BYTES", "Float", ["1", "1e999"]),
         ("BYTES", "String", ["a", 7]),
-        ("BYTES", "Category", ["a", True]),
+        ("BYTES", "Category", ["a", {}]),
         ("BYTES", "String", ["a", "a\0"]),
         ("BYTES", "String", ["a", "\ud800"]),
         ("BYTES", "Date", ["2024-02-29", "2023-02-29"]),

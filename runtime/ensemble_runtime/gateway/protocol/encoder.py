@@ -28,6 +28,8 @@ from ensemble_runtime.gateway.response import (
     join_buffers,
     serialize_headers,
 )
+from ensemble_runtime.shm.unknown_categories import UnknownRows
+from ensemble_runtime.util.unknown_categories import RESPONSE_PARAMETER
 from ensemble_runtime.util.wire_elements import (
     ENCODED_TYPES,
     encode_elements,
@@ -246,6 +248,8 @@ class ResponseEncoder:
 
     def _parameters(self, request: InferRequest, outcome: Outcome) -> dict[str, Any]:
         found: dict[str, Any] = ({} if request.hint is None else {"hint": request.hint}) | self._revision
+        if outcome.unknown_categories:
+            found |= self._count_unknown_categories(outcome.unknown_categories)
         if outcome.verdict is Verdict.PARTIAL:
             return found | {
                 "partial": True,
@@ -255,6 +259,15 @@ class ResponseEncoder:
         if outcome.used is not None:
             found["members_used"] = ",".join(outcome.used)
         return found if outcome.agreement is None else found | {"agreement": outcome.agreement}
+
+    def _count_unknown_categories(self, unknown: UnknownRows) -> dict[str, str]:
+        """Return the parameter with the counts, as a string because parameters are scalars. Shadows stay hidden."""
+        counts = {
+            member: {column: len(rows) for column, rows in unknown[member].items()}
+            for member in self._members
+            if member in unknown
+        }
+        return {RESPONSE_PARAMETER: orjson.dumps(counts).decode()} if counts else {}
 
     def _json(self, request: InferRequest, outcome: Outcome, entries: list[dict[str, Any]]) -> bytes:
         document: dict[str, Any] = dict(self._model)

@@ -115,6 +115,8 @@ class EnsembleCollector(Collector):
         text = "Requests that a member was missing from."
         yield self._model_counter("ensemble_inference_member_missing", text, self._counters.missing, "member")
         yield _gauge("ensemble_member_queue_rows", "Rows queued for a member.", health.queue_rows, "member")
+        text = "Rows in which a column had a category that the member was not trained on."
+        yield self._model_counter("ensemble_unknown_categories", text, health.unknown_categories, "member", "column")
         for kind, found in (("shadow", health.shadows), ("member", health.members)):
             agreeing = {a.name: a.agreeing for a in found if a.agreeing is not None}
             distances = {a.name: a.distance_sum for a in found if a.distance_sum is not None}

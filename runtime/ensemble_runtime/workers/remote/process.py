@@ -49,7 +49,7 @@ from ensemble_runtime.shm.codes import (
 )
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.member_queue import MemberLock, QueueConsumer, clear_journal
-from ensemble_runtime.shm.rings import Entries, Ring, peek_by_priority
+from ensemble_runtime.shm.rings import Entries, Ring, entry_rows, peek_by_priority
 from ensemble_runtime.workers.remote.client import (
     ConnectionLostError,
     RowAccess,
@@ -64,6 +64,7 @@ from ensemble_runtime.workers.remote.wire import (
     read_authorization,
     reason_to_code,
 )
+from ensemble_runtime.workers.unknown_categories import list_rows
 from ensemble_runtime.workers.worker import BatchTimeRecorder
 
 logger = logging.getLogger(__name__)
@@ -298,6 +299,7 @@ class RemoteProcess:
         if response.partial:
             summed = [m for m in job.members if m in self._requests.shares and m not in failed]
             self._rows.put_partial(summed, job.batch, response.partial, self._requests.neutral)
+        self._store_unknown_categories(job, response)
         if not failed:
             return
         if len(job.batch) > 1:
@@ -308,6 +310,12 @@ class RemoteProcess:
         for member in failed:
             reason = response.missing[self._names[member]]
             self._mark(connection, member, job.batch, reason_to_code(reason), self._format_error(reason))
+
+    def _store_unknown_categories(self, job: ShardJob, response: ShardResponse) -> None:
+        table = self._arena.gateway_tables.unknown_categories
+        for (member, column), positions in response.unknown_categories.items():
+            if member in (self._names[m] for m in job.members):
+                table.mark(member, column, list_rows(entry_rows(job.batch))[positions])
 
     def _fail(self, connection: _Connection, job: ShardJob, detail: str) -> None:
         for member in job.members:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +26,9 @@ SHARD_INFER_PATH = "/v2/ensemble/shard/infer"
 
 PARTIAL_SUM_FIELD = "partial"
 """The request field that specifies how to sum members' outputs."""
+
+UNKNOWN_ROWS_FIELD = "unknown_category_rows"
+"""The response parameter with the positions of the rows that have unknown categories, by member and column."""
 
 
 class InvalidResponseError(Exception):
@@ -63,6 +66,8 @@ class ShardResponse:
     missing: dict[str, str]
     partial: list[Array]
     """Sum over the requested members that are not missing; empty if there are none."""
+    unknown_categories: dict[tuple[str, str], Array] = field(default_factory=dict)
+    """The positions of the rows with an unknown category, by member and column."""
 
 
 class ShardCodec:
@@ -116,14 +121,23 @@ class ShardCodec:
             }
             summed = partial is not None and not partial.shares.keys() <= missing.keys()
             sums = [_decode_output(spec, rows, *found[spec.name]) for spec in self._outputs] if summed else []
-        except (KeyError, TypeError, ValueError, AttributeError) as error:
+            unknown = _decode_unknown_rows(document.get("parameters", {}), rows)
+        except (LookupError, TypeError, ValueError, AttributeError) as error:
             raise InvalidResponseError(f"invalid response ({type(error).__name__}: {error})") from error
-        return ShardResponse(outputs, missing, sums)
+        return ShardResponse(outputs, missing, sums, unknown)
 
 
 def reason_to_code(reason: str) -> int:
     """Return the report code for a reason given by a shard. Timeouts and unknown reasons map to DIED."""
     return next((code for code, text in REASONS.items() if code and reason.startswith(text)), DIED)
+
+
+def _decode_unknown_rows(parameters: dict[str, Any], rows: int) -> dict[tuple[str, str], Array]:
+    return {
+        (member, column): np.arange(rows)[positions]  # rejects a position outside the batch
+        for member, columns in parameters.get(UNKNOWN_ROWS_FIELD, {}).items()
+        for column, positions in columns.items()
+    }
 
 
 def _encode_input(spec: TensorSpec, shape: tuple[int, ...]) -> dict[str, Any]:
