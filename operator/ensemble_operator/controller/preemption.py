@@ -16,7 +16,7 @@ from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import KubeClient, KubeError
 from ensemble_operator.controller.kube.resources import PODS
 from ensemble_operator.controller.rollout.strategy import DeletionBudget
-from ensemble_operator.controller.scheduler.ledger import ALL_VICTIMS
+from ensemble_operator.controller.scheduler.request import ALL_VICTIMS
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.errors import EnsembleError

@@ -126,8 +126,8 @@ class NodeConstraints:
     spot: Spot = Spot.ALLOWED
     volumes: tuple[NodeAffinity, ...] = ()
     """The node affinities of the volumes that its pods mount."""
-    gpus: int | None = None
-    """The namespace's remaining GPU quota, or None if it is unlimited."""
+    gpu_quotas: Mapping[str, int] = field(default_factory=dict)
+    """The namespace's remaining GPU quota by device plugin resource, DRA driver or DeviceClass, if it has one."""
     millis: int | None = None
     """The namespace's remaining CPU quota in millicores, or None if it is unlimited."""
     priority: int | None = None
@@ -144,7 +144,8 @@ class NodeConstraints:
         """A hashable value that is equal for equal constraints."""
         selector = tuple(sorted(self.node_selector.items()))
         asked = self.kinds, self.cores_per_device, self.tolerations, selector, self.pinned, self.spot, self.sharing
-        return *asked, self.volumes, self.gpus, self.millis, self.priority, self.frameworks, self.gpu_images
+        quotas = tuple(sorted(self.gpu_quotas.items())), self.millis
+        return *asked, self.volumes, quotas, self.priority, self.frameworks, self.gpu_images
 
     def explain_unsupported_gpus(self, node: Node) -> dict[str, str]:
         """Return the reason for each GPU type of a node on which no image can run the ensemble's members."""

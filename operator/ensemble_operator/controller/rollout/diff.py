@@ -333,7 +333,7 @@ def _resolve_limits(ensemble: InferenceEnsemble, existing: ObservedObjects) -> R
     rollout, replicas, tls = ensemble.spec.rollout, ensemble.spec.replicas, ensemble.spec.serving.tls is not None
     changes_tls = any(pod.tls != tls for pod in existing.pods.values() if pod.is_head)
     mix = False if changes_tls else rollout.mix_revisions
-    return RolloutLimits(rollout.surge_limit(replicas), rollout.unavailable_limit(replicas), mix)
+    return RolloutLimits(rollout.surge_limit(replicas), rollout.unavailable_limit(replicas), mix, replicas)
 
 
 def _find_pod_to_replace(

@@ -71,6 +71,8 @@ class RolloutLimits:
     max_surge: int | None = None
     max_unavailable: int | None = None
     mix_revisions: bool | None = None
+    replicas: int = 0
+    """The desired replicas that `max_unavailable` counts from, including those that have no devices."""
 
 
 _DEFAULT_LIMITS = RolloutLimits()
@@ -122,6 +124,29 @@ def next_rollout_step(
     return _StepBuilder(wanted, pods, strategy, stranded, limits).build(taken)
 
 
+@dataclass(frozen=True, slots=True)
+class _Move:
+    """Why a replica needs new pods of the same revision."""
+
+    is_lost: bool
+    is_draining: bool
+
+
+def _find_move(pod_set: DesiredPodSet, old: Sequence[RunningPod]) -> _Move | None:
+    """Return why the old pods must leave their nodes or devices, or None if they need not, or the revision changes."""
+    if {pod.revision for pod in old} != {pod_set.revision}:
+        return None
+    is_lost = any(pod.lost for pod in old)
+    is_draining = any(pod.draining for pod in old)
+    return _Move(is_lost, is_draining) if is_lost or is_draining else None
+
+
+def _is_blocking(pod: RunningPod, pod_set: DesiredPodSet) -> bool:
+    """Return whether a pod of another set must be gone before this set can start."""
+    holds_spare_device = pod.unhealthy and not pod.stuck  # see `RunningPod.unhealthy`
+    return holds_spare_device or bool(pod.devices & pod_set.devices) or pod.name in pod_set.pods
+
+
 class _StepBuilder:
     """The working state of one rollout step."""
 
@@ -159,7 +184,7 @@ class _StepBuilder:
     def build(self, taken: frozenset[Slot]) -> RolloutStep:
         self._remove((pod for pod in self._pods if pod.ended and not pod.deleting), "it has terminated")
         for pod_set in self._wanted:
-            self._classify(pod_set)
+            self._advance_replica(pod_set)
         self._start_surges()
         serving = _serving_revision(self._wanted, self._pods) if self._wanted or self._stranded else None
         mixed = self._should_mix(serving)
@@ -175,39 +200,57 @@ class _StepBuilder:
     def _remove(self, pods: Iterable[RunningPod], reason: str) -> None:
         self._delete += [PodRemoval(pod, reason) for pod in pods]
 
-    def _classify(self, pod_set: DesiredPodSet) -> None:
+    def _advance_replica(self, pod_set: DesiredPodSet) -> None:
         """Create a replica's pods if that needs no budget, and otherwise record what the replica waits for."""
-        own = self._by_replica[pod_set.replica]
-        others = [pod for pod in own if not pod.ended and not _is_in_set(pod, pod_set)]
+        pods = self._by_replica[pod_set.replica]
+        others = [pod for pod in pods if not pod.ended and not _is_in_set(pod, pod_set)]
         old = [pod for pod in others if not pod.deleting]
-        if _is_set_ready(pod_set, own):
+
+        # 1. Once the desired pods are ready, the old ones only have to go.
+        if _is_set_ready(pod_set, pods):
             self._superseded += old
             return
+
+        # 2. An obsolete pending pod would cause a needless scale-up.
         if self._strategy is not Strategy.ON_DELETE:
-            # An obsolete pending pod would cause a needless scale-up.
             self._remove((pod for pod in old if not pod.placed), "it is unscheduled and obsolete")
             old = [pod for pod in old if pod.placed]
-        blocking = [
-            pod
-            for pod in others
-            if (pod.unhealthy and not pod.stuck) or pod.devices & pod_set.devices or pod.name in pod_set.pods
-        ]
-        of_sets = {(pod.revision, pod.plan) for pod in blocking}
-        conflicting = [pod for pod in old if (pod.revision, pod.plan) in of_sets]
-        is_move = {pod.revision for pod in old} == {pod_set.revision}
-        lost, draining = is_move and any(pod.lost for pod in old), is_move and any(pod.draining for pod in old)
-        missing = [name for name in pod_set.pods if all(pod.name != name for pod in own)]
-        if old and self._strategy is Strategy.ON_DELETE and not (lost or draining):
+
+        # 3. OnDelete waits for the user, unless the replica only has to leave its node or device.
+        move = _find_move(pod_set, old)
+        if old and self._strategy is Strategy.ON_DELETE and move is None:
             names = ", ".join(pod.name for pod in old)
             self._blocked = f"replica {pod_set.replica}: strategy OnDelete waits until {names} is deleted"
-        elif old and self._strategy is Strategy.RECREATE and (conflicting or not draining):
-            self._must_stop.append(old)
-        elif conflicting:
-            self._must_stop.append(conflicting)
-        elif blocking:
             return
-        elif lost or not _is_serving(old) or any(self._holders[slot] - {pod_set.replica} for slot in pod_set.devices):
-            self._create += missing  # a set that waits for another replica's devices must not delay that replica
+
+        # 4. Some old pods must be gone before the new ones can start.
+        blocking = [pod for pod in others if _is_blocking(pod, pod_set)]
+        must_stop = self._list_pods_to_stop(old, blocking, move)
+        if must_stop:
+            self._must_stop.append(must_stop)
+        elif not blocking:
+            self._start_pods(pod_set, old, move)
+
+    def _list_pods_to_stop(
+        self, old: list[RunningPod], blocking: list[RunningPod], move: _Move | None
+    ) -> list[RunningPod]:
+        """Return the old pods that must stop first: each set with a blocking pod, and with Recreate all of them."""
+        blocking_sets = {(pod.revision, pod.plan) for pod in blocking}
+        conflicting = [pod for pod in old if (pod.revision, pod.plan) in blocking_sets]
+        can_surge_for_drain = move is not None and move.is_draining and not conflicting
+        if self._strategy is Strategy.RECREATE and not can_surge_for_drain:
+            return old
+        return conflicting
+
+    def _start_pods(self, pod_set: DesiredPodSet, old: list[RunningPod], move: _Move | None) -> None:
+        """Create the missing pods of a set, or queue the set for `_start_surges` if it would begin a surge."""
+        existing = {pod.name for pod in self._by_replica[pod_set.replica]}
+        missing = [name for name in pod_set.pods if name not in existing]
+        is_repair = (move is not None and move.is_lost) or not _is_serving(old)
+        # A set that waits for another replica's devices must not delay that replica by using up the surge.
+        waits_for_devices = any(self._holders[slot] - {pod_set.replica} for slot in pod_set.devices)
+        if is_repair or waits_for_devices:
+            self._create += missing
         elif len(missing) == len(pod_set.pods):
             self._can_surge.append((pod_set, old))
         else:
@@ -251,26 +294,40 @@ class _StepBuilder:
         """Delete old pods ahead of their replacements, within the limit, and return a message that names them."""
         if not self._must_stop:
             return None
+        is_surging = self._is_surging()
+        # A replica whose devices went to another workload has no plan, and is unavailable all the same.
+        desired = max(self._limits.replicas, len(self._wanted))
+        limit = self._limits.max_unavailable
+        if limit is None:  # while a surge is in progress, the next replica can take the devices that it frees
+            limit = 0 if is_surging else max(1, desired // 4)
+        self._stop_old_pods(limit, budget=len(self._available) - (desired - limit))
+        names = ", ".join(pod.name for old in self._must_stop for pod in old)
+        if self._strategy is not Strategy.RECREATE:
+            if is_surging:
+                return None
+            if limit == 0:
+                self._blocked = "maxUnavailable is 0, and no spare device allows a surge"
+                return None
+            without_devices = desired - len(self._replicas | self._available)
+            if without_devices >= limit:
+                self._blocked = f"{without_devices} of {desired} replicas have no devices; maxUnavailable is {limit}"
+                return None
+        return f"strategy {self._strategy} stops {names} first"
+
+    def _is_surging(self) -> bool:
+        """Return whether a replacement is starting beside its old pods, or devices for one are being freed."""
         claimed = {slot for pod_set in self._wanted for slot in pod_set.devices}
         leaving = [*(removal.pod for removal in self._delete), *(pod for pod in self._pods if pod.deleting)]
         frees_devices = any(pod.devices - claimed and not pod.stuck and not pod.lost for pod in leaving)
-        is_surging = self._max_surge > 0 and (self._surging > 0 or frees_devices)
-        limit = self._limits.max_unavailable
-        if limit is None:  # while a surge is in progress, the next replica can take the devices that it frees
-            limit = 0 if is_surging else max(1, len(self._wanted) // 4)
-        left = limit - len(self._replicas - self._available)
+        return self._max_surge > 0 and (self._surging > 0 or frees_devices)
+
+    def _stop_old_pods(self, limit: int, budget: int) -> None:
+        """Delete the pods that must stop first, but those of no more than `budget` serving replicas."""
         for old in self._must_stop:
             is_exempt = self._strategy is Strategy.RECREATE or (limit == 0 and any(pod.unhealthy for pod in old))
-            if is_exempt or not _is_serving(old) or left > 0:
+            if is_exempt or not _is_serving(old) or budget > 0:
                 self._remove(old, IN_PLACE)
-                left -= _is_serving(old)
-        if is_surging and self._strategy is not Strategy.RECREATE:
-            return None
-        if limit == 0 and self._strategy is not Strategy.RECREATE:
-            self._blocked = "maxUnavailable is 0, and no spare device allows a surge"
-            return None
-        names = ", ".join(pod.name for old in self._must_stop for pod in old)
-        return f"strategy {self._strategy} stops {names} first"
+                budget -= _is_serving(old)
 
 
 def select_removals(budget: int, removals: Sequence[PodRemoval]) -> tuple[PodRemoval, ...]:

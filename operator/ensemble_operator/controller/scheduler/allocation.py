@@ -15,17 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from ensemble_operator.controller.decision import Nomination, Victim
-from ensemble_operator.controller.scheduler.ledger import (
-    ALL_VICTIMS,
-    DeviceRequest,
-    Ledger,
-    Offer,
-    Replica,
-    ReplicaPlacement,
-    RunningCells,
-    device_class,
-    rank_requests,
-)
+from ensemble_operator.controller.scheduler.ledger import Ledger, Offer, device_class
 from ensemble_operator.controller.scheduler.placement import (
     HostMemoryError,
     Solve,
@@ -43,6 +33,15 @@ from ensemble_operator.controller.scheduler.placement import (
     trim_to_limit,
     warm_started,
 )
+from ensemble_operator.controller.scheduler.quota import QuotaLedger
+from ensemble_operator.controller.scheduler.request import (
+    ALL_VICTIMS,
+    DeviceRequest,
+    Replica,
+    ReplicaPlacement,
+    RunningCells,
+    rank_requests,
+)
 from ensemble_operator.controller.scheduler.sharing import (
     can_sustain,
     get_share,
@@ -55,7 +54,7 @@ from ensemble_operator.controller.scheduler.sharing import (
 from ensemble_operator.controller.scheduler.shortfall import explain_shortfall
 from ensemble_operator.inventory.builder import KARPENTER_POOL
 from ensemble_operator.inventory.constraints import explain_unschedulable, is_draining, must_leave
-from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, MILLIS, compute_pod_millis, count_cores
+from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.planner.plan import Plan
@@ -143,7 +142,7 @@ class _EnsembleState:
 
     def list_live_pods(self, index: int) -> list[tuple[str, str]]:
         """Return the name and UID of the pods on a replica's devices that are not terminating."""
-        pods = self.request.live_pods
+        pods = self.request.holdings.live_pods
         return sorted({pods[d.node, d.name] for d in self.get_devices(index) if (d.node, d.name) in pods})
 
     @property
@@ -173,13 +172,11 @@ class _Allocator:
         self._draining = frozenset(name for name, node in capacity.nodes.items() if is_draining(node))
         self._offer_counts: dict[int, Counter[Offer]] = {}
         self._states = [_EnsembleState(request) for request in ranked]
-        self._gated = [state for state in self._states if state.request.gated]
+        self._gated = [state for state in self._states if state.request.holdings.gated]
         self._busy_nodes = {device.node for device in busy}
         self._unsettled: set[str] = set()
         """Namespaces with a nomination, or with a preemptor's replica that has no pods yet."""
-        self._gpus_spent: Counter[str] = Counter()
-        self._millis_spent: Counter[str] = Counter()
-        """By namespace, the quota for allocated devices that have no pod yet."""
+        self._quota = QuotaLedger()
 
     def run(self) -> Allocation:
         serving = [state for state in self._states if not state.request.plan_only]
@@ -188,8 +185,13 @@ class _Allocator:
         for position, state in enumerate(serving):
             self._place_replicas(state, serving[position + 1 :])
             # A released share stays in use until its pod is gone, and no scheduler would protect its memory.
-            old = (d for replica in state.request.held.values() for d in replica.devices if d.share is not None)
-            self._free.claim(d for d in old if (d.node, d.name) in state.request.charged)
+            old = (
+                d
+                for replica in state.request.holdings.replicas.values()
+                for d in replica.devices
+                if d.share is not None
+            )
+            self._free.claim(d for d in old if (d.node, d.name) in state.request.holdings.pod_slots)
         for state in serving:
             self._surge(state)
         for state in serving:
@@ -215,15 +217,15 @@ class _Allocator:
 
     def _claim_held(self, state: _EnsembleState) -> None:
         """Let replicas claim their current devices if still usable. If two claim the same one, the higher rank wins."""
-        request, indices = state.request, state.request.indices
-        for index, held in sorted(request.held.items()):
+        request, indices = state.request, state.request.demand.indices
+        for index, held in sorted(request.holdings.replicas.items()):
             if index not in indices:
                 continue
-            up_to_date = index in request.up_to_date
+            up_to_date = index in request.holdings.up_to_date
             usable = [device for device in held.devices if self._can_stay(request, device, up_to_date=up_to_date)]
             if get_share(usable):
                 closed = usable[0].whole.name in self._free.nodes[usable[0].node].closed_gpus
-                usable = [] if closed and index in request.starting else [update_share(request, usable[0])]
+                usable = [] if closed and index in request.holdings.starting else [update_share(request, usable[0])]
             got = self._free.claim(usable)
             if any(self._capacity.is_free(device) for device in {*usable} - {*got}):
                 state.preempted.add(index)
@@ -240,15 +242,15 @@ class _Allocator:
         occupant = self._free.get_occupant(device) if node.occupants else None
         if occupant is not None and not request.preempting_constraints.can_preempt(occupant):
             return False
-        running = (device.node, device.name) in request.live_pods
+        running = (device.node, device.name) in request.holdings.live_pods
         return not must_leave(node, constraints, chosen=up_to_date, running=running)
 
     def _place_replicas(self, state: _EnsembleState, lower_ranks: list[_EnsembleState]) -> None:
         """Place every replica of an ensemble, starting with the running ones."""
         request = state.request
-        for index in sorted(request.indices, key=lambda i: (i not in state.held, i)):
+        for index in sorted(request.demand.indices, key=lambda i: (i not in state.held, i)):
             held = state.held.pop(index, Replica((), {}))
-            if index in request.stuck and (placed := self._replan_stuck(state, index, held)) is not None:
+            if index in request.holdings.rejected and (placed := self._replan_rejected(state, index, held)) is not None:
                 state.placed[index] = placed
                 continue
             kept = self._plan_in_place(state, index, held) if held.devices else None
@@ -259,7 +261,7 @@ class _Allocator:
                     self._start(request, surged)
                     continue
             self._release(request, held.devices)
-            if kept is None and state.waiting is not None and index not in request.held:
+            if kept is None and state.waiting is not None and index not in request.holdings.replicas:
                 continue  # if one new replica does not fit, neither does the next
             try:
                 placed = kept or self._find_placement(state, restrict_to_gpus(request, index), index, held, lower_ranks)
@@ -268,8 +270,8 @@ class _Allocator:
                     state.waiting = str(error)
                 elif state.nomination is None:
                     state.waiting = self._explain_waiting(request, index, state.oversized.get(index, error))
-                if index in request.held and index not in state.preempted and index not in state.oversized:
-                    state.stranded[index] = request.held[index]
+                if index in request.holdings.replicas and index not in state.preempted and index not in state.oversized:
+                    state.stranded[index] = request.holdings.replicas[index]
                     self._take(request, held.devices)
                 if state.nomination is None:
                     self._reserve(request, lower_ranks)
@@ -281,16 +283,18 @@ class _Allocator:
                 self._start(request, placed)
             else:
                 self._take(request, placed.devices)
-                if index in request.starting or placed.running != held.running:
+                if index in request.holdings.starting or placed.running != held.running:
                     self._book_host_memory(request, placed, 0)
-            if request.preempts and any((d.node, d.name) not in request.charged for d in placed.devices):
+            if request.rank.preempts and any(
+                (d.node, d.name) not in request.holdings.pod_slots for d in placed.devices
+            ):
                 self._unsettled.add(request.namespace)
 
     def _explain_waiting(self, request: DeviceRequest, index: int, error: EnsembleError) -> str:
-        request = self._limit_to_quota(restrict_to_gpus(request, index))
+        request = self._quota.limit(restrict_to_gpus(request, index))
         text = explain_shortfall(request, self._free, self._capacity, error)
-        text += _NO_CPU_FALLBACK if index in request.accelerated and not request.is_autoscaled else ""
-        return "; ".join([text, *sorted(set(request.spared.values()))])
+        text += _NO_CPU_FALLBACK if index in request.demand.gpu_members and not request.demand.is_autoscaled else ""
+        return "; ".join([text, *sorted(set(request.rank.preemption_failures.values()))])
 
     def _place(
         self,
@@ -306,12 +310,12 @@ class _Allocator:
 
         A replica that may share a GPU gets a share if one fits, and otherwise as few devices as sustain its rate.
         """
-        request, solve, ledger = self._limit_to_quota(request), solve or self._solve, ledger or self._free
+        request, solve, ledger = self._quota.limit(request), solve or self._solve, ledger or self._free
         if request.constraints.sharing:
             if (placed := place_share(request, ledger, siblings, running, self._solve)) is not None:
                 return placed
-            for max_devices in doubling_sizes(request.max_devices):
-                modest = replace(request, max_devices=max_devices)
+            for max_devices in doubling_sizes(request.demand.max_devices):
+                modest = request.with_max_devices(max_devices)
                 with suppress(EnsembleError):
                     placed = place_replica(modest, ledger, siblings, running, solve, scale_up=scale_up)
                     if can_sustain(request, placed, self._solve, GROWTH):
@@ -333,35 +337,19 @@ class _Allocator:
         except EnsembleError:
             return None
 
-    def _limit_to_quota(self, request: DeviceRequest) -> DeviceRequest:
-        """Return the request with the quota that the namespace's allocated replicas leave.
-
-        A quota that exceeds the needs of one replica is dropped, so that more requests share their cached offers.
-        """
-        constraints, namespace = request.constraints, request.namespace
-        gpus, millis = constraints.gpus, constraints.millis
-        if gpus is None and millis is None:
-            return request
-        if gpus is not None and (gpus := max(0, gpus - self._gpus_spent[namespace])) >= request.max_devices:
-            gpus = None
-        enough = request.max_devices * constraints.cores_per_device * MILLIS + request.pod_millis + request.overhead[0]
-        if millis is not None and (millis := max(0, millis - self._millis_spent[namespace])) >= enough:
-            millis = None
-        return replace(request, constraints=replace(constraints, gpus=gpus, millis=millis))
-
-    def _replan_stuck(self, state: _EnsembleState, index: int, held: Replica) -> ReplicaPlacement | None:
+    def _replan_rejected(self, state: _EnsembleState, index: int, held: Replica) -> ReplicaPlacement | None:
         """Replan a replica whose pod a node rejects: on other nodes, or with fewer resources of that node.
 
         Return None if there is no alternative. The replica then keeps waiting, since the node may still accept it.
         """
         request = restrict_to_gpus(state.request, index)
         self._release(request, held.devices)
-        for one in (request, replace(request, avoid=frozenset())):
+        for one in (request, replace(request, avoided_nodes=frozenset())):
             try:
                 placed = self._place(one, state.siblings, held.running)
             except EnsembleError:
                 continue
-            same_failed_pool = any(self._free.nodes[n].pool is not None for n in placed.nodes & request.avoid)
+            same_failed_pool = any(self._free.nodes[n].pool is not None for n in placed.nodes & request.avoided_nodes)
             if placed.running != held.running and not same_failed_pool:
                 self._start(request, placed)
                 return placed
@@ -374,11 +362,13 @@ class _Allocator:
         An up-to-date replica with all its devices keeps its plan even if a better one exists, to avoid a restart.
         """
         request = state.request
-        intact = index in request.up_to_date and len(held.devices) == len(request.held[index].devices)
+        intact = index in request.holdings.up_to_date and len(held.devices) == len(
+            request.holdings.replicas[index].devices
+        )
         if get_share(held.devices):
             return self._plan_on_share(state, index, held, intact=intact)
-        if request.constraints.sharing and not (intact or request.on_cpu or index in request.starting):
-            limited = self._limit_to_quota(request)
+        if request.constraints.sharing and not (intact or request.demand.on_cpu or index in request.holdings.starting):
+            limited = self._quota.limit(request)
             if (placed := place_share(limited, self._free, state.siblings, {}, self._solve)) is not None:
                 return placed
             released = self._free.clone()
@@ -389,17 +379,19 @@ class _Allocator:
             intact
             and (placed := plan_as_running(request, held, self._solve))
             and self._can_run(request, index, held, placed)
-            and not (index in request.starting and find_memory_shortfall(request, self._free, placed, held.devices))
+            and not (
+                index in request.holdings.starting and find_memory_shortfall(request, self._free, placed, held.devices)
+            )
         ):
             return placed
         devices, bound = trim_to_limit(request, held.devices), restrict_to_gpus(request, index)
-        for more in ((), find_extra_devices(self._limit_to_quota(bound), self._free, devices)):
+        for more in ((), find_extra_devices(self._quota.limit(bound), self._free, devices)):
             try:
                 placed = plan_on_devices(bound, (*devices, *more), held.running, self._solve)
-                if index in request.starting or placed.running != held.running:
+                if index in request.holdings.starting or placed.running != held.running:
                     placed = fit_host_memory(bound, self._free, placed, self._solve, held.devices)
             except EnsembleError as error:
-                if isinstance(error, HostMemoryError) and index in request.starting:
+                if isinstance(error, HostMemoryError) and index in request.holdings.starting:
                     state.oversized[index] = error
                 continue
             if self._can_run(request, index, held, placed):
@@ -413,7 +405,7 @@ class _Allocator:
         request = state.request
         if request.constraints.sharing:
             # A new pod gets its memory limits from the current profiles, so those must still fit the share.
-            plan = plan_as_running if intact and index not in request.starting else keep_share
+            plan = plan_as_running if intact and index not in request.holdings.starting else keep_share
             placed = plan(request, held, self._solve)
             if placed is not None and self._can_run(request, index, held, placed):
                 return placed
@@ -424,9 +416,9 @@ class _Allocator:
     ) -> ReplicaPlacement | None:
         """Return a comparable plan on free devices, if changing the replica in place would interrupt it."""
         request = state.request
-        if not request.surge or index in request.starting or kept.running == held.running:
+        if not request.moves.surge or index in request.holdings.starting or kept.running == held.running:
             return None
-        if 0 < request.max_surge < request.replicas:  # `_surge` keeps within the limit
+        if 0 < request.moves.max_surge < request.demand.replicas:  # `_surge` keeps within the limit
             return None
         placed = self._try_place(restrict_to_gpus(request, index), state.siblings)
         return placed if placed is not None and placed.score >= kept.score / _MIN_GAIN else None
@@ -436,7 +428,7 @@ class _Allocator:
         closed = any(
             explain_unschedulable(self._free.nodes[node], request.constraints) is not None for node in placed.nodes
         )
-        return not closed or (index not in request.starting and placed.running.items() <= held.running.items())
+        return not closed or (index not in request.holdings.starting and placed.running.items() <= held.running.items())
 
     def _find_placement(
         self,
@@ -446,12 +438,14 @@ class _Allocator:
         held: Replica,
         lower_ranks: list[_EnsembleState],
     ) -> ReplicaPlacement:
-        solve = warm_started(request.replaced.get(index), self._solve)
+        solve = warm_started(request.holdings.replaced.get(index), self._solve)
         try:
             return self._place(request, state.siblings, held.running, solve)
         except EnsembleError:
-            if request.avoid:
-                return self._find_placement(state, replace(request, avoid=frozenset()), index, held, lower_ranks)
+            if request.avoided_nodes:
+                return self._find_placement(
+                    state, replace(request, avoided_nodes=frozenset()), index, held, lower_ranks
+                )
             placed = self._preempt(state, request, index, lower_ranks)
             if placed is None:
                 raise
@@ -489,7 +483,12 @@ class _Allocator:
             if (found := attempt(rest)) is not None:
                 placed, victims = found, rest
         pods = [
-            Victim(other.request.key, other.request.namespace, *pod, not request.outranks_in_tenant(other.request))
+            Victim(
+                other.request.key,
+                other.request.namespace,
+                *pod,
+                not request.rank.is_higher_in_tenant(other.request.rank),
+            )
             for other, number in victims
             for pod in other.list_live_pods(number)
         ]
@@ -521,31 +520,34 @@ class _Allocator:
 
     def _list_candidates(self, request: DeviceRequest, lower_ranks: list[_EnsembleState]) -> list[_Victim]:
         """Return the replicas that may be preempted: those without pods, the gated, then the lowest and youngest."""
-        if ALL_VICTIMS in request.spared:
+        if ALL_VICTIMS in request.rank.preemption_failures:
             return []
         gated = [
             (other, index)
-            for other in (() if request.queued else self._gated)
-            for index in sorted(other.request.gated & {*other.held, *other.placed})
+            for other in (() if request.rank.is_queued else self._gated)
+            for index in sorted(other.request.holdings.gated & {*other.held, *other.placed})
         ]
         lower = [
             (other, index)
-            for other in (reversed(lower_ranks) if request.preempts else ())
-            if request.can_preempt(other.request)
+            for other in (reversed(lower_ranks) if request.rank.preempts else ())
+            if request.rank.can_preempt(other.request.rank)
             for index in sorted(other.held, reverse=True)
-            if request.queued or index not in other.request.gated
+            if request.rank.is_queued or index not in other.request.holdings.gated
         ]
         without_pods = [victim for victim in (*gated, *lower) if not victim[0].list_live_pods(victim[1])]
         with_pods = [victim for victim in (*gated, *lower) if victim[0].list_live_pods(victim[1])]
-        return [*without_pods, *(victim for victim in with_pods if victim[0].request.key not in request.spared)]
+        return [
+            *without_pods,
+            *(victim for victim in with_pods if victim[0].request.key not in request.rank.preemption_failures),
+        ]
 
     def _reserve(self, request: DeviceRequest, lower_ranks: list[_EnsembleState]) -> None:
         """Reserve free devices for an ensemble that would fit if lower ranks released theirs."""
         if not (holders := [(other, index) for other in lower_ranks for index in other.held]):
             return
         ledger = self._free_without(holders)
-        for max_devices in doubling_sizes(request.max_devices):
-            if (wanted := self._try_place(replace(request, max_devices=max_devices), {}, ledger=ledger)) is None:
+        for max_devices in doubling_sizes(request.demand.max_devices):
+            if (wanted := self._try_place(request.with_max_devices(max_devices), {}, ledger=ledger)) is None:
                 continue
             missing = Counter(map(device_class, wanted.devices))
             for node in sorted(self._free.nodes, key=lambda name: (name not in wanted.nodes, name)):
@@ -562,17 +564,17 @@ class _Allocator:
         An update with one spare device thus proceeds replica by replica: each takes the devices of the previous one.
         """
         request, in_place, surging = state.request, set[int](), set[int]()
-        for index, digest, devices in request.ready_pods:
+        for index, digest, devices in request.holdings.ready_pods:
             if (placed := state.placed.get(index)) is not None and digest != placed.plan.digest:
                 overlaps = {(d.node, d.name) for d in devices} & {(d.node, d.name) for d in placed.devices}
                 (in_place if overlaps else surging).add(index)
         draining = {i for i, placed in state.placed.items() if self._draining and placed.nodes & self._draining}
         surging -= in_place | draining
-        for index in (*sorted(draining), *sorted(in_place - draining if request.surge else ())):
-            if len(surging) >= request.max_surge:
+        for index in (*sorted(draining), *sorted(in_place - draining if request.moves.surge else ())):
+            if len(surging) >= request.moves.max_surge:
                 return
             before = state.placed[index]
-            elsewhere = replace(restrict_to_gpus(request, index), avoid=request.avoid | self._draining)
+            elsewhere = replace(restrict_to_gpus(request, index), avoided_nodes=request.avoided_nodes | self._draining)
             solve = warm_started(Replica(before.devices, before.running), self._solve)
             if (placed := self._try_place(elsewhere, state.siblings - Counter(before.nodes), solve)) is None:
                 return
@@ -585,14 +587,16 @@ class _Allocator:
 
         The result is false on Karpenter's nodes, because Karpenter never disrupts a node that a budget protects.
         """
-        if state.request.replicas != 1 or not state.placed or not state.request.max_surge:
+        if state.request.demand.replicas != 1 or not state.placed or not state.request.moves.max_surge:
             return False
         ((index, placed),) = state.placed.items()
         if any(KARPENTER_POOL in self._free.nodes[node].labels for node in placed.nodes):
             return False
-        request, gpu_only = state.request, state.request.accelerated.get(index, ())
-        constraints = self._limit_to_quota(request).constraints
-        offers = self._free.offers(constraints, request.pod_millis, request.pod_bytes, request.gpu_millis)
+        request, gpu_only = state.request, state.request.demand.gpu_members.get(index, ())
+        constraints = self._quota.limit(request).constraints
+        offers = self._free.offers(
+            constraints, request.host.pod_millis, request.host.pod_bytes, request.host.gpu_millis
+        )
         if id(offers) not in self._offer_counts:  # the ledger shares one mapping between equal requests
             self._offer_counts[id(offers)] = Counter(offers.values())
         others = self._offer_counts[id(offers)] - Counter(offers[node] for node in placed.nodes if node in offers)
@@ -605,11 +609,11 @@ class _Allocator:
     def _improve(self, state: _EnsembleState) -> None:
         """Replan one replica on free devices if it gains enough. It keeps its old devices until the new pods serve."""
         request = state.request
-        if not request.replans or request.starting:
+        if not request.moves.replans or request.holdings.starting:
             return
-        for index in sorted(state.kept & request.up_to_date):
+        for index in sorted(state.kept & request.holdings.up_to_date):
             placed = state.placed[index]
-            if not request.ratios_drifted and not can_improve(self._limit_to_quota(request), self._free, placed):
+            if not request.moves.ratios_drifted and not can_improve(self._quota.limit(request), self._free, placed):
                 continue
             better = self._try_place(restrict_to_gpus(request, index), state.siblings, scale_up=False)
             if better is not None and better.score >= _MIN_GAIN * placed.score:
@@ -620,18 +624,18 @@ class _Allocator:
     def _rebalance(self, state: _EnsembleState) -> None:
         """Move one replica of an ensemble that shares GPUs, if it has outgrown its devices or could free a GPU."""
         request = state.request
-        if request.on_cpu:
+        if request.demand.on_cpu:
             return
         if any(get_share(placed.devices) is None for placed in state.placed.values()):
             state.sharing_note = _NOT_SHARED
-        is_settled = len(request.live_pods) <= sum(len(placed.devices) for placed in state.placed.values())
-        if request.starting or not is_settled:
+        is_settled = len(request.holdings.live_pods) <= sum(len(placed.devices) for placed in state.placed.values())
+        if request.holdings.starting or not is_settled:
             return
         for index in sorted(state.kept):
-            if (placed := state.placed[index]).running != request.held[index].running:
+            if (placed := state.placed[index]).running != request.holdings.replicas[index].running:
                 continue
             outgrown = has_outgrown(request, self._free, placed, self._solve)
-            if request.replans and (moved := self._find_move(state, index, outgrown=outgrown)) is not None:
+            if request.moves.replans and (moved := self._find_move(state, index, outgrown=outgrown)) is not None:
                 self._move(state, index, moved)
                 self._busy_nodes |= placed.nodes
                 return
@@ -645,9 +649,9 @@ class _Allocator:
         _, shares = self._free.shared_gpus.get(placed.devices[0].gpu_slot, (None, ()))
         alone = is_alone(request, shares)
         if not outgrown:
-            if request.observed_rate is None or not alone:
+            if request.demand.observed_rate is None or not alone:
                 return None
-            limited = self._limit_to_quota(request)
+            limited = self._quota.limit(request)
             return place_share(limited, self._free, siblings, {}, self._solve, join_only=bool(shares))
         if (better := self._try_place(restrict_to_gpus(request, index), siblings)) is None:
             return None
@@ -660,13 +664,17 @@ class _Allocator:
         Pods are pinned to their nodes, so no autoscaler can move them itself. A replica moves only to a fuller node,
         which guarantees that consolidation ends.
         """
-        if not any(state.request.movable for state in states):
+        if not any(state.request.moves.movable for state in states):
             return
         replicas: dict[str, list[_Victim]] = defaultdict(list)
         pinned = set(self._busy_nodes)
         for state in states:
             request = state.request
-            settled = state.kept & request.up_to_date & request.movable if not request.starting else ()
+            settled = (
+                state.kept & request.holdings.up_to_date & request.moves.movable
+                if not request.holdings.starting
+                else ()
+            )
             for index, placed in state.placed.items():
                 for node in placed.nodes:
                     replicas[node].append((state, index))
@@ -684,14 +692,14 @@ class _Allocator:
 
     def _move_all(self, replicas: list[_Victim], targets: list[str]) -> bool:
         """Move all of the replicas to target nodes and return True, or else change nothing."""
-        before = self._free, self._gpus_spent.copy(), self._millis_spent.copy()
+        before = self._free, self._quota.clone()
         moves: list[tuple[_EnsembleState, int, ReplicaPlacement]] = []
         for state, index in replicas:
-            request, placed = self._limit_to_quota(state.request), state.placed[index]
-            within_surge = sum(other is state for other, _, _ in moves) < request.max_surge
+            request, placed = self._quota.limit(state.request), state.placed[index]
+            within_surge = sum(other is state for other, _, _ in moves) < request.moves.max_surge
             moved = find_fuller_node(request, self._free, placed, targets, state.siblings, self._solve)
             if moved is None or not within_surge:
-                self._free, self._gpus_spent, self._millis_spent = before
+                self._free, self._quota = before
                 return False
             self._free = self._free if moves else self._free.clone()
             self._start(state.request, moved)
@@ -702,9 +710,9 @@ class _Allocator:
 
     def _plan_without_allocating(self, state: _EnsembleState) -> None:
         """Plan a PlanOnly ensemble on the remaining devices without allocating them."""
-        request, before = state.request, (self._free, self._gpus_spent.copy(), self._millis_spent.copy())
+        request, before = state.request, (self._free, self._quota.clone())
         self._free = self._free.clone()
-        for index in sorted(request.indices):
+        for index in sorted(request.demand.indices):
             try:
                 placed = self._place(request, state.siblings, {})
             except EnsembleError as error:
@@ -712,7 +720,7 @@ class _Allocator:
                 break
             state.placed[index] = placed
             self._take(request, placed.devices)
-        self._free, self._gpus_spent, self._millis_spent = before
+        self._free, self._quota = before
 
     def _move(self, state: _EnsembleState, index: int, placed: ReplicaPlacement) -> None:
         """Start a replica on other devices, while it keeps its current ones."""
@@ -723,12 +731,12 @@ class _Allocator:
     def _start(self, request: DeviceRequest, placed: ReplicaPlacement) -> None:
         """Allocate everything that the new pods of a placement need."""
         self._take(request, placed.devices)
-        self._free.add_pods(placed.nodes, request.overhead)
-        self._book_host_memory(request, placed, request.overhead[1])
+        self._free.add_pods(placed.nodes, request.host.overhead)
+        self._book_host_memory(request, placed, request.host.overhead[1])
 
     def _book_host_memory(self, request: DeviceRequest, placed: ReplicaPlacement, overhead: int) -> None:
         """Book the memory of a placement's pods beyond `overhead`, their fixed share and the pods that they replace."""
-        for node, needed in request.host_memory(placed).items():
+        for node, needed in request.host.compute_memory(placed).items():
             booked = overhead + compute_booked_bytes(request, node, placed.devices)
             self._free.book(node, 0, max(0, needed - booked - self._free.get_replaced_bytes(node, placed.devices)))
 
@@ -745,19 +753,14 @@ class _Allocator:
         self._charge(request, devices, sign)
 
     def _charge(self, request: DeviceRequest, devices: Iterable[Device], sign: int) -> None:
-        """Count devices that have no pod yet against the namespace's quota (`sign` 1), or refund them (-1)."""
-        if request.constraints.gpus is not None or request.constraints.millis is not None:
-            new = [device for device in devices if (device.node, device.name) not in request.charged]
-            gpus, cores = sum(device.kind is DeviceKind.GPU for device in new), sum(map(count_cores, new))
-            self._gpus_spent[request.namespace] += sign * gpus
-            self._millis_spent[request.namespace] += sign * (compute_pod_millis(cores, gpus) if new else 0)
+        self._quota.charge(request, devices, sign, self._capacity.is_used_by)
 
 
 def _book_pod_overhead(ledger: Ledger, request: DeviceRequest, devices: tuple[Device, ...], sign: int) -> None:
     """Book (`sign` 1) or release (-1) the CPU and memory overhead of one pod on each node of the devices."""
     for node, (gpus, cores) in _count_by_node(devices).items():
-        millis = request.pod_millis + request.host_millis(gpus, cores)
-        ledger.book(node, sign * millis, sign * request.pod_bytes)
+        millis = request.host.pod_millis + request.host.compute_gpu_millis(gpus, cores)
+        ledger.book(node, sign * millis, sign * request.host.pod_bytes)
 
 
 def _count_by_node(devices: Iterable[Device]) -> dict[str, tuple[int, int]]:

@@ -16,8 +16,8 @@ from ensemble_operator.controller.decision import ClusterIndex, EnsembleParser
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, ProfileRecord, SpecRevisionRecord
 from ensemble_operator.controller.scheduler.allocation import Grant
 from ensemble_operator.controller.scheduler.demand import AdoptedPod, Demand, adopt_pod, choose_replica_indices
-from ensemble_operator.controller.scheduler.ledger import Replica, ReplicaPlacement, index_cells
 from ensemble_operator.controller.scheduler.profiles import profiles_without_fusion_costs
+from ensemble_operator.controller.scheduler.request import Replica, ReplicaPlacement, index_cells
 from ensemble_operator.inventory.builder import build_inventory
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import list_gpu_resources

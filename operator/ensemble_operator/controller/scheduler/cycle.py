@@ -15,7 +15,7 @@ from dataclasses import KW_ONLY, dataclass, replace
 from functools import partial
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.api.rollout import Mode, Strategy
+from ensemble_operator.api.rollout import Mode, Preemption, Strategy
 from ensemble_operator.api.status import PROMOTE, UNDECIDED_PHASES
 from ensemble_operator.controller.decision import (
     Candidate,
@@ -46,7 +46,7 @@ from ensemble_operator.controller.scheduler.demand import (
     find_scheduled_replicas,
     find_stranded_replicas,
 )
-from ensemble_operator.controller.scheduler.ledger import DeviceRequest, Ledger, Replica, index_cells
+from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.profiles import (
     AvailableDevices,
     DeviceCatalog,
@@ -59,21 +59,20 @@ from ensemble_operator.controller.scheduler.profiles import (
     is_servable,
     profiles_for_scale_up,
 )
+from ensemble_operator.controller.scheduler.quota import compute_quota_left
 from ensemble_operator.controller.scheduler.rejections import NO_SURGE, QUEUED
+from ensemble_operator.controller.scheduler.request import DeviceRequest, Holdings, Rank, Replica, index_cells
 from ensemble_operator.controller.scheduler.scaling import ReplicaScaler
 from ensemble_operator.controller.scheduler.shortfall import explain_no_devices
 from ensemble_operator.controller.scheduler.versions import ServedSpec, add_estimates, begin_rollout, choose_revision
 from ensemble_operator.inventory.builder import LINUX
 from ensemble_operator.inventory.constraints import NodeConstraints, is_draining, restrict_to_nodes
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.pools import make_pool_wildcard
-from ensemble_operator.inventory.slices import DriverSchema
+from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
 from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
-from ensemble_operator.manifests.fusion import has_single_gpu_process
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
 from ensemble_operator.manifests.prediction_log import list_log_claims
-from ensemble_operator.manifests.resource_limits import ResourceLimits, merge_limits
 from ensemble_operator.manifests.revision import hash_pod_revision, hash_spec_revision, restore_spec
 from ensemble_operator.planner.problem import Problem
 from ensemble_operator.profiles.table import ProfileTable
@@ -108,7 +107,7 @@ class _SchedulingCycle:
         occupants = (occupant for node in self._inventory.nodes for occupant in node.occupants)
         self._lowest_occupant = min((occupant.priority for occupant in occupants), default=math.inf)
         self._capacity = Ledger(self._inventory, cluster.usages)
-        self._quota_left = _compute_quota_left(cluster)
+        self._quota_left = compute_quota_left(cluster, {**DRIVERS, **scheduler.dra_drivers})
         self._pods_by_owner: dict[str | None, list[AdoptedPod]] = defaultdict(list)
         for _, pod in sorted(self._pods.items()):
             self._pods_by_owner[pod.owner].append(pod)
@@ -308,26 +307,35 @@ class _SchedulingCycle:
 
     def _build_request(self, demand: Demand, problem: Problem, max_devices: int | None = None) -> DeviceRequest:
         """Build an ensemble's request, with its rank among tenants and the state of its pods."""
-        uid, trusted = demand.record.uid, self._scheduler.trust_spec_priority
+        uid = demand.record.uid
+        spec = demand.spec
         pods = self._pods_by_owner[uid]
-        serving = [pod for pod in pods if pod.serving]
-        queued = QUEUED in self._cluster.rejections.get(uid, ())
-        sharing = demand.constraints.sharing
-        admitted = {pod.replica for pod in serving if not pod.gated}
-        return replace(
-            build_request(demand, problem, max_devices),
-            tenant="" if trusted else demand.key[0],
-            priority_class=PriorityClass() if trusted else self._get_priority_class(demand.spec),
-            spared=self._cluster.preemption_failures.get(uid, {}),
-            queued=queued,
-            gated=frozenset(demand.held.keys() - admitted if queued else ()),
-            live_pods={(d.node, d.name): (self._pod_keys[p.uid][1], p.uid) for p in serving for d in p.devices},
-            charged=frozenset((d.node, d.name) for pod in pods for d in pod.devices),
-            movable=find_movable_replicas(demand.spec, pods, self._capacity.nodes),
-            host_memory=partial(self._cache.get_host_memory, demand),
-            observed_rate=self._cluster.state.traffic.get(uid) if sharing else None,
-            gpu_processes=len(problem.members) if sharing and not has_single_gpu_process(demand.spec) else 1,
+        is_trusted = self._scheduler.trust_spec_priority
+        rank = Rank(
+            priority=spec.priority,
+            tenant="" if is_trusted else demand.key[0],
+            priority_class=PriorityClass() if is_trusted else self._get_priority_class(spec),
+            pod_priority=demand.constraints.priority,
+            created=demand.record.created,
+            preempts=spec.preemption is Preemption.LOWER_PRIORITY,
+            preemption_failures=self._cluster.preemption_failures.get(uid, {}),
+            is_queued=QUEUED in self._cluster.rejections.get(uid, ()),
         )
+        serving = [pod for pod in pods if pod.serving]
+        admitted = {pod.replica for pod in serving if not pod.gated}
+        holdings = Holdings(
+            replicas={} if spec.mode is Mode.PLAN_ONLY else demand.held,
+            up_to_date=demand.up_to_date,
+            starting=frozenset(demand.held) - demand.scheduled,
+            gated=frozenset(demand.held.keys() - admitted if rank.is_queued else ()),
+            rejected=demand.stuck,
+            live_pods={(d.node, d.name): (self._pod_keys[p.uid][1], p.uid) for p in serving for d in p.devices},
+            ready_pods=demand.ready_pods,
+            pod_slots=frozenset((d.node, d.name) for pod in pods for d in pod.devices),
+        )
+        movable = find_movable_replicas(spec, pods, self._capacity.nodes)
+        compute_memory = partial(self._cache.get_host_memory, demand)
+        return build_request(demand, problem, rank, holdings, movable, compute_memory, max_devices)
 
     def _get_priority_class(self, spec: EnsembleSpec) -> PriorityClass:
         """Return the PriorityClass of an ensemble's pods. One that is unknown preempts nothing."""
@@ -393,13 +401,14 @@ class _SchedulingCycle:
             prefer_existing=no_surge,
             replicas=lost,
         )
-        held = {  # a pod that stays Terminating keeps its name and its devices, so the replica needs others
-            index: replica
-            for index, replica in holding.replicas.items()
-            if self._stuck_slots.isdisjoint((d.node, d.name) for d in replica.devices)
-        }
+        # A pod that stays Terminating keeps its name and its devices, so the replica needs others.
+        held = _without_devices(holding.replicas, self._stuck_slots)
+        quota = self._quota_left.get(key[0])
+        if quota is not None and quota.unclaimable:
+            held = {i: one for i, one in held.items() if quota.unclaimable.isdisjoint(d.gpu_slot for d in one.devices)}
         recovered = held if last is None else {}  # the cache already covers granted replicas
-        left = self._quota_left.get(key[0], {})
+        if quota is not None:
+            constraints = replace(constraints, gpu_quotas=quota.gpus, millis=quota.millis)
         latest = sorted(pods, key=lambda pod: (pod.created, pod.reached))
         planned_by = {pod.replica: pod.reached for pod in latest if pod.serving and pod.spec_revision == spec_revision}
         seen = self._cluster.state.reached.get(record.uid, ())
@@ -410,7 +419,7 @@ class _SchedulingCycle:
             digests=draft.digests,
             spec_revision=spec_revision,
             replica_indices=replica_indices,
-            constraints=replace(constraints, gpus=left.get(GPU), millis=left.get("cpu")) if left else constraints,
+            constraints=constraints,
             held=held,
             outdated=holding.outdated & replica_indices,  # the others are scaled down
             scheduled=find_scheduled_replicas(pods, revision),
@@ -423,6 +432,7 @@ class _SchedulingCycle:
             ratios_drifted=bool(seen)
             and any(have_ratios_drifted(planned_by.get(replica, ()), seen) for replica in held),
             no_surge=no_surge,
+            observed_rate=self._cluster.state.traffic.get(record.uid) if constraints.sharing else None,
             ready_pods=tuple(
                 (pod.replica, pod.plan if pod.revision == revision else "", pod.devices)
                 for pod in pods
@@ -596,27 +606,14 @@ class _SchedulingCycle:
         return ClusterOverview(dict(tally), self._cache.pool_shapes, needs_cycle)
 
 
+def _without_devices(replicas: Mapping[int, Replica], slots: set[Slot]) -> dict[int, Replica]:
+    return {i: one for i, one in replicas.items() if slots.isdisjoint((d.node, d.name) for d in one.devices)}
+
+
 def _list_autoscaled(cluster: ClusterIndex, cache: SchedulerCache) -> set[str]:
     """Return the UIDs of the ensembles whose scaling state is kept. An invalid edit does not discard it."""
     specs = ((record.uid, cache.parse_spec(record)) for record in cluster.state.ensembles.values())
     return {uid for uid, spec in specs if isinstance(spec, str) or (spec.autoscaling is not None and not spec.suspend)}
-
-
-def _compute_quota_left(cluster: ClusterIndex) -> dict[str, dict[str, int]]:
-    """Return the remaining quota by namespace. A ResourceQuota's status may not count the newest pods yet."""
-    quotas: dict[str, list[ResourceLimits]] = defaultdict(list)
-    for (namespace, _), quota in cluster.state.quotas.items():
-        quotas[namespace].append(quota)
-    used: dict[str, Counter[str]] = defaultdict(Counter)
-    for pod in cluster.usages:
-        if pod.namespace in quotas:
-            used[pod.namespace].update(pod.requests)
-    found = {}
-    for namespace, own in quotas.items():
-        limits = merge_limits(own)
-        observed = {name: max(0, hard - used[namespace][name]) for name, hard in limits.hard.items()}
-        found[namespace] = {name: min(left, observed.get(name, left)) for name, left in limits.most.items()}
-    return found
 
 
 def _distrust_foreign_pods(state: ClusterState) -> ClusterState:

@@ -3,26 +3,38 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import count, islice
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.placement import DevicePinning
-from ensemble_operator.api.rollout import Mode, Preemption, Replan, Strategy
+from ensemble_operator.api.rollout import Mode, Replan, Strategy
 from ensemble_operator.controller.decision import Nomination, ObjectKey
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, is_gated
 from ensemble_operator.controller.rollout.diff import SAFE_TO_EVICT
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant, allocate
-from ensemble_operator.controller.scheduler.ledger import DeviceRequest, Ledger, Replica, index_cells
+from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.placement import Solve
+from ensemble_operator.controller.scheduler.request import (
+    DeviceRequest,
+    Holdings,
+    HostResources,
+    MovePolicy,
+    Rank,
+    Replica,
+    ReplicaDemand,
+    ReplicaPlacement,
+    index_cells,
+)
 from ensemble_operator.inventory.constraints import NodeAffinity, NodeConstraints
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Node
 from ensemble_operator.inventory.pools import get_pod_group
 from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.fusion import has_single_gpu_process
 from ensemble_operator.manifests.prediction_log import compute_uploader_requests, compute_writer_bytes
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, TORCH_BYTES, compute_extra_gateway_millis
 from ensemble_operator.manifests.revision import SPEC_REVISION_LABEL
@@ -138,7 +150,9 @@ class Demand:
     no_surge: bool = False
     """Whether surging is disabled because it recently failed."""
     ready_pods: tuple[tuple[int, str, tuple[Device, ...]], ...] = ()
-    """See `DeviceRequest.ready_pods`."""
+    """See `Holdings.ready_pods`."""
+    observed_rate: float | None = None
+    """See `ReplicaDemand.observed_rate`."""
 
     @property
     def max_surge(self) -> int:
@@ -161,42 +175,55 @@ def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()
     )
 
 
-def build_request(demand: Demand, problem: Problem, max_devices: int | None = None) -> DeviceRequest:
+def build_request(
+    demand: Demand,
+    problem: Problem,
+    rank: Rank,
+    holdings: Holdings,
+    movable: frozenset[int],
+    compute_memory: Callable[[ReplicaPlacement], Mapping[str, int]],
+    max_devices: int | None = None,
+) -> DeviceRequest:
     """Build the device request for a demand. `max_devices` overrides the spec's limit per replica."""
     spec = demand.spec
-    # A pod with a share requests the host cores for one GPU, whatever its replica may grow to.
-    gpus_only = DeviceKind.CPU not in demand.constraints.kinds and not demand.constraints.sharing
     # The CPU device of a partitioned member counts as a device of the replica.
     default = len(spec.members) + sum(bool(member.pairs) for member in problem.members)
-    max_devices = max_devices or spec.devices.max or default
+    has_process_per_member = demand.constraints.sharing and not has_single_gpu_process(spec)
+    replicas = ReplicaDemand(
+        max_devices=max_devices or spec.devices.max or default,
+        indices=demand.replica_indices,
+        gpu_members=_gpu_only_members(demand) if spec.devices.kinds is None else {},
+        observed_rate=demand.observed_rate,
+        gpu_processes=len(problem.members) if has_process_per_member else 1,
+    )
+    # A pod with a share requests the host cores for one GPU, whatever its replica may grow to.
+    gpus_only = DeviceKind.CPU not in demand.constraints.kinds and not demand.constraints.sharing
+    host = HostResources(
+        pod_millis=GPU_MILLIS * replicas.max_devices if gpus_only else 0,
+        pod_bytes=PROCESSES_BYTES + TORCH_BYTES + 2 * spec.serving.max_body_mib * MIB,
+        gpu_millis=0 if gpus_only else GPU_MILLIS,
+        gpu_exclusive_millis=0 if gpus_only else GPU_EXCLUSIVE_MILLIS,
+        overhead=_pod_overhead(demand),
+        compute_memory=compute_memory,
+    )
+    moves = MovePolicy(
+        surge=spec.rollout.strategy is Strategy.ROLLING_UPDATE and demand.max_surge > 0,
+        max_surge=demand.max_surge,
+        replans=spec.rollout.replan is Replan.WHEN_FREE and demand.max_surge > 0,
+        ratios_drifted=demand.ratios_drifted,
+        movable=movable,
+    )
     return DeviceRequest(
         key="/".join(demand.key),
         problem=problem,
-        max_devices=max_devices,
+        demand=replicas,
         constraints=replace(demand.constraints, priority=None),
-        pod_priority=demand.constraints.priority,
-        replicas=spec.replicas,
-        replica_indices=demand.replica_indices,
-        priority=spec.priority,
-        created=demand.record.created,
-        preempts=spec.preemption is Preemption.LOWER_PRIORITY,
+        rank=rank,
+        holdings=holdings,
+        host=host,
+        moves=moves,
+        avoided_nodes=demand.avoid,
         plan_only=spec.mode is Mode.PLAN_ONLY,
-        pod_millis=GPU_MILLIS * max_devices if gpus_only else 0,
-        gpu_millis=0 if gpus_only else GPU_MILLIS,
-        gpu_exclusive_millis=0 if gpus_only else GPU_EXCLUSIVE_MILLIS,
-        pod_bytes=PROCESSES_BYTES + TORCH_BYTES + 2 * spec.serving.max_body_mib * MIB,
-        held={} if spec.mode is Mode.PLAN_ONLY else demand.held,
-        starting=frozenset(demand.held) - demand.scheduled,
-        up_to_date=demand.up_to_date,
-        surge=spec.rollout.strategy is Strategy.ROLLING_UPDATE and demand.max_surge > 0,
-        max_surge=demand.max_surge,
-        ready_pods=demand.ready_pods,
-        replans=spec.rollout.replan is Replan.WHEN_FREE and demand.max_surge > 0,
-        accelerated=_gpu_only_members(demand) if spec.devices.kinds is None else {},
-        avoid=demand.avoid,
-        stuck=demand.stuck,
-        overhead=_pod_overhead(demand),
-        ratios_drifted=demand.ratios_drifted,
     )
 
 
@@ -232,10 +259,12 @@ def _gpu_only_members(demand: Demand) -> dict[int, frozenset[str]]:
 
 def _surge_request(demand: Demand, request: DeviceRequest) -> DeviceRequest:
     """Return the request with outdated replicas planned on other devices, without preemption."""
-    kept = {replica: held for replica, held in request.held.items() if replica not in demand.outdated}
-    replaced = {replica: held for replica, held in request.held.items() if replica in demand.outdated}
-    up_to_date = request.up_to_date - demand.outdated
-    return replace(request, held=kept, replaced=replaced, preempts=False, up_to_date=up_to_date)
+    held = request.holdings.replicas
+    kept = {index: replica for index, replica in held.items() if index not in demand.outdated}
+    replaced = {index: replica for index, replica in held.items() if index in demand.outdated}
+    up_to_date = request.holdings.up_to_date - demand.outdated
+    holdings = replace(request.holdings, replicas=kept, replaced=replaced, up_to_date=up_to_date)
+    return replace(request, holdings=holdings, rank=replace(request.rank, preempts=False))
 
 
 def choose_replica_indices(replicas: int, known: Collection[int], pods: Iterable[AdoptedPod]) -> frozenset[int]:
@@ -403,6 +432,11 @@ def _busy_devices(attempt: Iterable[DeviceRequest], managed: Mapping[ObjectKey, 
 
     A GPU that has passed to another namespace, or between shared and exclusive use, belongs to its new holder.
     """
-    held = {(d.node, d.name): d for request in attempt for replica in request.held.values() for d in replica.devices}
+    held = {
+        (d.node, d.name): d
+        for request in attempt
+        for replica in request.holdings.replicas.values()
+        for d in replica.devices
+    }
     tenants = {device.gpu_slot: device.tenant for device in held.values()}
     return tuple(d for slot, d in managed.items() if slot not in held and tenants.get(d.gpu_slot, d.tenant) == d.tenant)

@@ -1,228 +1,24 @@
-"""Device requests, placements, and the ledger of free devices, CPU and memory on each node."""
+"""The ledger of free devices, CPU and memory on each node."""
 
 from __future__ import annotations
 
 import math
 import re
-from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Hashable, Iterable, Mapping
 from copy import copy as shallow_copy
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
-from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.controller.rollout.strategy import Slot
+from ensemble_operator.controller.scheduler.quota import get_gpu_quota_name
+from ensemble_operator.controller.scheduler.request import DeviceRequest
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.inventory.cpu import MILLIS, build_cpu_devices, compute_memory_per_core, count_cores
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node, Occupant
-from ensemble_operator.inventory.usage import PodUsage, PriorityClass
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import PlanMember, Problem
+from ensemble_operator.inventory.usage import PodUsage
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.base import legacy_device_types
-
-RunningCells = Mapping[tuple[str, str, str], int]
-"""Batch size by node, device and member."""
-ALL_VICTIMS = ""
-"""Stands in for a victim ensemble, and means that no ensemble may be preempted."""
-_NOMINAL_PRICE = 1e-3
-"""Cost added per device, so that devices without a price still count."""
-
-
-def index_cells(cells: Iterable[tuple[Device, str, int]]) -> RunningCells:
-    """Convert cells from the form of `Plan.cells`."""
-    return {(device.node, device.name, member): size for device, member, size in cells}
-
-
-@dataclass(frozen=True, slots=True)
-class Replica:
-    """The devices and cells of one replica."""
-
-    devices: tuple[Device, ...]
-    running: RunningCells
-    plan: Plan | None = field(default=None, compare=False)
-    """Its plan, if the scheduler still has it."""
-
-    def moved_to(self, devices: Iterable[Device]) -> RunningCells:
-        """Map its cells to other devices of the same types, as far as there are enough."""
-        free: dict[str, list[Device]] = {}
-        for device in devices:
-            free.setdefault(device.type, []).append(device)
-        own = sorted(self.devices, key=lambda device: (device.node, device.name))
-        places = {(old.node, old.name): free[old.type].pop(0) for old in own if free.get(old.type)}
-        return {
-            (new.node, new.name, member): size
-            for (node, name, member), size in self.running.items()
-            if (new := places.get((node, name))) is not None
-        }
-
-
-@dataclass(frozen=True, slots=True)
-class DeviceRequest:
-    """An ensemble's request for devices."""
-
-    key: str
-    """namespace/name"""
-    problem: Problem
-    """The planning problem on every usable device type; see `sample_devices`."""
-    max_devices: int
-    """Maximum number of devices per replica."""
-    constraints: NodeConstraints = field(default_factory=NodeConstraints)
-    replicas: int = 1
-    replica_indices: frozenset[int] | None = None
-    """The replica indices, or None to count from 0."""
-    priority: int = 0
-    """The ensemble's `spec.priority`. It is compared only within a tenant."""
-    tenant: str = ""
-    """The namespace, or an empty string if all authors of ensembles trust each other."""
-    priority_class: PriorityClass = field(default_factory=PriorityClass)
-    """The PriorityClass of its pods, which ranks it across tenants."""
-    pod_priority: int | None = None
-    """The priority with which its pods may preempt occupants, or None if there are none to preempt."""
-    created: str = ""
-    """The ensemble's creationTimestamp."""
-    preempts: bool = False
-    """Whether it may preempt ensembles of lower priority."""
-    spared: Mapping[str, str] = field(default_factory=dict)
-    """By victim ensemble or `ALL_VICTIMS`, the error of a recent preemption. These are not nominated."""
-    queued: bool = False
-    """Whether one of its pods has recently waited behind a scheduling gate for long."""
-    gated: frozenset[int] = frozenset()
-    """Replicas that a queue has not admitted. They yield their devices to ensembles that can use them at once."""
-    live_pods: Mapping[Slot, tuple[str, str]] = field(default_factory=dict)
-    """By device, the name and UID of its serving pod, unless that is terminating."""
-    charged: frozenset[Slot] = frozenset()
-    """The devices of all its pods, which the namespace's quota already counts."""
-    movable: frozenset[int] = frozenset()
-    """Replicas that consolidation may move."""
-    host_memory: Callable[[ReplicaPlacement], Mapping[str, int]] = field(default=lambda _: {}, compare=False)
-    """Returns the bytes that a placement's GPU pods request, by node."""
-    is_autoscaled: bool = False
-    min_devices: int = 1
-    """Minimum devices of a new replica. Autoscaled replicas get equal traffic, so a smaller one would be overloaded."""
-    on_cpu: bool = False
-    """Whether new replicas run on CPU only and ignore the latency target, because the ensemble is idle."""
-    plan_only: bool = False
-    """Whether it is planned on the remaining devices without allocating them (mode PlanOnly)."""
-    pod_millis: int = 0
-    """Millicores that each pod requests besides its CPU devices."""
-    gpu_millis: int = 0
-    """Host millicores per GPU in a pod without CPU devices."""
-    gpu_exclusive_millis: int = 0
-    """Host millicores per GPU in a pod with CPU devices."""
-    pod_bytes: int = 0
-    """Bytes that each pod requests besides its CPU devices."""
-    held: Mapping[int, Replica] = field(default_factory=dict)
-    """The running or starting replicas, by index."""
-    replaced: Mapping[int, Replica] = field(default_factory=dict)
-    """Replicas of an older revision that keep serving while their successors start on other devices."""
-    starting: frozenset[int] = frozenset()
-    """Held replicas whose pods are not scheduled yet, so that their nodes must be schedulable."""
-    up_to_date: frozenset[int] = frozenset()
-    """Held replicas that were planned for the current spec revision. They change only if they lose devices."""
-    surge: bool = False
-    """Whether a running replica that must change moves to free devices, if there are any."""
-    max_surge: int = 0
-    """Maximum number of replicas that may have a replacement starting beside them."""
-    ready_pods: tuple[tuple[int, str, tuple[Device, ...]], ...] = ()
-    """Replica index, plan digest (empty for an older revision) and devices of each ready pod."""
-    replans: bool = False
-    """Whether replicas move to free devices for a better plan."""
-    accelerated: Mapping[int, frozenset[str]] = field(default_factory=dict)
-    """By replica, the members that ran on GPUs and must not fall back to CPU."""
-
-    avoid: frozenset[str] = frozenset()
-    """Nodes that rejected one of its pods despite free capacity. They are tried last."""
-    stuck: frozenset[int] = frozenset()
-    """Replicas that wait for one of those nodes."""
-    ratios_drifted: bool = False
-    """Whether the members' loads changed since planning, so that the same device types may allow a better plan."""
-    overhead: tuple[int, int] = (0, 0)
-    """Millicores and bytes that each pod requests for injected containers and additional gateways."""
-    observed_rate: float | None = None
-    """With sharing: the recent peak of rows per second over all replicas, or None while it is unknown."""
-    gpu_processes: int = 1
-    """With sharing: the number of processes, and so of CUDA contexts, that a replica has on its GPU."""
-
-    @property
-    def members(self) -> tuple[PlanMember, ...]:
-        """The members, with their profiles."""
-        return self.problem.members
-
-    @property
-    def objective(self) -> Objective:
-        """The planning objective."""
-        return self.problem.objective
-
-    @property
-    def indices(self) -> frozenset[int]:
-        """The indices of the desired replicas."""
-        return frozenset(range(self.replicas)) if self.replica_indices is None else self.replica_indices
-
-    @property
-    def namespace(self) -> str:
-        """The ensemble's namespace."""
-        return self.key.rpartition("/")[0]
-
-    @property
-    def preempting_constraints(self) -> NodeConstraints:
-        """Its constraints, with the GPUs of lower-priority occupants counted as free."""
-        return replace(self.constraints, priority=self.pod_priority)
-
-    def outranks_in_tenant(self, other: DeviceRequest) -> bool:
-        """Return whether `spec.priority` puts it above another ensemble."""
-        return self.tenant == other.tenant and self.priority > other.priority
-
-    def can_preempt(self, other: DeviceRequest) -> bool:
-        """Return whether it may take the devices of an ensemble that follows it in `rank_requests`."""
-        by_class = self.priority_class.preempts and self.priority_class.value > other.priority_class.value
-        return self.preempts and (self.outranks_in_tenant(other) or (by_class and not other.outranks_in_tenant(self)))
-
-    def host_millis(self, gpus: int, cores: int) -> int:
-        """Return the host millicores for `gpus` GPUs in a pod with `cores` CPU devices."""
-        return gpus * (self.gpu_exclusive_millis if cores else self.gpu_millis)
-
-
-def rank_requests(requests: Iterable[DeviceRequest]) -> list[DeviceRequest]:
-    """Sort requests for allocation: by PriorityClass, then by age.
-
-    `spec.priority` only permutes a tenant's own ensembles of one class value, so no tenant can jump the queue with it.
-    """
-    by_age = sorted(requests, key=lambda r: (-r.priority_class.value, r.created, r.key))
-    queues: dict[tuple[int, str], deque[DeviceRequest]] = defaultdict(deque)
-    for request in sorted(by_age, key=lambda r: -r.priority):
-        queues[request.priority_class.value, request.tenant].append(request)
-    return [queues[r.priority_class.value, r.tenant].popleft() for r in by_age]
-
-
-@dataclass(frozen=True, slots=True)
-class ReplicaPlacement:
-    """A replica's plan and the devices that it uses."""
-
-    plan: Plan
-    devices: tuple[Device, ...]
-
-    @property
-    def nodes(self) -> frozenset[str]:
-        """The nodes of its devices."""
-        return frozenset(device.node for device in self.devices)
-
-    @property
-    def running(self) -> RunningCells:
-        """Its cells."""
-        return index_cells(self.plan.cells)
-
-    @property
-    def score(self) -> float:
-        """The plan's quality under its objective. Higher is better, and the unit depends on the goal."""
-        plan, goal = self.plan, self.plan.problem.objective.goal
-        if goal is Goal.FEWEST_DEVICES:
-            return 1 / len(self.devices)
-        if goal is Goal.LOWEST_COST:
-            return 1 / (plan.price + _NOMINAL_PRICE * len(self.devices))
-        if plan.goodput is not None:
-            return plan.goodput
-        return 1 / plan.p99_seconds if plan.p99_seconds is not None else plan.rate
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -236,6 +32,8 @@ class DeviceClass:
     """Whether the device can be requested by UUID."""
     slots: int = 0
     """See `Device.slots`."""
+    quota_name: str = ""
+    """For a GPU, see `get_gpu_quota_name`."""
 
 
 Offer = frozenset[tuple[DeviceClass, int]]
@@ -244,7 +42,9 @@ Offer = frozenset[tuple[DeviceClass, int]]
 
 def device_class(device: Device) -> DeviceClass:
     """Return the class of a device."""
-    return DeviceClass(device.kind, device.type, device.memory_bytes, device.uuid is not None, device.slots)
+    is_pinnable = device.uuid is not None
+    quota_name = get_gpu_quota_name(device) if device.kind is DeviceKind.GPU else ""
+    return DeviceClass(device.kind, device.type, device.memory_bytes, is_pinnable, device.slots, quota_name)
 
 
 def sum_offers(offers: Iterable[Offer]) -> Counter[DeviceClass]:
@@ -394,6 +194,11 @@ class Ledger:
         found = (self._pods_by_slot.get((node, device.name)) for device in devices if device.node == node)
         return sum({(pod.namespace, pod.name): pod.beyond.get("memory", 0) for pod in found if pod}.values())
 
+    def is_used_by(self, slot: Slot, namespace: str) -> bool:
+        """Return whether one of our pods in the namespace holds the device, or a share of it."""
+        pod = self._pods_by_slot.get(slot)
+        return pod is not None and pod.namespace == namespace
+
     def get_occupant(self, device: Device) -> Occupant | None:
         """Return the other workload's pod that holds a device, if any."""
         return next((one for one in self.nodes[device.node].occupants if device.name in one.devices), None)
@@ -417,7 +222,6 @@ class Ledger:
         left, free_bytes = self.get_free(node, constraints)
         left = left if constraints.millis is None else min(left, constraints.millis)
         limits = [max(0, left - millis) // gpu_millis] if gpu_millis else []
-        limits += [constraints.gpus] if constraints.gpus is not None else []
         if DeviceKind.GPU in constraints.kinds:
             gpus, kinds = self._gpus[node], self._kinds[node]
             if occupants := self.nodes[node].occupants:
@@ -425,7 +229,7 @@ class Ledger:
                 kinds = _count_by_class(device for name, device in gpus.items() if name not in blocked)
             unsupported = constraints.explain_unsupported_gpus(self.nodes[node])
             for kind, count in kinds.items():
-                count = min([count, *limits])
+                count = min(count, constraints.gpu_quotas.get(kind.quota_name, count), *limits)
                 allowed = (kind.pinnable or not constraints.pinned) and (constraints.sharing or not kind.slots)
                 if count > 0 and allowed and kind.type not in unsupported:
                     found[kind] = count
@@ -464,9 +268,13 @@ class Ledger:
 
     def offers_for_new_pod(self, request: DeviceRequest) -> Mapping[str, Offer]:
         """Return the offer of each node that can start a pod of the ensemble with its sidecars, and is not avoided."""
-        millis, size = request.pod_millis + request.overhead[0], request.pod_bytes + request.overhead[1]
-        offers = self.offers(request.constraints, millis, size, request.gpu_millis)
-        return {name: offer for name, offer in offers.items() if name not in request.avoid} if request.avoid else offers
+        host = request.host
+        millis = host.pod_millis + host.overhead[0]
+        size = host.pod_bytes + host.overhead[1]
+        offers = self.offers(request.constraints, millis, size, host.gpu_millis)
+        if not request.avoided_nodes:
+            return offers
+        return {name: offer for name, offer in offers.items() if name not in request.avoided_nodes}
 
     def count_all_free(
         self, constraints: NodeConstraints, millis: int, size: int, gpu_millis: int = 0

@@ -10,17 +10,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from ensemble_operator.api.objective import Goal, Objective
-from ensemble_operator.controller.scheduler.ledger import (
-    DeviceClass,
-    DeviceRequest,
-    Ledger,
-    Offer,
-    Replica,
-    ReplicaPlacement,
-    RunningCells,
-    device_class,
-    sum_offers,
-)
+from ensemble_operator.controller.scheduler.ledger import DeviceClass, Ledger, Offer, device_class, sum_offers
+from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement, RunningCells
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
@@ -76,8 +67,10 @@ def plan_on_devices(
     existing = tuple(sorted(devices, key=lambda d: (d.node, d.name)))
     if not existing:
         raise OutOfMemoryError("no device is free")
-    if len(existing) < request.min_devices and not fixed:
-        raise OutOfMemoryError(f"a replica needs {request.min_devices} devices, but only {len(existing)} are free")
+    if len(existing) < request.demand.min_devices and not fixed:
+        raise OutOfMemoryError(
+            f"a replica needs {request.demand.min_devices} devices, but only {len(existing)} are free"
+        )
     plan = solve(replace(request.problem, devices=existing, running=running, fixed=fixed))
     return ReplicaPlacement(plan, tuple(sorted(plan.devices, key=lambda d: (d.node, d.name))))
 
@@ -102,10 +95,10 @@ def restrict_to_gpus(request: DeviceRequest, index: int) -> DeviceRequest:
 
     For an idle ensemble, it has only CPU profiles instead.
     """
-    if request.on_cpu:
+    if request.demand.on_cpu:
         request = _with_members(request, tuple(map(_with_cpu_profiles, request.members)))
         return replace(request, problem=replace(request.problem, objective=Objective()))
-    names = request.accelerated.get(index)
+    names = request.demand.gpu_members.get(index)
     if not names:
         return request
     return _with_members(request, tuple(_without_cpu_profiles(m) if m.name in names else m for m in request.members))
@@ -139,7 +132,7 @@ def find_memory_shortfall(
 
     `held` are the replica's current devices, if the ledger still counts them and their pods as allocated.
     """
-    for node, needed in request.host_memory(placed).items():
+    for node, needed in request.host.compute_memory(placed).items():
         occupied = any(ledger.get_occupant(device) for device in placed.devices if device.node == node)
         _, free = ledger.get_free(node, request.preempting_constraints if occupied else request.constraints)
         free += ledger.get_replaced_bytes(node, placed.devices) + compute_booked_bytes(request, node, held)
@@ -151,7 +144,7 @@ def find_memory_shortfall(
 def compute_booked_bytes(request: DeviceRequest, node: str, devices: Iterable[Device]) -> int:
     """Return the memory that the ledger books on a node for a replica's devices and its pod's fixed overhead."""
     here = [device for device in devices if device.node == node]
-    return request.pod_bytes + sum(d.memory_bytes for d in here if d.kind is DeviceKind.CPU) if here else 0
+    return request.host.pod_bytes + sum(d.memory_bytes for d in here if d.kind is DeviceKind.CPU) if here else 0
 
 
 def fit_host_memory(
@@ -275,7 +268,7 @@ def find_extra_devices(request: DeviceRequest, ledger: Ledger, kept: tuple[Devic
     """Return free devices on a replica's own nodes that it may add, up to its device limit."""
     picked: list[Device] = []
     for node in sorted({device.node for device in kept}):
-        if (limit := request.max_devices - len(kept) - len(picked)) <= 0:
+        if (limit := request.demand.max_devices - len(kept) - len(picked)) <= 0:
             break
         if explain_unschedulable(ledger.nodes[node], request.constraints) is None:
             kinds = ledger.count_free(node, request.constraints)
@@ -288,7 +281,7 @@ def find_extra_devices(request: DeviceRequest, ledger: Ledger, kept: tuple[Devic
 
 def trim_to_limit(request: DeviceRequest, devices: tuple[Device, ...]) -> tuple[Device, ...]:
     """Return the most useful of the devices, up to the replica's device limit."""
-    if len(devices) <= request.max_devices:
+    if len(devices) <= request.demand.max_devices:
         return devices
     kinds = Counter(map(device_class, devices))
     choice = next(
@@ -383,10 +376,14 @@ def _count_gpus_and_cpus(choice: Mapping[DeviceClass, int]) -> tuple[int, int]:
 def _fits_offer(request: DeviceRequest, offer: Mapping[DeviceClass, int], choice: Counter[DeviceClass]) -> bool:
     """Return whether a choice is within the GPU quota, and an offer has the host cores for its GPUs."""
     gpus, cores = _count_gpus_and_cpus(choice)
-    if request.constraints.gpus is not None and gpus > request.constraints.gpus:
-        return False
+    for name, quota in request.constraints.gpu_quotas.items():
+        if sum(count for kind, count in choice.items() if kind.quota_name == name) > quota:
+            return False
     millis = MILLIS * request.constraints.cores_per_device
-    return not cores or cores * millis + request.host_millis(gpus, cores) <= _count_gpus_and_cpus(offer)[1] * millis
+    return (
+        not cores
+        or cores * millis + request.host.compute_gpu_millis(gpus, cores) <= _count_gpus_and_cpus(offer)[1] * millis
+    )
 
 
 def _fits_node(
@@ -395,7 +392,7 @@ def _fits_node(
     """Return whether a node has the host cores for a choice, besides the replica's current devices there."""
     has = _count_gpus_and_cpus(Counter(device_class(device) for device in kept if device.node == node))
     gpus, cores = _count_gpus_and_cpus(choice)
-    more = request.host_millis(has[0] + gpus, has[1] + cores) - request.host_millis(*has)
+    more = request.host.compute_gpu_millis(has[0] + gpus, has[1] + cores) - request.host.compute_gpu_millis(*has)
     return not more or ledger.has_capacity(node, MILLIS * request.constraints.cores_per_device * cores + more, 0)
 
 
@@ -411,7 +408,7 @@ def _device_choices(
     """
     orders: list[Callable[[DeviceClass], tuple[object, ...]]]
     orders = [lambda k: (-speeds[k], -k.memory_bytes, k), lambda k: (-k.memory_bytes, -speeds[k], k)]
-    if request.max_devices < len(request.members):
+    if request.demand.max_devices < len(request.members):
         filled = {kind: math.fsum(_memory_fraction(member, kind) for member in request.members) for kind in speeds}
         orders.append(lambda k: (filled[k], -speeds[k], k))
     before: Counter[DeviceClass] | None = None
@@ -420,7 +417,7 @@ def _device_choices(
         choice = _minimal_cover(request, kinds, ordered, fits)
         if choice is not None:
             paired = _with_paired_cpus(request, choice, kinds, fits)
-            choice = _fill_choice(choice, kinds, ordered, request.max_devices, fits)
+            choice = _fill_choice(choice, kinds, ordered, request.demand.max_devices, fits)
             if choice != before:
                 yield choice
                 if paired is not None and paired != choice:
@@ -442,7 +439,7 @@ def _with_paired_cpus(
     paired[cores] = max(paired[cores], min(kinds[cores], scarce or 2))
     while paired[cores] > choice[cores] and not fits(paired):
         paired[cores] -= 1
-    return paired if paired.total() <= request.max_devices and paired != choice else None
+    return paired if paired.total() <= request.demand.max_devices and paired != choice else None
 
 
 def _minimal_cover(
@@ -455,7 +452,7 @@ def _minimal_cover(
         if not any(choice[kind] for kind in kinds_of_member):
             left = (kind for kind in kinds_of_member if choice[kind] < kinds[kind])
             best = next((kind for kind in left if fits(choice + Counter([kind]))), None)
-            if best is None or choice.total() >= request.max_devices:
+            if best is None or choice.total() >= request.demand.max_devices:
                 return None
             choice[best] += 1
     return choice
@@ -514,13 +511,15 @@ def _count_devices(offer: Offer) -> int:
 
 def can_improve(request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacement) -> bool:
     """Return whether more or faster free devices exist than a replica has."""
-    free = ledger.count_all_free(request.constraints, request.pod_millis, request.pod_bytes, request.gpu_millis)
+    free = ledger.count_all_free(
+        request.constraints, request.host.pod_millis, request.host.pod_bytes, request.host.gpu_millis
+    )
     has = Counter(map(device_class, placed.devices))
     speeds = _relative_speeds(request.members, {*free, *has})
     useful = {kind: count for kind, count in free.items() if kind in speeds}
     if not useful:
         return False
-    if len(placed.devices) < request.max_devices and sum(useful.values()) > len(placed.devices):
+    if len(placed.devices) < request.demand.max_devices and sum(useful.values()) > len(placed.devices):
         return True
     return max(speeds[kind] for kind in useful) > min((speeds.get(kind, 0.0) for kind in has), default=0.0)
 
@@ -546,13 +545,13 @@ def place_replica(
     Raises:
         EnsembleError: The replica does not fit. The error is that of the closest candidate.
     """
-    if request.pod_priority is None or not scale_up:
+    if request.rank.pod_priority is None or not scale_up:
         return _place_on_free(request, ledger, siblings, running, solve, scale_up=scale_up)
     with suppress(EnsembleError):
         if _uses_gpus(_place_on_free(request, ledger, siblings, running, solve, scale_up=False)):
             return _place_on_free(request, ledger, siblings, running, solve, scale_up=True)
-    for max_devices in doubling_sizes(request.max_devices):  # preempt few pods
-        modest = replace(request, constraints=request.preempting_constraints, max_devices=max_devices)
+    for max_devices in doubling_sizes(request.demand.max_devices):  # preempt few pods
+        modest = replace(request.with_max_devices(max_devices), constraints=request.preempting_constraints)
         with suppress(EnsembleError):
             placed = _place_on_free(modest, ledger, siblings, running, solve, scale_up=False)
             if _uses_gpus(placed):

@@ -21,9 +21,10 @@ from ensemble_operator.api.autoscaling import Autoscaling
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.controller.scheduler.demand import AdoptedPod, Demand
-from ensemble_operator.controller.scheduler.ledger import DeviceRequest, Ledger
+from ensemble_operator.controller.scheduler.ledger import Ledger, sum_offers
 from ensemble_operator.controller.scheduler.placement import Solve, place_replica, restrict_to_gpus
 from ensemble_operator.controller.scheduler.profiles import AvailableDevices
+from ensemble_operator.controller.scheduler.request import DeviceRequest
 from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.manifests.gateway_capacity import compute_gateway_rate
 from ensemble_operator.planner.plan import Plan
@@ -102,7 +103,7 @@ class ReplicaScaler:
         """Continue to solve the replica sizes that the ensemble needs, and return whether they are complete."""
         state, spec, request = self._states[demand.record.uid], demand.spec, build(demand, None)
         assert spec.autoscaling is not None
-        limit = min(request.max_devices, spec.autoscaling.max_devices // spec.autoscaling.min_replicas)
+        limit = min(request.demand.max_devices, spec.autoscaling.max_devices // spec.autoscaling.min_replicas)
         types = frozenset(device.type for device in (*offer.kinds, *offer.ahead))
         supply = min(offer.supply.devices, spec.autoscaling.max_devices)
         inputs = demand.spec_revision, request.members, types, limit, supply, spec.autoscaling.idle is None
@@ -128,19 +129,22 @@ class ReplicaScaler:
         candidates = sorted({*list_replica_sizes(limit), *running})
         can_use_gpus = DeviceKind.GPU in demand.constraints.kinds
         on_gpus = frozenset(m.name for m in spec.members if can_use_gpus and DeviceKind.GPU in m.device_kinds)
-        for members in dict.fromkeys((on_gpus, on_gpus if request.accelerated else frozenset())):
+        for members in dict.fromkeys((on_gpus, on_gpus if request.demand.gpu_members else frozenset())):
             for devices in filter(None, candidates[-1:] if spec.devices.simulated else candidates):
                 if sizes.goodput and (sizes.gpu_members != members or demand.spec.devices.sharing):
                     break  # a replica on a shared GPU is as small as possible
                 if sizes.goodput and not state.needs_all_sizes and devices not in running:
                     sizes.is_complete = False
                     continue
-                plan = self._plan(spec, replace(build(demand, devices), accelerated={0: members}))
+                sized = build(demand, devices)
+                plan = self._plan(spec, replace(sized, demand=replace(sized.demand, gpu_members={0: members})))
                 if plan is not None and (goodput := _get_goodput(spec, plan)) > sizes.goodput.get(len(plan.devices), 0):
                     sizes.goodput[len(plan.devices)], sizes.gpu_members = goodput, members
                 yield
         for devices in list_replica_sizes(limit) if spec.autoscaling.idle and sizes.gpu_members else ():
-            if (plan := self._plan(spec, replace(build(demand, devices), on_cpu=True))) is not None:
+            sized = build(demand, devices)
+            plan = self._plan(spec, replace(sized, demand=replace(sized.demand, on_cpu=True)))
+            if plan is not None:
                 sizes.idle_devices, sizes.idle_rate = len(plan.devices), plan.rate
                 break
             yield
@@ -150,9 +154,9 @@ class ReplicaScaler:
         """Plan one replica as if no ensemble held a device or any quota. Return None if that is infeasible."""
         request = replace(
             request,
-            constraints=replace(request.constraints, gpus=None, millis=None),
-            avoid=frozenset(),
-            host_memory=lambda _: {},
+            constraints=replace(request.constraints, gpu_quotas={}, millis=None),
+            avoided_nodes=frozenset(),
+            host=replace(request.host, compute_memory=lambda _: {}),
         )
         try:
             if spec.devices.simulated:
@@ -196,15 +200,7 @@ class ReplicaScaler:
         if retiring:  # they keep their plans
             demand = replace(demand, up_to_date=demand.up_to_date.union(retiring))
         request = build(demand, scale.devices)
-        return demand, replace(
-            request,
-            is_autoscaled=True,
-            min_devices=1 if demand.spec.devices.sharing else scale.devices,
-            on_cpu=scale.idle,
-            accelerated=dict.fromkeys(state.shapes, sizes.gpu_members) if sizes.gpu_members else request.accelerated,
-            replans=request.replans and not retiring and not scale.idle,
-            movable=frozenset() if retiring else request.movable,
-        )
+        return demand, _apply_scale(request, scale, sizes, has_retiring=bool(retiring))
 
     def list_options(
         self,
@@ -223,7 +219,7 @@ class ReplicaScaler:
         actual = [_get_goodput(demand.spec, plans[i]) for i in plans if shapes.get(i) == (scale.devices, False)]
         ratio = max(_MIN_GOODPUT_RATIO, min(actual) / sizes.goodput[scale.devices]) if actual and not scale.idle else 1
         obtainable = {}
-        if request is not None and free is not None and not (request.preempts or demand.spec.devices.sharing):
+        if request is not None and free is not None and not (request.rank.preempts or demand.spec.devices.sharing):
             spare = min(self._count_spare(request, free, gpus=bool(sizes.gpu_members)), settings.max_devices)
             existing = Counter(shapes.get(index) for index in plans)
             obtainable = {devices: existing[devices, False] + spare // devices for devices in sizes.goodput}
@@ -235,16 +231,38 @@ class ReplicaScaler:
     def _count_spare(self, request: DeviceRequest, free: Ledger, *, gpus: bool) -> int:
         """Count the free GPUs or CPU devices within the quota, including those that node pools can add."""
         constraints = request.preempting_constraints
-        key = constraints.key, request.pod_millis, request.pod_bytes, request.gpu_millis, gpus
+        key = constraints.key, request.host.pod_millis, request.host.pod_bytes, request.host.gpu_millis, gpus
         if key not in self._spare:
-            offers = free.offers(constraints, request.pod_millis, request.pod_bytes, request.gpu_millis)
-            total = sum(n for offer in offers.values() for kind, n in offer if (kind.kind is DeviceKind.GPU) == gpus)
-            cpu_quota = (
-                None if constraints.millis is None else constraints.millis // (constraints.cores_per_device * MILLIS)
-            )
-            quota = constraints.gpus if gpus else cpu_quota
-            self._spare[key] = total if quota is None else min(total, quota)
+            offers = free.offers(constraints, request.host.pod_millis, request.host.pod_bytes, request.host.gpu_millis)
+            spare: Counter[str] = Counter()
+            for kind, number in sum_offers(offers.values()).items():
+                if (kind.kind is DeviceKind.GPU) == gpus:
+                    spare[kind.quota_name] += number
+            total = sum(min(number, constraints.gpu_quotas.get(name, number)) for name, number in spare.items())
+            if not gpus and constraints.millis is not None:
+                total = min(total, constraints.millis // (constraints.cores_per_device * MILLIS))
+            self._spare[key] = total
         return self._spare[key]
+
+
+def _apply_scale(request: DeviceRequest, scale: Scale, sizes: _Sizes, *, has_retiring: bool) -> DeviceRequest:
+    """Return the request with replicas of the scale's size. While others retire, none moves for another reason."""
+    gpu_members = (
+        dict.fromkeys(request.demand.indices, sizes.gpu_members) if sizes.gpu_members else request.demand.gpu_members
+    )
+    demand = replace(
+        request.demand,
+        is_autoscaled=True,
+        min_devices=1 if request.constraints.sharing else scale.devices,
+        on_cpu=scale.idle,
+        gpu_members=gpu_members,
+    )
+    moves = replace(
+        request.moves,
+        replans=request.moves.replans and not has_retiring and not scale.idle,
+        movable=frozenset() if has_retiring else request.moves.movable,
+    )
+    return replace(request, demand=demand, moves=moves)
 
 
 def _get_goodput(spec: EnsembleSpec, plan: Plan) -> float:
@@ -264,8 +282,9 @@ def _keep_replicas(
     request = build(demand, None)
     # Simulating the goodput of every running plan at once would block the first cycle after a restart.
     problem = replace(request.problem, objective=Objective()) if is_sizing else request.problem
-    limit = min(request.max_devices, max(1, settings.max_devices // len(demand.replica_indices)))
-    return demand, replace(request, problem=problem, max_devices=limit, replans=False, movable=frozenset())
+    limit = min(request.demand.max_devices, max(1, settings.max_devices // len(demand.replica_indices)))
+    moves = replace(request.moves, replans=False, movable=frozenset())
+    return demand, replace(request.with_max_devices(limit), problem=problem, moves=moves)
 
 
 def _recover_shapes(demand: Demand, sizes: _Sizes) -> dict[int, Shape]:

@@ -14,11 +14,13 @@ from dataclasses import replace
 from itertools import count
 
 from ensemble_operator.api.objective import Goal, Objective
-from ensemble_operator.controller.scheduler.ledger import DeviceRequest, Ledger, Replica, ReplicaPlacement, RunningCells
+from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.placement import Solve, find_memory_shortfall, plan_on_devices
+from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement, RunningCells
 from ensemble_operator.inventory.constraints import explain_unschedulable
 from ensemble_operator.inventory.cpu import GPU_MILLIS
 from ensemble_operator.inventory.device import Device, GpuShare
+from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.manifests.objects import hash_json
 from ensemble_operator.manifests.resources import SHARE_HEADROOM, compute_share_bytes
 from ensemble_operator.planner.plan import Plan
@@ -41,7 +43,7 @@ def compute_request_rate(request: DeviceRequest) -> float:
     """Return the requests per second that each replica must sustain: the stated or the observed rate, if higher."""
     rows = request.objective.request_rows
     stated = _MIN_RATE if request.objective.rate is None else request.objective.rate / rows
-    return max(stated, (request.observed_rate or 0.0) / rows / max(1, request.replicas))
+    return max(stated, (request.demand.observed_rate or 0.0) / rows / max(1, request.demand.replicas))
 
 
 def update_share(request: DeviceRequest, device: Device) -> Device:
@@ -49,7 +51,7 @@ def update_share(request: DeviceRequest, device: Device) -> Device:
     if (share := device.share) is None:
         return device
     rate = compute_request_rate(request)
-    if request.observed_rate is None:  # after a restart, the traffic is unknown for a moment
+    if request.demand.observed_rate is None:  # after a restart, the traffic is unknown for a moment
         rate = max(rate, share.rate)
     return replace(device, share=replace(share, rate=rate, p99_seconds=_get_target(request)))
 
@@ -159,7 +161,7 @@ def _list_shared_gpus(
     request: DeviceRequest, ledger: Ledger, siblings: Mapping[str, int]
 ) -> Iterator[tuple[Device, tuple[Device, ...]]]:
     """Yield the GPUs that the ensemble's namespace shares and on which it may start a pod, with their shares."""
-    constraints, (millis, size) = request.constraints, request.overhead
+    constraints, (millis, size) = request.constraints, request.host.overhead
     millis += GPU_MILLIS
     if DeviceKind.GPU not in constraints.kinds or (constraints.millis is not None and constraints.millis < millis):
         return
@@ -168,10 +170,10 @@ def _list_shared_gpus(
         if (
             shares[0].tenant == request.namespace
             and not (siblings.get(gpu.node) and any(is_alone(request, (one,)) for one in shares))
-            and gpu.node not in request.avoid
+            and gpu.node not in request.avoided_nodes
             and gpu.name not in node.closed_gpus
-            and (gpu.driver is not None or (not constraints.pinned and constraints.gpus != 0))
-            and ledger.can_add_pod(gpu.node, millis, request.pod_bytes + size)
+            and (gpu.driver is not None or (not constraints.pinned and constraints.gpu_quotas.get(GPU) != 0))
+            and ledger.can_add_pod(gpu.node, millis, request.host.pod_bytes + size)
             and explain_unschedulable(node, constraints) is None
             and gpu.type not in constraints.explain_unsupported_gpus(node)
         ):
@@ -180,8 +182,13 @@ def _list_shared_gpus(
 
 def _list_free_gpus(request: DeviceRequest, ledger: Ledger) -> Iterator[Device]:
     """Yield a free, shareable GPU of each class on each node, starting with the nodes that have the fewest."""
-    millis, size = request.overhead
-    arguments = request.constraints, request.pod_millis + millis, request.pod_bytes + size, request.gpu_millis
+    millis, size = request.host.overhead
+    arguments = (
+        request.constraints,
+        request.host.pod_millis + millis,
+        request.host.pod_bytes + size,
+        request.host.gpu_millis,
+    )
     if not any(kind.pinnable or kind.slots for kind in ledger.count_all_free(*arguments)):
         return
     offers = ledger.offers_for_new_pod(request)
@@ -199,7 +206,7 @@ def _plan(request: DeviceRequest, gpu: Device, solve: Solve, *, compact: bool) -
     if len(smallest) < len(profiles):
         return None
     context = max(point.context_bytes for point in smallest)
-    budget = int((gpu.memory_bytes - compute_share_bytes((), request.gpu_processes)) / SHARE_HEADROOM)
+    budget = int((gpu.memory_bytes - compute_share_bytes((), request.demand.gpu_processes)) / SHARE_HEADROOM)
     if compact:
         budget = min(budget, context + int(_BATCH_MEMORY * sum(p.memory_bytes - p.context_bytes for p in smallest)))
     try:
@@ -218,7 +225,7 @@ def _to_load(request: DeviceRequest, plan: Plan) -> Load:
         seconds += full * points[-1].whole_seconds
         seconds += next(point.whole_seconds for point in points if point.batch_size >= rest) if rest else 0.0
         cells.append(points[-1])
-    memory = compute_share_bytes(cells, request.gpu_processes)
+    memory = compute_share_bytes(cells, request.demand.gpu_processes)
     return Load(memory, seconds, compute_request_rate(request), _get_target(request))
 
 

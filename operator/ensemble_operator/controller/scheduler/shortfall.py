@@ -5,10 +5,13 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 
-from ensemble_operator.controller.scheduler.ledger import DeviceClass, DeviceRequest, Ledger, Offer
+from ensemble_operator.controller.scheduler.ledger import DeviceClass, Ledger, Offer
 from ensemble_operator.controller.scheduler.placement import HostMemoryError
+from ensemble_operator.controller.scheduler.request import DeviceRequest
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
+from ensemble_operator.inventory.node import Node
 from ensemble_operator.planner.problem import PlanMember
+from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
 
 _GIB = 2**30
@@ -28,22 +31,22 @@ def explain_shortfall(request: DeviceRequest, free: Ledger, capacity: Ledger, er
         return str(error)
     usable = _usable_offers(request, capacity)
     if not usable or not all(member.profiles or member.pairs for member in request.members):
-        return explain_no_devices(request.constraints, capacity, request.pod_millis, request.pod_bytes)
+        return explain_no_devices(request.constraints, capacity, request.host.pod_millis, request.host.pod_bytes)
     if not isinstance(error, OutOfMemoryError):
         return str(error)
     quota = _describe_quota(request.constraints)
     size, count = _estimate_need(request, {kind for kinds in usable for kind, _ in kinds})
     if size == 0:
         return str(error)
-    if count > request.max_devices:
-        permitted = _format_devices(request.max_devices)
+    if count > request.demand.max_devices:
+        permitted = _format_devices(request.demand.max_devices)
         limit = f"spec.devices.max permits {permitted}; the members need {count} of {_format_gib(size)}"
         return f"{limit}: raise it, or permit smaller batch sizes"
-    count, left = max(count, request.min_devices), _usable_offers(request, free)
+    count, left = max(count, request.demand.min_devices), _usable_offers(request, free)
     enough, _, best = max((_describe_offer(kinds, size) for kinds in left), default=(0, 0, "no free device"))
     held = _count_offered(usable) - _count_offered(left)
     others = f"; {_format_devices(held)} that it may use {'is' if held == 1 else 'are'} taken" if held > 0 else ""
-    host_note = f"; {_HOST_CPU_NOTE}" if enough >= count and request.gpu_exclusive_millis else ""
+    host_note = f"; {_HOST_CPU_NOTE}" if enough >= count and request.host.gpu_exclusive_millis else ""
     return f"needs {_format_devices(count)} of {_format_gib(size)}, the best node has {best}{others}{host_note}{quota}"
 
 
@@ -72,6 +75,9 @@ def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: i
         elif not capacity.has_capacity(name, millis, size):
             excluded["NoRoom"] += 1
         else:
+            if DeviceKind.GPU in constraints.kinds and node.foreign_gpus and not _has_unoccupied_gpu(node):
+                excluded["GpusInUse"] += 1
+                details["GpusInUse"] = {"other workloads hold all their GPUs"}
             notes += [f"{name}: {note}" for note in (*constraints.explain_unsupported_gpus(node).values(), *node.notes)]
     parts = ["no node has a device that it may use"]
     if excluded:
@@ -84,9 +90,13 @@ def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: i
     return "; ".join([*parts, *notes[:_MAX_NOTES], *more]) + _describe_quota(constraints)
 
 
+def _has_unoccupied_gpu(node: Node) -> bool:
+    return len(node.devices) > sum(len(occupant.devices) for occupant in node.occupants)
+
+
 def _describe_quota(constraints: NodeConstraints) -> str:
     """Return a clause with the namespace's remaining quota, or an empty string."""
-    limits = [f"{constraints.gpus} GPUs"] if constraints.gpus is not None else []
+    limits = [f"{left} GPUs of {name}" for name, left in sorted(constraints.gpu_quotas.items())]
     limits += [f"{constraints.millis / 1000:g} cores"] if constraints.millis is not None else []
     return f"; quotas leave its namespace {' and '.join(limits)}" if limits else ""
 
@@ -102,7 +112,9 @@ def _usable_offers(request: DeviceRequest, ledger: Ledger) -> Counter[Offer]:
     """Count the nodes by their offer of devices that the ensemble can use."""
     found: Counter[Offer] = Counter()
     offers = Counter(
-        ledger.offers(request.constraints, request.pod_millis, request.pod_bytes, request.gpu_millis).values()
+        ledger.offers(
+            request.constraints, request.host.pod_millis, request.host.pod_bytes, request.host.gpu_millis
+        ).values()
     )
     for offer, nodes in offers.items():
         usable = frozenset((k, c) for k, c in offer if any(k.type in m.profiles for m in request.members))

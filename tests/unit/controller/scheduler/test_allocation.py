@@ -10,7 +10,8 @@ import pytest
 
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.controller.scheduler.allocation import Allocation, allocate
-from ensemble_operator.controller.scheduler.placement import DeviceRequest, Replica, plan_on_devices, sample_devices
+from ensemble_operator.controller.scheduler.placement import plan_on_devices, sample_devices
+from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica
 from ensemble_operator.inventory.constraints import NodeConstraints
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node, Taint
@@ -19,6 +20,7 @@ from ensemble_operator.planner.problem import PlanMember, Problem
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
+from support.sample_requests import build_request, update_request
 
 GIB = 2**30
 SPEED = {"big": 1.0, "small": 4.0, "cpu-1": 16.0}
@@ -57,7 +59,7 @@ def problem(members: tuple[PlanMember, ...], objective: Objective = Objective())
 def make_request(key: str, *sizes: float, types: Iterable[str] = SPEED, **more: Any) -> DeviceRequest:
     members = tuple(member(f"m{i}", gib, types) for i, gib in enumerate(sizes))
     asked = problem(members, more.pop("objective", Objective()))
-    return DeviceRequest(key, asked, **({"max_devices": len(members)} | more))
+    return build_request(key, asked, **({"max_devices": len(members)} | more))
 
 
 def holding(request: DeviceRequest, plans: Mapping[int, Plan]) -> DeviceRequest:
@@ -66,7 +68,7 @@ def holding(request: DeviceRequest, plans: Mapping[int, Plan]) -> DeviceRequest:
     for index, plan in plans.items():
         devices = {(d.node, d.name): d for d, _, _ in plan.cells}
         held[index] = Replica(tuple(devices.values()), {(d.node, d.name, m): b for d, m, b in plan.cells})
-    return dataclasses.replace(request, held=held, up_to_date=frozenset(held))
+    return update_request(request, held=held, up_to_date=frozenset(held))
 
 
 def next_cycle(requests: Iterable[DeviceRequest], before: Allocation) -> list[DeviceRequest]:
@@ -133,7 +135,7 @@ def test_fast_type_is_preferred_unless_memory_is_short() -> None:
 
 def test_cpu_only_member_gets_a_cpu_device() -> None:
     members = (member("m0", 4, ["big"]), member("m1", 2, ["big"]), member("m2", 1, ["cpu-1"]))
-    found = allocate([DeviceRequest("x/a", problem(members), max_devices=3)], cluster(node("a", 8, cores=4)), solve)
+    found = allocate([build_request("x/a", problem(members), max_devices=3)], cluster(node("a", 8, cores=4)), solve)
     devices = found.grants["x/a"].plans[0].problem.devices
     assert sorted(d.type for d in devices) == ["big", "big", "cpu-1"]
 
@@ -142,7 +144,7 @@ def test_members_sharing_one_device_use_cpu_if_no_gpu_fits_them() -> None:
     large, small = member("m0", 30, ["big"]), member("m0", 1, ["cpu-1"])
     gpu_and_cpu_request = [PlanMember(name, {**large.profiles, **small.profiles}) for name in ("m0", "m1")]
     found = allocate(
-        [DeviceRequest("x/a", problem(tuple(gpu_and_cpu_request)), max_devices=1)],
+        [build_request("x/a", problem(tuple(gpu_and_cpu_request)), max_devices=1)],
         cluster(node("a", 1, cores=4)),
         solve,
     )
@@ -354,9 +356,9 @@ def test_running_replica_is_replanned_only_on_free_devices() -> None:
         assert "gpu0" not in {device.name for device in found.left.free_gpus()}, (
             "what it serves on stays its own until then"
         )
-    never = [dataclasses.replace(running[0], replans=False)]
+    never = [update_request(running[0], replans=False)]
     assert used(allocate(never, cluster(node("a", 3)), solve), "x/a") == {("a", "gpu0")}
-    starting = [dataclasses.replace(running[0], starting=frozenset({0}))]
+    starting = [update_request(running[0], starting=frozenset({0}))]
     assert used(allocate(starting, cluster(node("a", 3)), solve), "x/a") == {("a", "gpu0")}
     waiting = make_request("x/b", 30, created="later")
     found = allocate([*next_cycle([request], before), waiting], cluster(node("a", 3)), solve)
@@ -386,7 +388,7 @@ def test_gpu_replica_does_not_fall_back_to_cpu_by_default() -> None:
     request = make_request("x/a", 4)
     lost = next_cycle([request], allocate([request], cluster(node("a", 1)), solve))[0]
     inventory = cluster(node("b", 0, cores=2))
-    bound = dataclasses.replace(lost, accelerated={0: frozenset({"m0"})})
+    bound = update_request(lost, gpu_members={0: frozenset({"m0"})})
     grant = allocate([bound], inventory, solve).grants["x/a"]
     assert not grant.plans
     assert "spec.devices.kinds includes CPU" in str(grant.waiting)
@@ -396,8 +398,8 @@ def test_gpu_replica_does_not_fall_back_to_cpu_by_default() -> None:
 def test_up_to_date_replica_keeps_its_plan() -> None:
     """New profiles or a new planner version must not restart a serving replica."""
     request, inventory = make_request("x/a", 4), cluster(node("a", 1))
-    running = dataclasses.replace(request, held={0: Replica(gpus("a", 1), {("a", "gpu0", "m0"): 1})})
-    up_to_date = dataclasses.replace(running, up_to_date=frozenset({0}))
+    running = update_request(request, held={0: Replica(gpus("a", 1), {("a", "gpu0", "m0"): 1})})
+    up_to_date = update_request(running, up_to_date=frozenset({0}))
     assert [batch for *_, batch in allocate([up_to_date], inventory, solve).grants["x/a"].plans[0].cells] == [1]
     assert [batch for *_, batch in allocate([running], inventory, solve).grants["x/a"].plans[0].cells] == [8]
 
@@ -406,7 +408,7 @@ def test_edited_replica_surges_if_devices_are_free() -> None:
     wide = make_request("x/a", 4, 4, types=["big"])
     first = allocate([wide], cluster(node("a", 2)), solve)
     assert len(used(first, "x/a")) == 2
-    narrow = dataclasses.replace(next_cycle([wide], first)[0], max_devices=1, up_to_date=frozenset(), surge=True)
+    narrow = update_request(next_cycle([wide], first)[0], max_devices=1, up_to_date=frozenset(), surge=True)
     assert used(allocate([narrow], cluster(node("a", 3)), solve), "x/a") == {("a", "gpu2")}
     assert used(allocate([narrow], cluster(node("a", 2)), solve), "x/a") < used(first, "x/a")
 
@@ -416,7 +418,7 @@ def test_scale_down_frees_the_highest_replicas() -> None:
     inventory = cluster(*(node(n, 1) for n in "abc"))
     before = allocate([request], inventory, solve)
     (less,) = next_cycle([request], before)
-    found = allocate([dataclasses.replace(less, replicas=1), make_request("x/b", 30, replicas=2)], inventory, solve)
+    found = allocate([update_request(less, replicas=1), make_request("x/b", 30, replicas=2)], inventory, solve)
     assert used(found, "x/a", 0) == used(before, "x/a", 0)
     assert sorted(found.grants["x/b"].plans) == [0, 1]
 
@@ -445,21 +447,21 @@ def test_pod_overhead_must_fit_the_node() -> None:
     request = make_request("x/a", 1, pod_millis=500, pod_bytes=GIB)
     found = allocate([request], cluster(node("a", 1)), solve)
     assert found.grants["x/a"].waiting == "no node has a device that it may use; nodes refused: 1 NoRoom"
-    greedy = dataclasses.replace(request, pod_millis=1000)
+    greedy = update_request(request, pod_millis=1000)
     for cores, served in ((3, [1, 0]), (4, [1, 1])):
-        two = allocate([greedy, dataclasses.replace(greedy, key="x/b")], cluster(node("a", 0, cores=cores)), solve)
+        two = allocate([greedy, update_request(greedy, key="x/b")], cluster(node("a", 0, cores=cores)), solve)
         assert [len(two.grants[key].plans) for key in ("x/a", "x/b")] == served
 
 
 def gpu_and_cpu_request(key: str, **more: Any) -> DeviceRequest:
     """A member that needs a GPU, and one that needs a core."""
     members = (_on("big", 1), dataclasses.replace(_on("cpu-1", 1), name="m1"))
-    return DeviceRequest(key, problem(members), 2, gpu_millis=500, gpu_exclusive_millis=1000, **more)
+    return build_request(key, problem(members), 2, gpu_millis=500, gpu_exclusive_millis=1000, **more)
 
 
 def test_gpu_host_cpu_depends_on_cpu_devices_in_the_pod() -> None:
-    on_a_gpu = dataclasses.replace(gpu_and_cpu_request("x/gpu"), problem=problem((_on("big", 1),)), max_devices=1)
-    on_a_core = dataclasses.replace(gpu_and_cpu_request("x/core"), problem=problem((_on("cpu-1", 1),)), max_devices=1)
+    on_a_gpu = update_request(gpu_and_cpu_request("x/gpu"), problem=problem((_on("big", 1),)), max_devices=1)
+    on_a_core = update_request(gpu_and_cpu_request("x/core"), problem=problem((_on("cpu-1", 1),)), max_devices=1)
     for cores, first, expected in (
         (1, gpu_and_cpu_request("x/both"), {"x/core"}),
         (2, gpu_and_cpu_request("x/both"), {"x/both"}),
@@ -468,14 +470,14 @@ def test_gpu_host_cpu_depends_on_cpu_devices_in_the_pod() -> None:
         (2, on_a_gpu, {"x/gpu", "x/core"}),
     ):
         inventory = cluster(node("a", 1, cores=cores))
-        found = allocate([dataclasses.replace(first, priority=1), on_a_core], inventory, solve)
+        found = allocate([update_request(first, priority=1), on_a_core], inventory, solve)
         assert {key for key, grant in found.grants.items() if grant.plans} == expected, cores
     (grant,) = allocate([gpu_and_cpu_request("x/both")], cluster(node("a", 1, cores=1)), solve).grants.values()
     assert "host core" in str(grant.waiting)
 
 
 def test_running_replica_keeps_a_host_core_for_its_gpu() -> None:
-    quick = dataclasses.replace(
+    quick = update_request(
         gpu_and_cpu_request("x/a"), problem=problem((member("m0", 1), member("m1", 1))), max_devices=2
     )
     for cores, more in ((1, 0), (2, 1)):
@@ -517,7 +519,7 @@ def test_sample_devices_returns_each_class_once() -> None:
 def test_cores_are_not_allocated_twice(cores: int) -> None:
     inventory = cluster(node("a", cores=4))
     requests = [make_request(f"x/{i}", 1, types=["cpu-1"]) for i in range(3)]
-    other = dataclasses.replace(
+    other = update_request(
         make_request("x/wide", 1),
         constraints=NodeConstraints(cores_per_device=cores),
         problem=problem((_on(f"cpu-{cores}", 1),)),

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections import Counter
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_operator.controller.scheduler.allocation import Allocation, allocate
-from ensemble_operator.controller.scheduler.ledger import rank_requests
-from ensemble_operator.controller.scheduler.placement import DeviceRequest, Replica
+from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, rank_requests
 from ensemble_operator.inventory.constraints import NodeConstraints
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, count_cores
 from ensemble_operator.inventory.device import Device
@@ -20,6 +18,7 @@ from ensemble_operator.planner.problem import PlanMember, Problem
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
+from support.sample_requests import build_request, update_request
 
 GIB = 2**30
 TYPES = {"big": (40, 0.01), "small": (16, 0.03)}
@@ -50,7 +49,9 @@ def _request(index: int, drawn: tuple[list[int], int, int, bool, int]) -> Device
     host = {"gpu_millis": GPU_MILLIS, "gpu_exclusive_millis": GPU_EXCLUSIVE_MILLIS}
     problem = Problem((Device("any", "any", DeviceKind.GPU, "any", GIB),), members)
     order = {"priority": priority, "created": f"{index:04}", "preempts": preempts}
-    return DeviceRequest(f"x/e{index}", problem, len(members), constraints, replicas, **order, **host)
+    return build_request(
+        f"x/e{index}", problem, len(members), constraints=constraints, replicas=replicas, **order, **host
+    )
 
 
 NODES = st.lists(
@@ -72,7 +73,7 @@ def used(plan: Plan) -> set[Device]:
 
 def holding(requests: list[DeviceRequest], before: Allocation) -> list[DeviceRequest]:
     return [
-        dataclasses.replace(
+        update_request(
             request,
             held={
                 i: Replica(tuple(used(plan)), {(d.node, d.name, m): b for d, m, b in plan.cells})
@@ -109,9 +110,9 @@ def assert_sound(requests: list[DeviceRequest], inventory: Inventory, found: All
     assert not set(found.left.free_gpus()) & set(given_out)
     for request in requests:
         grant = found.grants[request.key]
-        assert all(len(used(plan)) <= request.max_devices for plan in grant.plans.values())
-        assert set(grant.plans) <= set(range(request.replicas))
-        assert (grant.waiting is None) == (len(grant.plans) == request.replicas)
+        assert all(len(used(plan)) <= request.demand.max_devices for plan in grant.plans.values())
+        assert set(grant.plans) <= set(range(request.demand.replicas))
+        assert (grant.waiting is None) == (len(grant.plans) == request.demand.replicas)
 
 
 @settings(max_examples=30, deadline=None)
@@ -138,7 +139,7 @@ def test_lower_ranks_do_not_affect_higher_ones(inventory: Inventory, requests: l
 @settings(max_examples=20, deadline=None)
 @given(NODES, REQUESTS)
 def test_running_replicas_keep_their_devices(inventory: Inventory, requests: list[DeviceRequest]) -> None:
-    non_preempting = [dataclasses.replace(request, preempts=False) for request in requests]
+    non_preempting = [update_request(request, preempts=False) for request in requests]
     first = allocate(non_preempting, inventory, solve)
     second = allocate(holding(non_preempting, first), inventory, solve)
     assert_sound(non_preempting, inventory, second)
@@ -154,17 +155,21 @@ def test_running_replicas_keep_their_devices(inventory: Inventory, requests: lis
 def test_new_ensemble_displaces_others_only_by_preemption(
     inventory: Inventory, requests: list[DeviceRequest], drawn: tuple[list[int], int, int, bool, int]
 ) -> None:
-    non_preempting = [dataclasses.replace(request, preempts=False) for request in requests]
+    non_preempting = [update_request(request, preempts=False) for request in requests]
     running = holding(non_preempting, allocate(non_preempting, inventory, solve))
-    newcomer = dataclasses.replace(_request(9, drawn), priority=3)
-    without_preemption = allocate([*running, dataclasses.replace(newcomer, preempts=False)], inventory, solve)
-    with_preemption = allocate([*running, dataclasses.replace(newcomer, preempts=True)], inventory, solve)
+    newcomer = update_request(_request(9, drawn), priority=3)
+    without_preemption = allocate([*running, update_request(newcomer, preempts=False)], inventory, solve)
+    with_preemption = allocate([*running, update_request(newcomer, preempts=True)], inventory, solve)
     for found in (without_preemption, with_preemption):
         assert_sound([*running, newcomer], inventory, found)
-    assert all(without_preemption.grants[r.key].plans.keys() >= r.held.keys() for r in running)
+    assert all(without_preemption.grants[r.key].plans.keys() >= r.holdings.replicas.keys() for r in running)
     victims = {key for key, grant in with_preemption.grants.items() if grant.preempted_by}
     assert not victims or with_preemption.grants[newcomer.key].plans
-    assert all(with_preemption.grants[r.key].plans.keys() >= r.held.keys() for r in running if r.key not in victims)
+    assert all(
+        with_preemption.grants[r.key].plans.keys() >= r.holdings.replicas.keys()
+        for r in running
+        if r.key not in victims
+    )
 
 
 @settings(max_examples=15, deadline=None)
@@ -175,12 +180,12 @@ def test_new_ensemble_displaces_others_only_by_preemption(
 def test_large_ensemble_does_not_starve(counts: list[int], stream: list[tuple[int, int]]) -> None:
     """An ensemble that needs every GPU gets them once the earlier ones end, despite later arrivals."""
     inventory = Inventory(tuple(_node(i, (count, "big", 2)) for i, count in enumerate(counts)))
-    large = dataclasses.replace(_request(5000, ([30] * sum(counts), 1, 0, False, 1)))
+    large = update_request(_request(5000, ([30] * sum(counts), 1, 0, False, 1)))
     early = [_request(i, ([30] * stream[i][0], 1, 0, False, 1)) for i in range(2)]
     present = [(request, 3) for request in holding(early, allocate(early, inventory, solve))]
     for turn, (size, stay) in enumerate(stream * 2):
         newcomer = _request(9000 + turn, ([30] * size, 1, 0, False, 1))
-        present = [(r, left - 1) for r, left in present if left > 1 or not r.held] + [(newcomer, stay)]
+        present = [(r, left - 1) for r, left in present if left > 1 or not r.holdings.replicas] + [(newcomer, stay)]
         requests = [request for request, _ in present]
         found = allocate([large, *requests], inventory, solve)
         if found.grants[large.key].plans:

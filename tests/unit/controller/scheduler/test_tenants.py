@@ -12,7 +12,7 @@ from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES
 from ensemble_operator.controller.scheduler.cycle import Scheduler
-from ensemble_operator.controller.scheduler.ledger import ALL_VICTIMS
+from ensemble_operator.controller.scheduler.request import ALL_VICTIMS
 from ensemble_operator.inventory.node import parse_quantity
 from ensemble_operator.inventory.slices import parse_slice
 from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
