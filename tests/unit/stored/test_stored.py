@@ -108,6 +108,16 @@ def test_upgrade_changes_no_hash(release: Path, prepared: PlanningInput) -> None
     assert hash_desired_spec(spec) == hashes["asked"]
 
 
+def test_upgrade_changes_no_hash_of_an_autoscaled_ensemble() -> None:
+    folder = Path(__file__).parent / "d3649ced"
+    spec = load_manifest((folder / "autoscaled.yaml").read_text(), folder="/models").ensemble.spec
+    hashes = json.loads((folder / "hashes.json").read_text())["autoscaled"]
+    digests = {"big": A, "small": B}
+    assert hash_pod_revision(spec, digests) == hashes["revision"]
+    assert hash_spec_revision(spec, digests) == hashes["edition"]
+    assert hash_desired_spec(spec) == hashes["asked"]
+
+
 def test_stored_revision_can_be_restored(release: Path, prepared: PlanningInput) -> None:
     body: dict[str, Any] = json.loads((release / "edition.json").read_text())
     notes = body["metadata"]["annotations"]

@@ -1,0 +1,81 @@
+"""The scoring folders, prediction logs and INT8 calibrations that release d3649ced wrote still open completely."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import onnx
+import onnxruntime
+import pandas as pd
+import pytest
+
+from ensemble_operator.api.manifest import load_manifest
+from ensemble_runtime.backends.onnx.quantization import quantize_graph
+from ensemble_runtime.config.calibration import Calibration
+
+RESULTS = Path(__file__).parent / "d3649ced" / "results"
+WRITTEN_AT = 1_790_000_000
+"""The modification time of the rows when they were scored, which git does not keep."""
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    copied = Path(shutil.copytree(RESULTS, tmp_path / "results"))
+    for file in (copied / "rows").iterdir():
+        os.utime(file, (WRITTEN_AT, WRITTEN_AT))
+    return copied
+
+
+def run_ensemblectl(folder: Path, command: str, exit_code: int = 0) -> Any:
+    done = subprocess.run(
+        [Path(sys.executable).with_name("ensemblectl"), *command.split(), "-o", "json"],
+        capture_output=True,
+        text=True,
+        cwd=folder,
+        env=os.environ | {"XDG_CACHE_HOME": str(folder / "cache")},
+    )
+    assert done.returncode == exit_code, done.stderr
+    return json.loads(done.stdout)
+
+
+@pytest.mark.measures
+def test_interrupted_scoring_run_resumes(folder: Path) -> None:
+    complete = pd.read_parquet(folder / "scores")
+    for name in ("_SUCCESS", "part-000001.parquet"):
+        (folder / "scores" / name).unlink()
+
+    summary = run_ensemblectl(folder, "score scored.yaml --data rows --out scores --id id --max-errors 5", 3)
+
+    assert (summary["resumedRows"], summary["rows"], summary["badRows"]) == (5, 11, 1)
+    resumed = pd.read_parquet(folder / "scores")
+    pd.testing.assert_frame_equal(resumed.drop(columns="y"), complete.drop(columns="y"))
+    np.testing.assert_allclose(np.stack(resumed.y), np.stack(complete.y), atol=1e-6)
+
+
+def test_prediction_log_gives_the_same_evaluation(folder: Path) -> None:
+    released = json.loads((folder / "evaluation.json").read_text())
+
+    report = run_ensemblectl(folder, "evaluate logged.yaml --log predictions --labels labels.csv")
+
+    assert report["rows"] == released["rows"] == 12
+    for now, before in zip(report["members"], released["members"], strict=True):
+        assert now["metrics"] == pytest.approx(before["metrics"])
+
+
+def test_calibration_gives_the_same_int8_model() -> None:
+    (member,) = load_manifest((RESULTS / "int8.yaml").read_text(), folder=str(RESULTS)).ensemble.spec.members
+    model = onnx.load(RESULTS / "wide.onnx")
+    quantize_graph(model, Calibration.decode(member.calibration).tensors)
+    options = onnxruntime.SessionOptions()
+    options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
+    session = onnxruntime.InferenceSession(model.SerializeToString(), options)
+
+    with np.load(RESULTS / "int8.npz") as released:
+        np.testing.assert_allclose(session.run(None, {"x": released["x"]})[0], released["y"], atol=1e-3)
