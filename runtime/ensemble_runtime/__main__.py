@@ -132,6 +132,11 @@ def _build_parser() -> argparse.ArgumentParser:
     optimize.add_argument("document", metavar="REQUEST.json", type=Path)
     optimize.set_defaults(command=_optimize)
 
+    verify = commands.add_parser("verify", help="compare served outputs with the libraries'; one record per member")
+    verify.add_argument("document", metavar="REQUEST.json", type=Path)
+    verify.add_argument("--cache", type=Path, default=default_cache(), help="folder for fetched models")
+    verify.set_defaults(command=_verify)
+
     doctor = commands.add_parser("doctor", help="check this machine; prints one JSON record per check")
     doctor.add_argument("--shared-bytes", type=int, default=0, metavar="N", help="the shared memory that is needed")
     doctor.set_defaults(command=_doctor)
@@ -367,6 +372,15 @@ def _optimize(options: argparse.Namespace) -> int:
     from ensemble_runtime.evaluation.precision import OptimizationRequest, optimize_precision
 
     _emit(optimize_precision(_read_document(options.document, OptimizationRequest), options.cache, _emit))
+    return 0
+
+
+def _verify(options: argparse.Namespace) -> int:
+    from ensemble_runtime.config.library_check import LibraryCheckRequest
+    from ensemble_runtime.verification.check import check_members
+
+    for check in check_members(_read_document(options.document, LibraryCheckRequest), options.cache):
+        _emit(check.model_dump(by_alias=True))
     return 0
 
 

@@ -42,6 +42,7 @@ from ensemble_operator.cli.output import OutputFormat, check_html_path, note
 from ensemble_runtime.errors import EnsembleError
 
 if TYPE_CHECKING:
+    from ensemble_operator.api.manifest import Manifest
     from ensemble_operator.cli.data.inputs import DataOptions
     from ensemble_operator.cli.data.sample import SampleFile
 
@@ -55,13 +56,15 @@ app = typer.Typer(
         "Serve an ensemble of models from one manifest.\n\n"
         "`ensemblectl init FILES...` generates the manifest, `ensemblectl plan FILE` shows the placement of members, "
         "and `ensemblectl up FILE` serves it. `predict` and `bench` send requests, and `evaluate` scores the members. "
+        "`verify` compares the predictions with those of the members' own libraries. "
         "`score` runs a whole dataset through the ensemble. `doctor` checks this machine. "
         "`status`, `inventory`, `explain`, `restart`, `promote` and `abort` work on a Kubernetes cluster. Results go "
         "to stdout, and messages to stderr.\n\n"
         "Exit codes: 0 success, 2 usage error, 3 scored except for bad rows, "
         "65 invalid manifest or data, 66 model unavailable, 67 digest mismatch, "
         "68 invalid model, 69 device unavailable, 70 out of memory, 71 shared memory error, 72 port in use, 73 startup "
-        "failure, 74 server unreachable, 76 request rejected, 78 no usable kubeconfig, 130 interrupted."
+        "failure, 74 server unreachable, 76 request rejected, 78 no usable kubeconfig, "
+        "79 predictions differ, 130 interrupted."
     ),
 )
 
@@ -135,7 +138,9 @@ def init(
             "OUTPUT=skip leaves one out. Repeatable.",
         ),
     ] = None,
-    strict: Annotated[bool, typer.Option("--strict", help="Fail instead of guessing.")] = False,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Fail instead of guessing, and if verification finds a mismatch.")
+    ] = False,
     classes: Annotated[
         list[str] | None,
         typer.Option(
@@ -145,8 +150,15 @@ def init(
     ] = None,
     data: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="A sample table whose header names the input columns, in training order."),
+        typer.Option(
+            metavar="FILE",
+            help="A sample table with the input columns in training order. It gives their types, and the "
+            "predictions for its rows are verified.",
+        ),
     ] = None,
+    no_verify: Annotated[
+        bool, typer.Option("--no-verify", help="With --data: do not serve the ensemble to verify it.")
+    ] = False,
     labels: Annotated[
         str | None, typer.Option(metavar="COLUMN", help="The target column of --data, which is not an input.")
     ] = None,
@@ -244,7 +256,16 @@ def init(
         allow_pickle=allow_pickle,
     )
     shapes = parse_shapes(shape or [])
-    write_manifest(files, name=name, hints=hints, shapes=shapes, images=images, text=text, strict=strict)
+
+    def verify(manifest: Manifest) -> None:
+        if data is None or no_verify:
+            note("nothing was verified against the models' libraries; run `ensemblectl verify MANIFEST --data ROWS`")
+            return
+        from ensemble_operator.cli.commands.verify import verify_new_manifest
+
+        verify_new_manifest(manifest, data, text_format, labels, strict=strict)
+
+    write_manifest(files, name=name, hints=hints, shapes=shapes, images=images, text=text, strict=strict, verify=verify)
 
 
 @app.command()
@@ -303,6 +324,70 @@ def export(
 
     options = {"arch": arch, "shapes": parse_shapes(shape or []), "prefix": prefix, "base": base}
     export_models(repositories, to, options)
+
+
+@app.command()
+def verify(
+    address: Annotated[
+        str, typer.Argument(metavar="FILE|URL", help="The manifest, or with --expected the URL of a running ensemble.")
+    ],
+    data: Annotated[Path, typer.Option(help="Typical rows, in any format of `predict`.")],
+    expected: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FILE|URL",
+            help="Your own predictions for these rows, or a running ensemble, to compare the combined output with.",
+        ),
+    ] = None,
+    write: Annotated[
+        bool,
+        typer.Option("--write", help="Store a few rows beside the manifest, with which every replica checks itself."),
+    ] = False,
+    max_rows: Annotated[
+        int, typer.Option(min=1, max=1_000_000, help="Verify a random sample of this size if there are more rows.")
+    ] = 1000,
+    tolerance: Annotated[
+        float | None,
+        typer.Option(min=0, max=1, help="The largest difference that is no mismatch. Default: by precision."),
+    ] = None,
+    labels: Annotated[
+        str | None, typer.Option(metavar="COLUMN", help="The target column of --data, which is not an input.")
+    ] = None,
+    columns: ColumnsOption = "",
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
+    pixels: PixelsOption = None,
+    resize: ResizeOption = False,
+    output: OutputOption = OutputFormat.TABLE,
+) -> None:
+    """Compare the served predictions with those of each member's own library.
+
+    Serves the ensemble on this machine, and runs the same rows through pandas and `predict_proba`, or through
+    transformers. Reports each member's largest difference, the rows whose class changes, and the likely cause of a
+    mismatch, which makes the exit code 79.
+
+    [bold]Examples[/]
+
+        ensemblectl verify ensemble.yaml --data rows.csv
+
+        ensemblectl verify ensemble.yaml --data rows.csv --write
+
+        ensemblectl verify http://127.0.0.1:8000 --data rows.csv --expected notebook.csv
+    """
+    from ensemble_operator.cli.commands.verify import VerifyOptions, verify_manifest, verify_server
+    from ensemble_operator.cli.verification.rows import RowSource
+
+    is_url = "://" in address
+    if is_url and expected is None:
+        raise typer.BadParameter("is required with a URL, which gives no access to the models", param_hint="--expected")
+    if is_url and write:
+        raise typer.BadParameter("needs a manifest, and not a URL", param_hint="--write")
+    source = RowSource(data, _data_options(columns, decimal, encoding, pixels, resize=resize), max_rows, labels)
+    options = VerifyOptions(source, expected, tolerance, write, output)
+    if is_url:
+        verify_server(address, options)
+    else:
+        verify_manifest(Path(address), options)
 
 
 @app.command()

@@ -68,6 +68,14 @@ def set_precisions(text: str, members: Sequence[Member]) -> str:
     return editor.apply()
 
 
+def set_verification(text: str, uri: str, sha256: str) -> str:
+    """Return the manifest with a reference to a samples file."""
+    editor = _Editor(text)
+    after = None if editor.spec.flow_style else editor.spec
+    editor.set(editor.spec, ["verification"], {"uri": uri, "sha256": sha256}, after=after)
+    return editor.apply()
+
+
 def to_flow_yaml(value: Any) -> str:
     """Format a value as YAML on one line."""
     yaml, stream = YAML(), StringIO()

@@ -9,6 +9,9 @@ from pydantic import Field
 from ensemble_runtime.config.base import Datatype, Schema, TruncationSide
 from ensemble_runtime.config.formats import FormatName
 
+EXPORT_SOURCE_KEY = "exported_from"
+"""The key under which `ensemblectl export` records a model's source in ``config.json``, for `ensemblectl verify`."""
+
 
 class TensorSignature(Schema):
     """An input or output as the file declares it, including the batch axis and types that a manifest cannot express."""

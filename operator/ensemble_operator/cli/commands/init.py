@@ -6,7 +6,7 @@ import os
 import re
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from glob import glob
 from itertools import zip_longest
@@ -16,7 +16,7 @@ from urllib.parse import quote, unquote, urlsplit
 from pydantic import TypeAdapter, ValidationError
 
 from ensemble_operator.api.ensemble import ServiceName
-from ensemble_operator.api.manifest import load_manifest
+from ensemble_operator.api.manifest import Manifest, load_manifest
 from ensemble_operator.cli.data.files import TextFormat, read_rows
 from ensemble_operator.cli.data.images import ImageFolder, natural_key
 from ensemble_operator.cli.init.evidence import Hints, InspectedModel, require_runnable
@@ -282,6 +282,7 @@ def write_manifest(
     images: ImageOptions | None = None,
     text: bool = False,
     strict: bool = False,
+    verify: Callable[[Manifest], None] = lambda manifest: None,
 ) -> None:
     """Print a manifest for an ensemble of the given model files, and report every decision on stderr.
 
@@ -294,6 +295,7 @@ def write_manifest(
             manifest.
         text: Whether the ensemble accepts text, which each model's own tokenizer encodes.
         strict: Whether a guess is an error.
+        verify: Checks the manifest before it is printed, and may raise.
 
     Raises:
         EnsembleError: A file is not a model, the models are incompatible, or `strict` forbids a guess.
@@ -358,8 +360,9 @@ def write_manifest(
     manifest = render_manifest(name or derive_ensemble_name(paths), signature, members, hints.rule, groups)
     for line in (*decisions.notes, *(f"WARNING: this is a guess: {guess}" for guess in decisions.guesses)):
         note(line)
-    load_manifest(manifest, folder=str(folder), source="the manifest")  # the rule may not support these outputs
+    loaded = load_manifest(manifest, folder=str(folder), source="the manifest")  # the rule may not fit these outputs
     write_graphs(graphs, folder)
+    verify(loaded)
     sys.stdout.write(manifest)
 
 

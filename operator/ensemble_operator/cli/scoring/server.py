@@ -43,7 +43,11 @@ def read_offline_manifest(file: Path, *, cascade: bool = True) -> Manifest:
     Raises:
         EnsembleError: The manifest is invalid, or a model is missing.
     """
-    manifest = read_manifest(file)
+    return to_offline_manifest(read_manifest(file), cascade=cascade)
+
+
+def to_offline_manifest(manifest: Manifest, *, cascade: bool = True) -> Manifest:
+    """Convert a manifest that has been read; see `read_offline_manifest`."""
     spec = manifest.ensemble.spec
     spec, digests = resolve_digests(spec.model_copy(update={"members": tuple(m for m in spec.members if not m.shadow)}))
     stages, stacking = spec.combination.cascade if cascade else None, spec.combination.model
@@ -89,6 +93,12 @@ def _plan_offline(manifest: Manifest, profiles: Sequence[Path]) -> tuple[Plannin
     return prepared, _solve(prepared)
 
 
+def _plan_provisionally(manifest: Manifest, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
+    """Plan as `up` does at its first start, with the same quick profiles."""
+    prepared = prepare_planning(manifest, profiles, quick=True)
+    return prepared, _solve(prepared)
+
+
 def _solve(prepared: PlanningInput) -> Plan:
     return find_best_plans(replace(prepared.problem, is_offline=True))[0]
 
@@ -120,10 +130,19 @@ class OfflineServer:
     """
 
     def __init__(
-        self, manifest: Manifest, profiles: Sequence[Path], meanwhile: Callable[[], object] = lambda: None
+        self,
+        manifest: Manifest,
+        profiles: Sequence[Path],
+        meanwhile: Callable[[], object] = lambda: None,
+        *,
+        quick: bool = False,
     ) -> None:
-        """Profile, plan and start the result of `read_offline_manifest`, call `meanwhile`, and wait for readiness."""
-        prepared, self.plan = _plan_offline(manifest, profiles)
+        """Profile, plan and start the result of `read_offline_manifest`, call `meanwhile`, and wait for readiness.
+
+        With `quick`, which suits few rows, members without a profile are measured only briefly.
+        """
+        make_plan = _plan_provisionally if quick else _plan_offline
+        prepared, self.plan = make_plan(manifest, profiles)
         self.spec = prepared.ensemble.spec
         fetch_missing(members_to_load(prepared.ensemble, prepared.digests, self.plan))
         config = local_runtime_config(prepared, self.plan, Listen(host=_HOST, port=find_free_port(_HOST)))

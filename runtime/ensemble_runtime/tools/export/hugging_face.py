@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ import transformers
 from transformers.utils import cached_file
 
 from ensemble_runtime.backends.tokenizer import TOKEN_TENSORS
+from ensemble_runtime.config.model_description import EXPORT_SOURCE_KEY
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.tools.export.checkpoint import read_checkpoint
 from ensemble_runtime.tools.export.job import ExportJob, Tensors, format_keys, make_examples
@@ -95,7 +97,20 @@ def export_repository(job: ExportJob) -> None:
     exporters = {"input_ids": _export_text, "pixel_values": _export_images}
     exporters.get(model.main_input_name, _export_audio)(job, repository, model.eval(), outputs)
     model.config.architectures = [type(model).__name__]
-    model.config.save_pretrained(job.folder)
+    _save_config(job, model.config)
+
+
+def _save_config(job: ExportJob, config: Any) -> None:
+    """Write ``config.json`` with the model's source, so that `ensemblectl verify` can run the original."""
+    repository = _Repository.parse(job.request.repository)
+    if Path(repository.name).is_dir():
+        # The file may be published, so it holds no absolute path.
+        source = {"folder": os.path.relpath(Path(repository.name).resolve(), Path(job.request.folder).resolve())}
+    else:
+        snapshot = repository.find("adapter_config.json") or repository.find("config.json")
+        source = {"repository": repository.name, "revision": snapshot.parent.name if snapshot else "main"}
+    setattr(config, EXPORT_SOURCE_KEY, source)
+    config.save_pretrained(job.folder)
 
 
 def _find_outputs(architecture: str) -> tuple[str, ...]:
@@ -331,5 +346,5 @@ def _export_sentence_transformer(job: ExportJob, repository: _Repository, module
     examples = [{name: x[:, :limit] for name, x in tokens.items()} for tokens in _save_tokenizer(job, model.tokenizer)]
     job.write_model(model, run, examples)
     job.validate(examples[1], [expected])
-    encoder.config.save_pretrained(job.folder)
+    _save_config(job, encoder.config)
     job.notes.append(f"modules: {', '.join(kinds)}; max_seq_length: {limit}")

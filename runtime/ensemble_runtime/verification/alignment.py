@@ -1,0 +1,114 @@
+"""Brings a library's output and the served one into the same form. Pure.
+
+The server's own postprocessing is not used, because it is under test.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from ensemble_runtime.config import Combination, Member, OutputKind, Predictions, TensorSpec
+from ensemble_runtime.util.differences import ValuePair, add_negative_class
+from ensemble_runtime.verification.libraries.base import Array, NoReferenceError, Outputs
+
+
+@dataclass(frozen=True)
+class Alignment:
+    """Pairs the outputs of one member's library with those that the server returns for it."""
+
+    member: Member
+    outputs: tuple[TensorSpec, ...]
+    combination: Combination
+    library_classes: tuple[str, ...]
+    returns_logits: bool | None
+    first_classes: tuple[str, ...] = ()
+    """The classes of the first member that has names. They order an output that declares none."""
+
+    def pair(self, spec: TensorSpec, library_outputs: Outputs, served: Array) -> ValuePair:
+        """Return the values of one output.
+
+        Raises:
+            NoReferenceError: The library's outputs cannot be matched with this one.
+        """
+        expected = self._select_output(spec, library_outputs, served)
+        if self._has_class_scores(spec):
+            return self._pair_probabilities(spec, expected.astype(np.float64), served.astype(np.float64))
+        if spec.kind is OutputKind.EMBEDDING:
+            expected = expected / np.maximum(np.linalg.norm(expected, axis=-1, keepdims=True), 1e-30)
+            served = served[..., : expected.shape[-1]]  # narrower members are padded with zeros
+        elif spec.classes and not spec.labels:
+            expected = self._order_classes(spec, expected, spec.axis_index + 1)
+        return ValuePair(_reshape(spec, expected, served), served)
+
+    def _select_output(self, spec: TensorSpec, library_outputs: Outputs, served: Array) -> Array:
+        name = self.member.outputs.get(spec.name, spec.name)
+        candidates = list(library_outputs.values())
+        if name in library_outputs:
+            return library_outputs[name]
+        if name.isdecimal() and int(name) < len(candidates):
+            return candidates[int(name)]
+        read = [output for output in self.outputs if not output.is_derived]
+        if len(candidates) == len(read):
+            return candidates[read.index(spec)]
+        is_float = served.dtype.kind == "f"
+        similar = [x for x in candidates if x.size == served.size and (x.dtype.kind == "f") == is_float]
+        if len(similar) != 1:
+            raise NoReferenceError(f"the library returns {', '.join(library_outputs)}, but no '{name}'")
+        return similar[0]
+
+    def _has_class_scores(self, spec: TensorSpec) -> bool:
+        if spec.kind is not None:
+            return spec.has_probabilities
+        return spec.scores and self.combination.predictions is not Predictions.VALUES
+
+    def _pair_probabilities(self, spec: TensorSpec, expected: Array, served: Array) -> ValuePair:
+        is_binary = spec.kind is OutputKind.BINARY
+        axis = 1 if is_binary else spec.axis_index + 1
+        if is_binary or expected.ndim == 1:
+            expected = expected.reshape(len(expected), -1)
+        if self._are_logits(spec):
+            is_independent = spec.kind is OutputKind.MULTI_LABEL or expected.shape[axis] == 1
+            expected = _sigmoid(expected) if is_independent else _softmax(expected, axis)
+        if self.combination.of(spec, self.outputs).predictions is Predictions.LOGITS:
+            served = _softmax(served, axis)
+        if is_binary or (served.shape[1:] == (2,) and not spec.has_sigmoid):
+            expected = add_negative_class(expected)
+            served = add_negative_class(served)
+        expected = _reshape(spec, self._order_classes(spec, expected, axis), served)
+        has_distribution = is_binary or not spec.has_sigmoid
+        return ValuePair(expected, served, are_probabilities=True, class_axis=axis if has_distribution else None)
+
+    def _are_logits(self, spec: TensorSpec) -> bool:
+        if self.returns_logits is not None:
+            return self.returns_logits
+        return (self.member.predictions or spec.predictions or self.combination.predictions) is Predictions.LOGITS
+
+    def _order_classes(self, spec: TensorSpec, values: Array, axis: int) -> Array:
+        """Put the classes into the output's order. The model's own names count, unless the user has renamed them."""
+        wanted = spec.classes or self.first_classes
+        has_own_names = bool(self.library_classes) and set(self.library_classes) <= set(wanted)
+        own: Sequence[str] = self.library_classes if has_own_names else self.member.classes
+        if not wanted or not own or values.ndim <= axis or values.shape[axis] != len(own):
+            return values
+        absent = np.zeros_like(values.take(0, axis))
+        return np.stack([values.take(own.index(name), axis) if name in own else absent for name in wanted], axis)
+
+
+def _reshape(spec: TensorSpec, expected: Array, served: Array) -> Array:
+    if expected.size != served.size:
+        shapes = f"{list(expected.shape[1:])} in the library, and {list(served.shape[1:])} in the server"
+        raise NoReferenceError(f"output '{spec.name}' has the shape {shapes}")
+    return expected.reshape(served.shape)
+
+
+def _softmax(logits: Array, axis: int) -> Array:
+    probabilities: Array = np.exp(logits - np.logaddexp.reduce(logits, axis=axis, keepdims=True))
+    return probabilities
+
+
+def _sigmoid(logits: Array) -> Array:
+    probabilities: Array = np.exp(-np.logaddexp(0, -logits))
+    return probabilities
