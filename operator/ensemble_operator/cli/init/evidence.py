@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import TypeVar
 
+from ensemble_operator.cli.init.tasks import TaskOptions
 from ensemble_runtime.config.model_description import DescribedModel, Sample, Signature, TensorSignature
 from ensemble_runtime.config.rules import DEFAULT_RULE
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
@@ -77,6 +78,18 @@ class Hints:
 
 
 NO_HINTS = Hints()
+
+
+@dataclass(frozen=True)
+class Evidence:
+    """Everything that is known when the outputs are inferred."""
+
+    models: Sequence[InspectedModel]
+    hints: Hints
+    options: TaskOptions
+    """`hints.tasks`, parsed."""
+    input_shape: tuple[int, ...]
+    """The row shape of the ensemble's first input."""
 
 
 def select_by_member(option: str, values: Mapping[str, Names], models: Sequence[InspectedModel]) -> list[Names]:

@@ -1,0 +1,1 @@
+"""Turns the decisions of the rules into the outputs of a manifest, and reports them. Pure."""
