@@ -699,6 +699,9 @@ def score(
     parallelism: Annotated[int | None, _job_option("Number of pods. Default: 1.", min=1, max=1000)] = None,
     cores: Annotated[int | None, _job_option("Cores per pod. Default: 2, or 4 per GPU.", min=1, max=1024)] = None,
     gpus: Annotated[int | None, _job_option("GPUs per pod. Default: 0, or 1 if required.", min=0, max=64)] = None,
+    device_class: Annotated[
+        str | None, _job_option("DeviceClass to claim the GPUs from. Default: NVIDIA's, on a cluster with only DRA.")
+    ] = None,
     memory_mib: Annotated[
         int | None, _job_option("Memory per pod. Default: 2048, plus 2048 per core.", min=256, max=2**24)
     ] = None,
@@ -726,7 +729,7 @@ def score(
 
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
     options = ScoreOptions(reading, tuple(ids or ()), members, disagreement, file_format, max_errors)
-    job = parallelism, cores, gpus, memory_mib, queue, priority_class, secret, image
+    job = parallelism, cores, gpus, memory_mib, queue, priority_class, secret, image, device_class
     if cluster:
         from ensemble_operator.cli.scoring.cluster import ClusterOptions, run_on_cluster
         from ensemble_operator.manifests.scoring_job import JobOptions

@@ -1,7 +1,7 @@
 """Builds the Indexed Job that scores a dataset. Each pod runs `ensemblectl score` on its shard of the work units.
 
 The Job is self-contained: the manifest and its profiles are pod annotations, which the downward API mounts as files.
-Its pods are not managed by the operator. They get devices only through resource requests, as any other workload does.
+Its pods are not managed by the operator. They request or claim their devices as any other workload does.
 """
 
 from __future__ import annotations
@@ -46,6 +46,8 @@ class JobOptions:
     priority_class: str | None = None
     secret: str | None = None
     image: str | None = None
+    device_class: str | None = None
+    """The DeviceClass from which the pods claim their GPUs. With None, they request `nvidia.com/gpu`."""
 
 
 def build_scoring_job(
@@ -64,11 +66,9 @@ def build_scoring_job(
     """
     spec, placement = ensemble.spec, ensemble.spec.placement
     _check_locations(spec, data, out)
-    kinds = (spec.devices.effective_kinds, *(member.device_kinds for member in spec.members))
-    needs_gpu = any(not {DeviceKind.CPU, DeviceKind.SIMULATED} & {*kinds[0]} & {*allowed} for allowed in kinds)
-    gpus = int(needs_gpu) if options.gpus is None else options.gpus
-    if (needs_gpu and not gpus) or (gpus and DeviceKind.GPU not in kinds[0]):
-        raise ManifestError(f"--gpus: got {gpus}, which contradicts `devices.kinds` or a member's `deviceKinds`")
+    gpus = count_job_gpus(spec, options)
+    template = build_job_claim_template(spec, options)
+    requested_gpus = ((GPU, gpus),) if gpus and template is None else ()
     cores = options.cores or max(2, spec.devices.cpu_cores_per_device, 4 * gpus)
     memory = (options.memory_mib or 2048 * (1 + cores)) * MIB
     devices = [Device("", "", DeviceKind.GPU if gpus else DeviceKind.CPU, "", 0)]
@@ -90,7 +90,7 @@ def build_scoring_job(
     pod = build_pod_spec(
         node=None,
         devices=devices,
-        resources=Resources(1000 * cores, memory, memory, ((GPU, gpus),) if gpus else (), exclusive=True),
+        resources=Resources(1000 * cores, memory, memory, requested_gpus, exclusive=True),
         image=options.image or settings.image(ensemble, devices),
         command=[],
         config_map="",
@@ -98,6 +98,7 @@ def build_scoring_job(
         settings=settings,
         claims=tuple(claims),
         fetches=fetches,
+        claim_template=template["metadata"]["name"] if template else None,
     )
     files = {_MANIFEST_FILE: _dump_manifest(ensemble, profiles)} | {x.file: x.request for x in fetches}
     if (size := sum(len(text.encode()) for text in files.values())) > _MAX_ANNOTATION_BYTES:
@@ -144,6 +145,41 @@ def build_scoring_job(
         "annotations": {CONFIG: hash_json([_dump_manifest(ensemble, ()), pod, options.queue], 16)},
     }
     return {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": job}
+
+
+def count_job_gpus(spec: EnsembleSpec, options: JobOptions) -> int:
+    """Return the number of GPUs of each pod.
+
+    Raises:
+        ManifestError: The option contradicts the manifest.
+    """
+    kinds = (spec.devices.effective_kinds, *(member.device_kinds for member in spec.members))
+    needs_gpu = any(not {DeviceKind.CPU, DeviceKind.SIMULATED} & {*kinds[0]} & {*allowed} for allowed in kinds)
+    gpus = int(needs_gpu) if options.gpus is None else options.gpus
+    if (needs_gpu and not gpus) or (gpus and DeviceKind.GPU not in kinds[0]):
+        raise ManifestError(f"--gpus: got {gpus}, which contradicts `devices.kinds` or a member's `deviceKinds`")
+    return gpus
+
+
+def build_job_claim_template(spec: EnsembleSpec, options: JobOptions) -> Object | None:
+    """Build the ResourceClaimTemplate of the pods, if they use DRA. All Jobs that claim the same GPUs share it.
+
+    Raises:
+        ManifestError: The options contradict each other or the manifest.
+    """
+    if options.device_class is None:
+        return None
+    gpus = count_job_gpus(spec, options)
+    if not gpus:
+        raise ManifestError(f"--device-class: got '{options.device_class}', but the pods have no GPU; add --gpus")
+    request = {"name": "gpus", "exactly": {"deviceClassName": options.device_class, "count": gpus}}
+    labels = {"app.kubernetes.io/part-of": "ensembles", COMPONENT: "scoring"}
+    return {
+        "apiVersion": "resource.k8s.io/v1",
+        "kind": "ResourceClaimTemplate",
+        "metadata": {"name": f"score-gpus-{hash_json(request, 8)}", "labels": labels},
+        "spec": {"spec": {"devices": {"requests": [request]}}},
+    }
 
 
 def _check_locations(spec: EnsembleSpec, data: Sequence[str], out: str) -> None:

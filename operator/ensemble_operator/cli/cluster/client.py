@@ -91,6 +91,16 @@ class Cluster:
         """List all ResourceClaims; the list is empty if the cluster does not serve that API."""
         return self._list("/apis/resource.k8s.io/v1/resourceclaims", optional=True)
 
+    def device_classes(self) -> list[KubeObject]:
+        """List all DeviceClasses; the list is empty if the cluster does not serve that API."""
+        return self._list("/apis/resource.k8s.io/v1/deviceclasses", optional=True)
+
+    def ensure_claim_template(self, template: KubeObject) -> None:
+        """Create a ResourceClaimTemplate, unless one with its name exists."""
+        path = f"/apis/resource.k8s.io/v1/namespaces/{self.namespace}/resourceclaimtemplates"
+        if not self._request("GET", f"{path}/{template['metadata']['name']}", optional=True):
+            self._request("POST", path, body=template)
+
     def deployments(self, selector: str) -> list[KubeObject]:
         """List the Deployments of all namespaces that match a label selector."""
         return self._list("/apis/apps/v1/deployments", selector)

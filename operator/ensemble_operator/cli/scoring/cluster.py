@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
@@ -27,15 +27,23 @@ from ensemble_operator.cli.command_errors import (
 from ensemble_operator.cli.manifest_file import read_manifest, read_profiles
 from ensemble_operator.cli.output import OutputFormat, emit, note, note_if_no_tty, progress, to_json
 from ensemble_operator.cli.scoring.parts import PROGRESS_PREFIX
+from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.usage import CONTAINER
 from ensemble_operator.manifests.labels import CONFIG
 from ensemble_operator.manifests.profiling import RowSize, select_profiles
-from ensemble_operator.manifests.scoring_job import JobOptions, build_scoring_job
+from ensemble_operator.manifests.scoring_job import (
+    JobOptions,
+    build_job_claim_template,
+    build_scoring_job,
+    count_job_gpus,
+)
 from ensemble_operator.manifests.settings import USER, PodSettings
 from ensemble_runtime.errors import EnsembleError
 
 _INDEX = "batch.kubernetes.io/job-completion-index"
 _MAX_FAILED_POLLS = 60
+_NVIDIA_DRA = "gpu.nvidia.com"
+"""The name of NVIDIA's DRA driver, and of its DeviceClass for whole GPUs."""
 _BAD_ROWS_EXIT_CODE = 3
 
 
@@ -75,20 +83,27 @@ def run_on_cluster(
     documents = [*manifest.profiles, *(profile for path in profiles for profile in read_profiles(path))]
     stated = ensemble.metadata.namespace if "namespace" in ensemble.metadata.model_fields_set else None
     namespace, settings = options.namespace or stated, PodSettings(image or "", image or "")
+    job_options = options.job
     try:
         cluster = connect(options.context, namespace)
         documents = [*_list_profiles(cluster, ensemble.spec), *documents]
         namespace, settings = cluster.namespace, _read_settings(cluster, image)
+        if job_options.device_class is None and count_job_gpus(ensemble.spec, job_options):
+            job_options = replace(job_options, device_class=_detect_device_class(cluster))
     except (ClusterConfigError, ServerUnreachableError) as error:
         if not (options.dry_run and image):
             raise
         note(f"warning: the Job lacks the cluster's ModelProfiles and settings: {error}")
-    job = build_scoring_job(ensemble, documents, data, out, arguments, options.job, settings)
-    job["metadata"] |= {"namespace": namespace} if namespace else {}
+    job = build_scoring_job(ensemble, documents, data, out, arguments, job_options, settings)
+    template = build_job_claim_template(ensemble.spec, job_options)
+    objects = [job] if template is None else [template, job]
+    for body in objects:
+        body["metadata"] |= {"namespace": namespace} if namespace else {}
     if options.dry_run:
-        is_json = options.output is OutputFormat.JSON
-        sys.stdout.write(to_json(job, 2) + "\n" if is_json else yaml.dump(job, Dumper=_Dumper, sort_keys=False))
+        _print_objects(objects, options.output)
         return 0
+    if template is not None:
+        cluster.ensure_claim_template(template)
     name, error_file = job["metadata"]["name"], f"{out.rstrip('/')}/_errors.jsonl"
     try:
         rows, errors = _follow(cluster, _submit(cluster, job))
@@ -102,6 +117,31 @@ def run_on_cluster(
     summary = {"out": out, "rows": rows, "badRows": errors, "job": name} | ({"errorFile": error_file} if errors else {})
     emit(options.output, summary, lambda: Text(text))
     return _BAD_ROWS_EXIT_CODE if errors else 0
+
+
+def _print_objects(objects: Sequence[KubeObject], output: OutputFormat) -> None:
+    """Print objects in a form that `kubectl apply` reads."""
+    if output is not OutputFormat.JSON:
+        sys.stdout.write(yaml.dump_all(objects, Dumper=_Dumper, sort_keys=False))
+        return
+    document = objects[0] if len(objects) == 1 else {"apiVersion": "v1", "kind": "List", "items": objects}
+    sys.stdout.write(to_json(document, 2) + "\n")
+
+
+def _detect_device_class(cluster: Cluster) -> str | None:
+    """Return NVIDIA's DeviceClass if the cluster offers its GPUs only through DRA."""
+    try:
+        if not any(part["spec"]["driver"] == _NVIDIA_DRA for part in cluster.slices()):
+            return None
+        if any(node["status"].get("allocatable", {}).get(GPU, "0") != "0" for node in cluster.nodes()):
+            return None
+        if any(one["spec"].get("extendedResourceName") == GPU for one in cluster.device_classes()):
+            return None
+    except ServerRefusedError:
+        note(f"cannot read how the cluster offers GPUs, so the pods request {GPU}; with DRA, pass --device-class")
+        return None
+    note(f"no node offers {GPU}, so the pods claim their GPUs from the DeviceClass {_NVIDIA_DRA}")
+    return _NVIDIA_DRA
 
 
 def _list_profiles(cluster: Cluster, spec: EnsembleSpec) -> tuple[ModelProfile, ...]:
