@@ -7,7 +7,6 @@ until a full stabilization window has been observed.
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import math
 import resource
@@ -28,8 +27,9 @@ from ensemble_operator.api.status import MAX_SCALING_DECISIONS
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import Decision, ObjectKey
 from ensemble_operator.controller.kube.cache import ObjectCache
-from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
+from ensemble_operator.controller.kube.records import EnsembleRecord, HpaRecord, ManagedPod
 from ensemble_operator.controller.kube.resources import HPAS
+from ensemble_operator.controller.pod_http import create_pod_session, fetch_pod_json
 from ensemble_operator.controller.reconciler import Reconciler
 from ensemble_operator.controller.status.conditions import ScalingReport
 from ensemble_operator.controller.status.events import Event, format_now
@@ -49,7 +49,6 @@ from ensemble_operator.planner.scaling import (
 )
 from ensemble_runtime.config import DeviceKind
 
-_TIMEOUT_SECONDS = 2.0
 _MAX_CONCURRENT = 128
 _MAX_BACKOFF_SECONDS = 60.0
 _MAX_RESPONSE_BYTES = 4096
@@ -138,7 +137,8 @@ class _EnsembleState:
     startup: float = _MIN_STARTUP_SECONDS
     failures: int = 0
     """Consecutive rounds in which a ready pod did not respond."""
-    hpa_since: float | None = None
+    hpa_active_since: float | None = None
+    """When the ensemble's HorizontalPodAutoscaler was first seen to have metrics."""
 
 
 class Autoscaler:
@@ -159,11 +159,7 @@ class Autoscaler:
         """Poll until cancelled."""
         with suppress(ValueError, OSError):  # each polled pod keeps a connection
             resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-        async with aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0),
-            timeout=aiohttp.ClientTimeout(total=_TIMEOUT_SECONDS),
-            cookie_jar=aiohttp.DummyCookieJar(),
-        ) as session:
+        async with create_pod_session() as session:
             while True:
                 await asyncio.gather(self.step(session), asyncio.sleep(POLL_SECONDS))
 
@@ -180,7 +176,7 @@ class Autoscaler:
         results = await asyncio.gather(*(self._poll(session, pod, free) for pod in pods))
         latest = {pod.uid: counters for pod, counters in zip(pods, results, strict=True) if counters is not None}
         self._counters = {pod.uid: before[pod.uid] for pod in pods if pod.uid in before} | latest
-        hpas = {(namespace, target): name for (namespace, name), target in self._cache.all(HPAS).items()}
+        hpas = {(namespace, hpa.target): hpa for (namespace, _), hpa in self._cache.all(HPAS).items()}
         events, ensembles = [], self._reconciler.list_ensembles()  # decisions may have changed during the polls
         for record, spec, decision in ensembles:
             try:
@@ -208,12 +204,9 @@ class Autoscaler:
         if self._backoff.is_waiting(pod.uid, self._clock()):
             return None
         try:
-            async with (
-                free,
-                session.get(f"{make_pod_url(pod, self._port)}/ensemble/load", allow_redirects=False) as reply,
-            ):
-                reply.raise_for_status()
-                document = json.loads(await reply.content.read(_MAX_RESPONSE_BYTES))
+            async with free:
+                url = f"{make_pod_url(pod, self._port)}/ensemble/load"
+                document = await fetch_pod_json(session, url, _MAX_RESPONSE_BYTES)
             values = [float(document[name]) for name in PodCounters._fields[1:]]
             if not all(0 <= value < _MAX_COUNTER for value in values):
                 raise ValueError(f"invalid counters: {values}")
@@ -232,7 +225,7 @@ class Autoscaler:
         pods: Sequence[ManagedPod],
         before: Mapping[str, PodCounters],
         latest: Mapping[str, PodCounters],
-        hpas: Mapping[ObjectKey, str],
+        hpas: Mapping[ObjectKey, HpaRecord],
     ) -> Event | None:
         """Add the polled counters to an ensemble's history, and update its report."""
         now, settings, options = self._clock(), spec.autoscaling or _SHARING_SETTINGS, decision.scaling
@@ -277,17 +270,22 @@ class Autoscaler:
         return event
 
     def _decide(
-        self, state: _EnsembleState, spec: EnsembleSpec, options: ScalingOptions, hpa: str | None, *, has_sample: bool
+        self,
+        state: _EnsembleState,
+        spec: EnsembleSpec,
+        options: ScalingOptions,
+        hpa: HpaRecord | None,
+        *,
+        has_sample: bool,
     ) -> tuple[Scale, str, str, str]:
         """Return the desired scale and its cause, and the reason and the message of the ScalingActive condition."""
-        now, settings, current = self._clock(), spec.autoscaling, options.scale
+        settings = spec.autoscaling
+        current = options.scale
         assert settings is not None
-        state.hpa_since = None if hpa is None else now if state.hpa_since is None else state.hpa_since
-        if state.hpa_since is not None:
-            # `replicas` has been ignored so far, so give the HPA time to set it.
-            is_held = now < state.hpa_since + settings.scale_down_seconds
-            replicas = max(spec.replicas, current.replicas if is_held else 0)
-            message = f"HorizontalPodAutoscaler {hpa} also scales this ensemble, so spec.replicas applies"
+        if hpa is None:
+            state.hpa_active_since = None
+        else:
+            replicas, message = self._follow_hpa(state, spec, options, hpa)
             scale = Scale(replicas, min(options.goodput) if current.idle else current.devices)
             return scale, message, "HpaConflict", message
         if has_sample:
@@ -302,6 +300,31 @@ class Autoscaler:
         if settings.idle is not None and not options.idle_devices:
             return scale, cause, "Active", "`idle` has no effect: the ensemble does not have both GPU and CPU plans"
         return scale, cause, "Active", ""
+
+    def _follow_hpa(
+        self, state: _EnsembleState, spec: EnsembleSpec, options: ScalingOptions, hpa: HpaRecord
+    ) -> tuple[int, str]:
+        """Return the replicas of an ensemble that an HPA scales too, and a message.
+
+        `spec.replicas` has been ignored so far, so it is usually the default of 1 and not the HPA's choice.
+        """
+        settings = spec.autoscaling
+        assert settings is not None
+        now = self._clock()
+        current = options.scale.replicas
+        conflict = f"HorizontalPodAutoscaler {hpa.name} also scales this ensemble"
+        if state.hpa_active_since is None and hpa.is_active:
+            state.hpa_active_since = now
+        if state.hpa_active_since is None:
+            return max(spec.replicas, current), f"{conflict}, but has no metrics yet, so no replica is removed"
+        if now < state.hpa_active_since + settings.scale_down_seconds:
+            kept = current  # an HPA scales up in limited steps
+        elif not hpa.has_scaled:
+            # An HPA also leaves `spec.replicas` as it is if the running pods, however many, are at its target.
+            kept = min(current, choose_scale(state.history, options, settings).replicas)
+        else:
+            kept = 0
+        return max(spec.replicas, kept), f"{conflict}, so spec.replicas applies once it has chosen a number"
 
     def _check_usage(self, record: EnsembleRecord, decision: Decision) -> Event | None:
         """Return an Event if an ensemble of fixed size has stayed far below its capacity, and could free GPUs."""

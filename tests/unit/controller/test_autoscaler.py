@@ -269,12 +269,41 @@ def test_replicas_beyond_the_nodes_wait_for_a_pool(start):
     assert len(bed.pods()) == 1
 
 
+HPA_TARGET = {"scaleTargetRef": {"kind": "InferenceEnsemble", "name": "digits"}}
+SCALED = {"lastScaleTime": "2026-01-01T00:00:00Z"}
+
+
+def hpa(is_active, **status):
+    conditions = [{"type": "ScalingActive", "status": str(is_active)}]
+    return make_object("HorizontalPodAutoscaler", "hpa", spec=HPA_TARGET, status={"conditions": conditions, **status})
+
+
+@pytest.mark.parametrize(
+    ("body", "replicas_when_idle"),
+    [
+        pytest.param(hpa(False), None, id="no metrics"),
+        pytest.param(hpa(False, **SCALED), None, id="only raised to its minimum"),
+        pytest.param(hpa(True), 1, id="pods at its target"),
+    ],
+)
+def test_hpa_that_has_chosen_no_number_removes_no_busy_replica(start, body, replicas_when_idle):
+    bed = start(autoscaled())
+    bed.run(3 * ONE_GPU)
+    count = len(bed.pods())
+    bed.store(body)
+
+    bed.run(3 * ONE_GPU, 2 * WINDOW)
+    assert bed.reason() == "HpaConflict" and len(bed.pods()) == count >= 3
+
+    bed.run(10, 3 * WINDOW)
+    assert len(bed.pods()) == (replicas_when_idle or count)
+
+
 def test_hpa_takes_over_and_the_conflict_is_reported(start):
     bed = start(autoscaled())
     bed.run(3 * ONE_GPU)
     count = len(bed.pods())
-    target = {"scaleTargetRef": {"kind": "InferenceEnsemble", "name": "digits"}}
-    bed.store(make_object("HorizontalPodAutoscaler", "hpa", spec=target))
+    bed.store(hpa(True, **SCALED))
 
     bed.run(3 * ONE_GPU)
     assert bed.reason() == "HpaConflict" and bed.events("HpaConflict") and len(bed.pods()) == count

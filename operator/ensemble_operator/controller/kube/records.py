@@ -254,6 +254,19 @@ class ChildRecord:
     """The data of a ConfigMap that the operator does not manage, such as the static inventory."""
 
 
+@dataclass(frozen=True, slots=True)
+class HpaRecord:
+    """A HorizontalPodAutoscaler that scales an ensemble."""
+
+    name: str
+    target: str
+    """The name of the ensemble."""
+    is_active: bool
+    """Whether it has the metrics to compute a number of replicas."""
+    has_scaled: bool
+    """Whether it has ever set `spec.replicas`."""
+
+
 def parse_record(resource: Resource, body: Body) -> object | None:
     """Convert an object to its record. Return None if it is irrelevant or malformed."""
     parser = _PARSERS.get(resource)
@@ -457,10 +470,19 @@ def _is_foreign_manager(entry: Body) -> bool:
     return entry.get("manager") != MANAGER and not entry.get("subresource") and bool(content)
 
 
-def _parse_hpa(body: Body) -> str | None:
-    """Return the name of the ensemble that a HorizontalPodAutoscaler scales, if any."""
+def _parse_hpa(body: Body) -> HpaRecord | None:
+    """Parse a HorizontalPodAutoscaler. Return None unless it scales an ensemble."""
     target = body["spec"]["scaleTargetRef"]
-    return str(target["name"]) if target["kind"] == ENSEMBLES.kind else None
+    if target["kind"] != ENSEMBLES.kind:
+        return None
+    status = body.get("status") or {}
+    conditions = {condition["type"]: condition["status"] for condition in status.get("conditions") or ()}
+    return HpaRecord(
+        name=body["metadata"]["name"],
+        target=target["name"],
+        is_active=conditions.get("ScalingActive") == "True",
+        has_scaled=bool(status.get("lastScaleTime")),
+    )
 
 
 _PARSERS: dict[Resource, Callable[[Body], object | None]] = {

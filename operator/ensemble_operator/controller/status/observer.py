@@ -7,7 +7,6 @@ Unreachable pods, e.g. behind a NetworkPolicy, are polled for them with exponent
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import time
 from collections import defaultdict
@@ -22,6 +21,7 @@ from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import StageRatios, have_ratios_drifted
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.records import ManagedPod
+from ensemble_operator.controller.pod_http import PodResponseError, create_pod_session, fetch_pod_json
 from ensemble_operator.controller.rollout.in_place import PodReport
 from ensemble_operator.controller.status.conditions import RuntimeStats
 from ensemble_operator.manifests import labels
@@ -33,7 +33,6 @@ MIN_ROWS = 10_000
 _RATIO_DIGITS = 3
 
 _PERIOD_SECONDS = 60.0
-_TIMEOUT_SECONDS = 2.0
 _MAX_CONCURRENT = 8
 _INITIAL_BACKOFF, _MAX_BACKOFF = 60.0, 3600.0
 _RATE_DIGITS, _RATE_TOLERANCE = 2, 0.1
@@ -45,7 +44,6 @@ _UPDATE_PERIOD_SECONDS = 0.25
 _ANALYSIS_PERIOD_SECONDS = 2.0
 """Sums change with every poll, and each change causes a reconcile cycle and a status write."""
 _MAX_CONCURRENT_UPDATES = 32
-_MAX_RESPONSE_BYTES = 2**22
 logger = logging.getLogger(__name__)
 
 
@@ -134,8 +132,7 @@ class PodObserver:
 
     async def run(self) -> None:
         """Poll until cancelled."""
-        timeout = aiohttp.ClientTimeout(total=_TIMEOUT_SECONDS)
-        async with aiohttp.ClientSession(timeout=timeout) as session:
+        async with create_pod_session() as session:
             while True:
                 await asyncio.sleep(_PERIOD_SECONDS)
                 await self.poll_all(session)
@@ -177,19 +174,20 @@ class PodObserver:
         before = self._samples.get(pod.uid)
         try:
             if before is None:
+                devices = await fetch_pod_json(session, f"{root}/ensemble/devices")
                 uuids = {
-                    d["name"]: d["uuid"] for d in await _get_json(session, f"{root}/ensemble/devices") if d.get("uuid")
+                    device["name"]: str(device["uuid"])[:_MAX_NAME_LENGTH] for device in devices if device.get("uuid")
                 }
             else:
                 uuids = before.uuids
             model = pod.labels.get(labels.ENSEMBLE, "")
-            stats = await _get_json(session, f"{root}/models/{model}/stats")
+            stats = await fetch_pod_json(session, f"{root}/models/{model}/stats")
             engines = {cell["name"]: _read_engines(cell) for x in stats["model_stats"] for cell in x.get("cells", ())}
             stats = stats if pod.is_head else {"model_stats": []}  # a shard's rows are also its head's
             rows = float(sum(entry["inference_count"] for entry in stats["model_stats"]))
             stages = [int(one["inference_count"]) for entry in stats["model_stats"] for one in entry.get("stages", ())]
             drifted = any((entry.get("cascade") or {}).get("widened") for entry in stats["model_stats"])
-        except (aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError, AttributeError) as error:
+        except (PodResponseError, ValueError, ArithmeticError, LookupError, TypeError, AttributeError) as error:
             self._backoff.record_failure(pod.uid, str(error), time.monotonic())
             if before is not None:
                 self._samples[pod.uid] = replace(before, rate=None)
@@ -255,7 +253,7 @@ class UpdateObserver:
 
     async def run(self) -> None:
         """Poll until cancelled."""
-        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_TIMEOUT_SECONDS)) as session:
+        async with create_pod_session() as session:
             while True:
                 await asyncio.sleep(_UPDATE_PERIOD_SECONDS)
                 await self.poll_all(session)
@@ -281,10 +279,9 @@ class UpdateObserver:
         known = self._known[pod.uid]
         url = f"{make_pod_url(pod, self._port)}/models/{pod.labels.get(labels.ENSEMBLE, '')}/stats"
         try:
-            async with free, session.get(url, allow_redirects=False) as reply:
-                reply.raise_for_status()
-                body = await reply.content.readexactly(min(reply.content_length or 0, _MAX_RESPONSE_BYTES))
-            state = UpdateState.model_validate(json.loads(body)["model_stats"][0]["update"], extra="ignore")
+            async with free:
+                stats = await fetch_pod_json(session, url)
+            state = UpdateState.model_validate(stats["model_stats"][0]["update"], extra="ignore")
             if state.current is None:
                 raise ValueError("the runtime has not read an update")
         except Exception as error:  # whatever a pod responds must not stop the polling
@@ -307,9 +304,3 @@ def make_pod_url(pod: ManagedPod, port: int) -> str:
 def is_serving(pod: ManagedPod) -> bool:
     """Return whether a pod is ready for requests."""
     return pod.is_available and bool(pod.address) and pod.labels.get(labels.COMPONENT) == labels.SERVING
-
-
-async def _get_json(session: aiohttp.ClientSession, url: str) -> Any:
-    async with session.get(url) as response:
-        response.raise_for_status()
-        return await response.json(content_type=None)
