@@ -131,6 +131,7 @@ def test_role_grants_exactly_the_needed_permissions(
         ("watch", "devicetaintrules"),
         ("patch", "modelprofiles"),
         ("patch", "resourceclaims"),
+        ("delete", "resourceclaims"),  # never sent, but adding an owner needs it
         ("patch", "resourceclaimtemplates"),
         ("delete", "resourceclaimtemplates"),
         ("delete", "services"),

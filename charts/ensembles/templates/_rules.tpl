@@ -37,10 +37,11 @@
 - apiGroups: [resource.k8s.io]
   resources: [resourceclaimtemplates]
   verbs: [list, watch, create, patch, delete]
-# The claim of a shared GPU is owned by its pods, so the garbage collector deletes it.
+# The claim of a shared GPU is owned by its pods, so the garbage collector deletes it. Adding an owner needs delete
+# where the admission plugin OwnerReferencesPermissionEnforcement runs, as on OpenShift.
 - apiGroups: [resource.k8s.io]
   resources: [resourceclaims]
-  verbs: [create, patch]
+  verbs: [create, patch, delete]
 - apiGroups: [policy]
   resources: [poddisruptionbudgets]
   verbs: [list, watch, create, patch, delete]

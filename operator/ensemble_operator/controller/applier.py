@@ -20,6 +20,7 @@ from ensemble_operator.controller.kube.resources import (
     CONFIG_MAPS,
     PODS,
     REVISIONS,
+    SERVICES,
     TEMPLATES,
 )
 from ensemble_operator.controller.kube.writer import ObjectWriter
@@ -156,7 +157,7 @@ class ChangeApplier:
         if self.backoff.is_waiting(crash_key, time.monotonic()):
             result.retry_at = min(result.retry_at, self.backoff.get_end(crash_key))
             return
-        if self._lacks_dependency(batch, body):  # the pod would hold its devices without ever starting
+        if self._lacks_dependency(batch, body):  # the pod would hold its devices without ever serving
             return
 
         async def create() -> None:
@@ -168,10 +169,13 @@ class ChangeApplier:
             result.creation_error = error
 
     def _lacks_dependency(self, batch: _Batch, pod: Object) -> bool:
-        """Return whether the pod's ConfigMap or ResourceClaimTemplate could not be created."""
+        """Return whether the pod's ConfigMap or claim template, or a new ensemble's Service, could not be created."""
         metadata = pod["metadata"]
         config_map = make_config_map_name(batch.record.name, metadata["labels"][labels.CONFIG])
         dependencies = {(CONFIG_MAPS, config_map), (TEMPLATES, metadata["name"])}
+        has_started = batch.existing.pods or any(revision.served for revision in batch.existing.spec_revisions)
+        if not has_started:
+            dependencies.add((SERVICES, batch.record.name))
         return any(child not in batch.existing.children for child in dependencies & batch.result.unwritten)
 
     async def _delete_pods(self, batch: _Batch, budget: DeletionBudget, *, only_broken: bool) -> set[str]:

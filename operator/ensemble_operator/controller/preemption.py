@@ -1,4 +1,4 @@
-"""Removes the victims of a preemption, after checking that the API server would admit the preemptor's pods.
+"""Removes the victims of a preemption, after checking that the API server would admit the preemptor's objects.
 
 The scheduler only nominates victims. They keep their devices until their pods terminate, so a rejected pod or a denied
 eviction costs them nothing.
@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Sequence
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import Decision, Victim
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import KubeClient, KubeError
-from ensemble_operator.controller.kube.resources import PODS
+from ensemble_operator.controller.kube.resources import BY_KIND, CLAIMS, PODS, TEMPLATES
 from ensemble_operator.controller.rollout.strategy import DeletionBudget
 from ensemble_operator.controller.scheduler.request import ALL_VICTIMS
+from ensemble_operator.manifests.objects import Object
+from ensemble_operator.manifests.pod import build_shared_claim
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.settings import PodSettings
+from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.errors import EnsembleError
 
 logger = logging.getLogger(__name__)
@@ -48,8 +52,8 @@ class Preemptor:
             objects = build_replica_objects(
                 ensemble, uid, nomination.replica, nomination.plan, decision.digests, settings, decision.revision
             )
-            for pod in (body for body in objects if body["kind"] == "Pod"):
-                await self._kube.apply(pod, dry_run=True)
+            for body in self._list_new_objects(objects, nomination.plan, settings):
+                await self._kube.apply(body, dry_run=True)
             for victim in nomination.victims:
                 if victim.evict:
                     await self._kube.evict(victim.namespace, victim.pod, victim.uid, dry_run=True)
@@ -61,6 +65,20 @@ class Preemptor:
             key = uid, victim.ensemble if victim else ALL_VICTIMS
             self.backoff.record_failure(key, _describe_failure(victim, error), time.monotonic())
 
+    def _list_new_objects(self, objects: Sequence[Object], plan: Plan, settings: PodSettings) -> list[Object]:
+        """Return what the API server must admit before a replica runs. A DRA quota applies to claims, not to pods."""
+        namespace = objects[0]["metadata"]["namespace"]
+        claims = [_build_claim(body) for body in objects if body["kind"] == TEMPLATES.kind]
+        for device in plan.devices:
+            if device.share is not None and device.driver is not None:
+                claims.append(build_shared_claim(namespace, device, {}, settings))
+        return [
+            body
+            for body in (*objects, *claims)
+            if body["kind"] == PODS.kind
+            or self._cache.get(BY_KIND[body["kind"]], namespace, body["metadata"]["name"]) is None
+        ]
+
     async def _remove(self, victim: Victim) -> None:
         """Remove a pod and refresh its cache entry. With a stale entry, its own ensemble would recreate it."""
         if victim.evict:
@@ -71,6 +89,12 @@ class Preemptor:
             self._cache.observe(PODS, found)
         else:
             self._cache.drop(PODS, victim.namespace, victim.pod, victim.uid)
+
+
+def _build_claim(template: Object) -> Object:
+    """Build a ResourceClaim like the one that Kubernetes creates from a template for its pod."""
+    metadata = {"name": template["metadata"]["name"], "namespace": template["metadata"]["namespace"]}
+    return CLAIMS.build_object(metadata | template["spec"]["metadata"], spec=template["spec"]["spec"])
 
 
 def _describe_failure(victim: Victim | None, error: EnsembleError) -> str:

@@ -34,7 +34,7 @@ class SharedClaims:
         self._kube, self._cache, self._settings = kube, cache, settings
         self.backoff = Backoff[ObjectKey]()
         self._errors: dict[ObjectKey, str] = {}
-        """By ensemble, the reason why the claim of one of its pods cannot be created."""
+        """By ensemble, the reason why the claim of one of its pods cannot be written."""
 
     def with_errors(self, decisions: Mapping[ObjectKey, Decision]) -> dict[ObjectKey, Decision]:
         """Return the decisions, in which ensembles whose claim was rejected wait with that error."""
@@ -51,9 +51,10 @@ class SharedClaims:
                 continue
             if not self.backoff.is_waiting(key, time.monotonic()):
                 changed |= await self._apply(key, pods, exists=exists)
-            if not exists and (error := self.backoff.last_error(key)) is not None:
+            error = self.backoff.last_error(key)
+            if error is not None:  # a claim that lacks an owner is deleted while that pod still needs it
                 owners = (device.share.ensemble for _, device in pods.values() if device.share)
-                message = f"cannot create the ResourceClaim of its shared GPU: {error}"
+                message = f"cannot {'update' if exists else 'create'} the ResourceClaim of its shared GPU: {error}"
                 errors |= {(key[0], owner.partition("/")[2]): message for owner in owners}
         changed, self._errors = changed or errors != self._errors, errors
         return changed
