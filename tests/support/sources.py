@@ -36,10 +36,10 @@ def write_classifier(path: Path, seed: int = 0, **saving: object) -> Path:
     return path
 
 
-def run_init(*arguments: object, strict: bool = False, **hints: object) -> tuple[dict, str]:
+def run_init(*arguments: object, strict: bool = False, text: bool = False, **hints: object) -> tuple[dict, str]:
     """Run `ensemblectl init` in this process, and return the spec and stderr."""
     with contextlib.redirect_stdout(StringIO()) as stdout, contextlib.redirect_stderr(StringIO()) as stderr:
-        write_manifest(list(map(str, arguments)), name=None, hints=Hints(**hints), shapes={}, strict=strict)
+        write_manifest(list(map(str, arguments)), name=None, hints=Hints(**hints), shapes={}, text=text, strict=strict)
     return yaml.safe_load(stdout.getvalue())["spec"], stderr.getvalue()
 
 

@@ -11,6 +11,8 @@ from ensemble_runtime.config.formats import FormatName
 
 EXPORT_SOURCE_KEY = "exported_from"
 """The key under which `ensemblectl export` records a model's source in ``config.json``, for `ensemblectl verify`."""
+METADATA_FILES = ("config.json", "preprocessor_config.json", "tokenizer.json", "tokenizer_config.json")
+"""Files beside a model that `init` reads."""
 
 
 class TensorSignature(Schema):
@@ -149,6 +151,7 @@ class DescribedModel(Schema):
     task: DeclaredTask | None = None
     classes: tuple[str, ...] = Field((), description="The class names in the metadata.")
     columns: tuple[str, ...] = Field((), description="The feature names in the metadata.")
+    unread: dict[str, str] = Field({}, description="The cause for each metadata file that could not be read.")
     refused: str | None = None
 
 
@@ -172,7 +175,7 @@ class DescriptionRequest(Schema):
     digests: dict[str, str] = Field({}, description="Digests of already fetched files, by URI.")
     resolved: dict[str, ResolvedModel] = Field({}, description="The facts that sources declare, by file.")
     allow_code: bool = Field(False, description="Run files that are programs, instead of rejecting them.")
-    tokenizers: bool = Field(False, description="Search for a tokenizer next to every model, for any URI scheme.")
+    tokenizers: bool = Field(False, description="Search for a tokenizer next to every model, and read its settings.")
     shapes: dict[str, tuple[int, ...]] = Field(
         {}, description="Input shapes that the files lack, without the batch axis; -1 is variable."
     )

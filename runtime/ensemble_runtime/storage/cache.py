@@ -2,7 +2,7 @@
 
 Every file is hashed at every start, before it is parsed. A local file is used in place. Any other is written to
 ``<cache>/sha256/<2 digits>/<62 digits>`` by an atomic rename, so an entry is always complete. The digest of a model
-with external data covers all its files: the model first, then the others by name.
+covers all its files: the model first, then its external data by name, or its `modules` in their order.
 
 All pods of a node may share the cache. A process that uses a file holds a shared lock on it (a lease), which the kernel
 releases when the process exits. Eviction needs an exclusive lock.
@@ -68,6 +68,8 @@ class FetchedModel:
     """The `file_stamp` of each hashed file. None for cache entries, which never change."""
     prepare: FetchedModel | None = None
     """The member's preprocessing model."""
+    modules: tuple[str, ...] = ()
+    """The Python files beside a local model that the digest covers."""
 
     def without_lease(self) -> FetchedModel:
         """Return a copy for another process, while this process keeps the lease."""
@@ -111,7 +113,7 @@ def fetch(
         return _download_to_cache(source, cache, progress, max_bytes)
     entry = _entry_path(cache, source.sha256)
     with _lock_entry(entry):
-        if (found := _open_verified(entry, source.sha256)) is not None:
+        if (found := _open_verified(entry, source.sha256, source.modules or ())) is not None:
             return found
         try:
             return _download_to_cache(source, cache, progress, max_bytes)
@@ -137,7 +139,7 @@ def verified_path(model: FetchedModel) -> Path:
     if model.stamps is None:
         return model.path
     try:
-        files = list_model_files(model.path)
+        files = list_model_files(model.path, model.modules)
         if tuple(file_stamp(file.stat()) for file in files) == model.stamps:
             return model.path
         hasher = hashlib.sha256()
@@ -187,18 +189,20 @@ def _hash_local(source: ModelSource, path: Path, progress: Progress | None, max_
         hint = "check the path in the manifest"
         if error.filename not in (None, str(path)):
             hint = "the model stores external weights in this file; put it in the model's folder"
+            if source.modules:
+                hint = "`modules` lists this file; put it in the model's folder"
         raise ModelUnavailableError(
             f"model {source.uri}: {error.strerror}: {error.filename or path}; {hint}"
         ) from error
     _check_digest(source, hasher)
-    return FetchedModel(path, hasher.digest, hasher.size, stamps=tuple(stamps))
+    return FetchedModel(path, hasher.digest, hasher.size, stamps=tuple(stamps), modules=source.modules or ())
 
 
 def _list_external_data(source: ModelSource, path: Path, hasher: _Hasher) -> tuple[str, ...]:
-    """Return the names of the external data files of a model that has just been hashed."""
+    """Return the names of the external data files or the modules of a model that has just been hashed."""
     hasher.first = hasher.digest
     if not format_info(source.format).has_external_data:
-        return ()
+        return source.modules or ()
     try:
         return external_data_files(path)
     except ModelInvalidError as error:
@@ -227,7 +231,7 @@ def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | No
                 for name in _list_external_data(source, path, hasher):
                     (external / name).parent.mkdir(parents=True, exist_ok=True)
                     with (external / name).open("wb") as file:
-                        _download(_sibling_uri(source.uri, name), file, hasher)
+                        _download(sibling_uri(source.uri, name), file, hasher)
                 _check_digest(source, hasher)
                 entry = _entry_path(cache, hasher.digest)
                 entry.parent.mkdir(parents=True, exist_ok=True)
@@ -248,17 +252,20 @@ def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | No
 
 
 def _download(uri: str, target: IO[bytes], hasher: _Hasher) -> None:
-    with Artifact(uri).open_layer() if uri.startswith("oci://") else open_remote(uri) as (remote, total):
-        hasher.copy(remote, target, total)
+    if uri.startswith("oci://"):
+        Artifact(uri).read_file(lambda remote, total: hasher.copy(remote, target, total))
+    else:
+        with open_remote(uri) as (remote, total):
+            hasher.copy(remote, target, total)
     target.flush()
     os.fsync(target.fileno())
 
 
-def _sibling_uri(uri: str, name: str) -> str:
-    """Return the URI of a file in the same folder, with the same credentials."""
+def sibling_uri(uri: str, name: str, levels: int = 1) -> str:
+    """Return the URI of a file in the same folder, or with `levels=2` in its parent, with the same credentials."""
     parts = urllib.parse.urlsplit(uri)
     escaped = urllib.parse.quote(name) if parts.scheme in ("http", "https") else name
-    path = f"{parts.path.rpartition('/')[0]}/{escaped}"
+    path = f"{parts.path.rsplit('/', levels)[0]}/{escaped}"
     return urllib.parse.urlunsplit((parts.scheme, parts.netloc, path, parts.query, parts.fragment))
 
 
@@ -307,9 +314,9 @@ def _check_digest(source: ModelSource, hasher: _Hasher) -> None:
     if source.sha256 in (None, hasher.digest):
         return
     if source.sha256 == hasher.first:
+        covered = "the pickle, not its `modules`" if source.modules else "the graph, not its external weights"
         raise DigestMismatchError(
-            f"model {redact_uri(source.uri)}: the manifest's digest covers only the graph, not its external weights; "
-            f"use sha256: {hasher.digest}"
+            f"model {redact_uri(source.uri)}: the manifest's digest covers only {covered}; use sha256: {hasher.digest}"
         )
     raise DigestMismatchError(
         f"model {redact_uri(source.uri)}: its sha256 is {hasher.digest}, the manifest pins {source.sha256}; "
@@ -321,7 +328,7 @@ def _entry_path(cache: Path, digest: str) -> Path:
     return cache / "sha256" / digest[:2] / digest[2:]
 
 
-def _open_verified(entry: Path, digest: str) -> FetchedModel | None:
+def _open_verified(entry: Path, digest: str, modules: tuple[str, ...]) -> FetchedModel | None:
     """Return the cache entry if it exists and matches its digest, or None if it must be downloaded."""
     file = _acquire_lease(entry)
     if file is None:
@@ -330,7 +337,8 @@ def _open_verified(entry: Path, digest: str) -> FetchedModel | None:
     try:
         hasher.copy(file, None, None)
         external = _external_data_path(entry)
-        for name in external_data_files(entry) if external.is_dir() else ():
+        weights = external_data_files(entry) if external.is_dir() else ()
+        for name in (*weights, *modules):
             with (external / name).open("rb") as other:
                 hasher.copy(other, None, None)
         is_intact = hasher.digest == digest

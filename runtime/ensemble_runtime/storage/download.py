@@ -10,7 +10,7 @@ import os
 import time
 import urllib.parse
 import urllib.request
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from http import HTTPStatus
 from typing import Any, Protocol, Self
 
@@ -194,6 +194,8 @@ class HttpFile:
             (own or _find_mlflow_credentials(self._url)) if authorization is None else authorization or None
         )
         self._offset = 0
+        self.authenticate: Callable[[str], str] | None = None
+        """Answers a WWW-Authenticate challenge, if a token has expired by the time that the download resumes."""
         self._response = self._request({})
         length = self._response.headers.get("Content-Length")
         self.size = int(length) if length and length.isdigit() else None
@@ -234,7 +236,14 @@ class HttpFile:
         """Request the rest of the file."""
         assert self._validator is not None
         headers = {"Range": f"bytes={self._offset}-", "If-Range": self._validator} if self._offset else {}
-        response = self._response = self._request(headers)
+        try:
+            response = self._request(headers)
+        except HttpStatusError as error:
+            if error.status != HTTPStatus.UNAUTHORIZED or self.authenticate is None:
+                raise
+            self._credentials = self.authenticate(error.challenge) or None
+            response = self._request(headers)
+        self._response = response
         if response.status == HTTPStatus.PARTIAL_CONTENT:
             sent = response.headers.get("Content-Range", "")
             if not sent.lower().startswith(f"bytes {self._offset}-"):
@@ -398,12 +407,14 @@ def _open_fsspec(uri: str, **options: bool) -> Any:
     except StorageError as error:
         raise ModelUnavailableError(f"model {error}") from error
     try:
-        file = filesystem.open(path, "rb")
+        # The Hub limits the rate of requests. Without a block size, it streams a file in one.
+        file = filesystem.open(path, "rb", block_size=0) if uri.startswith("hf://") else filesystem.open(path, "rb")
+        size = getattr(file, "size", None)  # a stream finds out only now whether its file exists
     except (FileNotFoundError, IsADirectoryError):
         if filesystem.isdir(path):
             raise _folder_error(uri, path, filesystem.find(path)) from None
         raise
-    if not getattr(file, "size", None) and filesystem.isdir(path):  # hf:// opens a folder as an empty file
+    if not size and filesystem.isdir(path):  # hf:// opens a folder as an empty file
         raise _folder_error(uri, path, filesystem.find(path))
     return file
 

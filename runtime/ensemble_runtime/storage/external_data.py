@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Sequence
 from functools import lru_cache
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -81,9 +81,10 @@ def external_data_files(path: Path) -> tuple[str, ...]:
     return tuple(names)
 
 
-def list_model_files(path: Path) -> list[Path]:
-    """Return a model's file, followed by its `external_data_files`."""
-    return [path, *(external_data_folder(path) / name for name in external_data_files(path))]
+def list_model_files(path: Path, modules: Sequence[str] = ()) -> list[Path]:
+    """Return a model's file, followed by its `external_data_files` and by the `modules` of its source."""
+    names = (*external_data_files(path), *modules)
+    return [path, *(external_data_folder(path) / name for name in names)]
 
 
 def total_model_bytes(path: Path) -> int:

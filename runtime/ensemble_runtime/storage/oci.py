@@ -1,4 +1,4 @@
-"""Reads files from OCI artifacts, as `oras push` writes them: ``oci://HOST/REPOSITORY:TAG/FILE``.
+"""Reads files from OCI artifacts, as ORAS, KitOps and ModelPack write them: ``oci://HOST/REPOSITORY:TAG/FILE``.
 
 A pinned manifest and every layer are verified against their digests. Credentials come from a Docker configuration, in
 which each entry names its host, and are sent to no other host.
@@ -13,12 +13,14 @@ import json
 import os
 import re
 import urllib.parse
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Generator, Iterator, Mapping
+from dataclasses import dataclass, replace
 from http import HTTPStatus
-from pathlib import Path
+from pathlib import Path, PurePosixPath
+from typing import Any
 
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
+from ensemble_runtime.storage.archives import ArchivedFile, read_archive
 from ensemble_runtime.storage.download import HttpFile, HttpStatusError, Readable, open_http, read_document, redact_uri
 
 _DIGEST = r"sha256:[0-9a-f]{64}"
@@ -32,6 +34,12 @@ _MANIFEST_TYPES = (
     "application/vnd.docker.distribution.manifest.v2+json",
 )
 _NAME_ANNOTATIONS = ("org.opencontainers.image.title", "org.cncf.model.filepath")
+_MODEL_ARCHIVE = re.compile(r"application/vnd\.(kitops\.modelkit|cncf\.model)\.(?P<role>[\w.]+)\.v1\.tar(\+\w+)?")
+_UNUSED_ROLES = ("dataset", "doc", "docs")
+_PACKED_FOLDER = "io.deis.oras.content.unpack"
+_BLOCK = 2**20
+_ARCHIVE_LISTINGS: dict[str, list[str]] = {}
+"""The files of the archives that this process has read, by digest. Listing an archive downloads all of it."""
 _DOCKER_HUB = "registry-1.docker.io"
 _ALIASES = dict.fromkeys(("docker.io", "index.docker.io", "auth.docker.io"), _DOCKER_HUB)
 """The hosts that share Docker Hub's credentials."""
@@ -41,12 +49,22 @@ _CONFIG_VARIABLES = ("DOCKER_AUTH_CONFIG", ".dockerconfigjson")
 
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """A file of an artifact."""
+    """A file of an artifact, or an archive of files."""
 
     name: str
     """Empty if the manifest does not name it."""
     digest: str
     size: int
+    archive_type: str | None = None
+    """The media type, if the layer is an archive."""
+
+    def may_hold(self, file: str | None) -> bool:
+        """Return whether the layer is an archive in which a file has to be searched."""
+        if self.archive_type is None:
+            return False
+        if self.digest in _ARCHIVE_LISTINGS:
+            return file in _ARCHIVE_LISTINGS[self.digest]
+        return PurePosixPath(file or "").is_relative_to(self.name)
 
 
 class Artifact:
@@ -79,42 +97,80 @@ class Artifact:
         self.layers = self._parse_layers(manifest)
 
     def _parse_layers(self, manifest: bytes) -> list[Layer]:
-        layers = []
         try:
-            document = json.loads(manifest)
-            for layer in document.get("layers", ()):
-                annotations = layer.get("annotations") or {}
-                name = str(next((annotations[key] for key in _NAME_ANNOTATIONS if key in annotations), ""))
-                # ORAS gives every file a tar media type, so only an unnamed layer or a folder is really an archive.
-                is_archive = "tar" in layer["mediaType"] and (not name or "cncf.model" in layer["mediaType"])
-                if not re.fullmatch(_DIGEST, layer["digest"]):
-                    raise ValueError
-                if not is_archive and "io.deis.oras.content.unpack" not in annotations:
-                    layers.append(Layer(name, layer["digest"], int(layer["size"])))
+            layers = [_parse_layer(descriptor) for descriptor in json.loads(manifest).get("layers", ())]
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
             raise self._error("the response is not an OCI manifest with SHA-256 digests; check the host") from None
-        if not layers:
-            raise self._error("an image, index or archive; expected one layer per file, as `oras push` writes them")
-        return layers
+        usable = [layer for layer in layers if layer is not None]
+        if not usable:
+            raise self._error("an image or index; expected an artifact from `oras push`, KitOps or ModelPack")
+        return usable
 
-    def select_layer(self) -> Layer:
-        """Return the layer that the URI names, or the only one.
+    def list_files(self) -> list[str]:
+        """Return the names of all files. This downloads the layers that are archives.
 
         Raises:
-            ModelUnavailableError: There is no such layer, or there are several.
+            ModelUnavailableError: An archive is invalid or exceeds a limit.
+            DigestMismatchError: An archive is damaged.
         """
-        found = [layer for layer in self.layers if self.file in (None, layer.name)]
-        if len(found) == 1:
-            return found[0]
-        names = ", ".join(repr(layer.name[:100]) for layer in self.layers[:12])
-        raise self._error(f"the artifact holds {names}; end the URI with /FILE") from FileNotFoundError()
+        names = []
+        for layer in self.layers:
+            if layer.archive_type is None:
+                names.append(layer.name)
+            else:
+                names += [file.name for file in self._read_archive(layer)]
+        return names
 
-    @contextlib.contextmanager
-    def open_layer(self) -> Iterator[tuple[Readable, int]]:
-        """Yield the selected file and its size. Reading its end raises `DigestMismatchError` if it is damaged."""
-        layer = self.select_layer()
-        with self._open(f"blobs/{layer.digest}") as file:
-            yield _VerifiedReader(file, layer, self._where), layer.size
+    def read_file(self, consume: Callable[[Readable, int], None]) -> None:
+        """Pass the file that the URI names, or the only one, and its size to `consume`.
+
+        Its content is verified only once this method has returned.
+
+        Raises:
+            ModelUnavailableError: There is no such file, or there are several.
+            DigestMismatchError: Its layer is damaged.
+        """
+        names = self.list_files() if self.file is None else [self.file]
+        if len(names) != 1:
+            raise self._selection_error()
+        plain = [layer for layer in self.layers if layer.archive_type is None and layer.name == names[0]]
+        if len(plain) > 1:
+            raise self._selection_error()
+        if plain:
+            with self._open(f"blobs/{plain[0].digest}") as blob:
+                consume(_VerifiedReader(blob, plain[0], self._where), plain[0].size)
+            return
+        # Metadata is usually in small layers, so this order rarely downloads the weights to find it.
+        for layer in sorted(self.layers, key=lambda layer: layer.size):
+            if layer.may_hold(names[0]) and self._read_archived_file(layer, names[0], consume):
+                return
+        raise self._selection_error() from FileNotFoundError()
+
+    def _read_archived_file(self, layer: Layer, name: str, consume: Callable[[Readable, int], None]) -> bool:
+        """Pass a file of an archive to `consume`, and return whether it exists."""
+        with contextlib.closing(self._read_archive(layer)) as files:
+            for file in files:  # to the end, where the digest is verified
+                if file.name == name:
+                    consume(file, file.size)
+        return name in _ARCHIVE_LISTINGS[layer.digest]
+
+    def _read_archive(self, layer: Layer) -> Generator[ArchivedFile, None, None]:
+        """Yield the files of an archive while it downloads, and then verify its digest."""
+        if str(layer.archive_type).endswith("+zstd"):
+            raise self._error("a layer is compressed with zstd; pack it with gzip or without compression")
+        names = []
+        with self._open(f"blobs/{layer.digest}") as blob:
+            content = _VerifiedReader(blob, layer, self._where)
+            for file in read_archive(content, layer.size, self._where, is_gzip="gzip" in str(layer.archive_type)):
+                names.append(file.name)
+                yield file
+            content.verify_rest()
+        _ARCHIVE_LISTINGS[layer.digest] = names
+
+    def _selection_error(self) -> ModelUnavailableError:
+        names = [name for layer in self.layers for name in _ARCHIVE_LISTINGS.get(layer.digest, [layer.name])]
+        listed = ", ".join(repr(name[:100]) for name in names[:12])
+        return self._error(f"the artifact holds {listed}; end the URI with /FILE")
 
     @contextlib.contextmanager
     def _open(self, path: str, **headers: str) -> Iterator[HttpFile]:
@@ -133,6 +189,7 @@ class Artifact:
                 is_denied = error.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
                 remedy = self._login_remedy if is_denied else "check the repository and the tag"
                 raise ModelUnavailableError(f"{error}; {remedy}") from None
+            file.authenticate = self._authenticate
             yield file
 
     def _authenticate(self, challenge: str) -> str:
@@ -165,6 +222,24 @@ class Artifact:
         return ModelUnavailableError(f"model {self._where}: {message}")
 
 
+def _parse_layer(descriptor: Any) -> Layer | None:
+    """Return a layer; None if it belongs to a container image, or holds a data set or documentation."""
+    media_type = descriptor["mediaType"]
+    annotations = descriptor.get("annotations") or {}
+    name = str(next((annotations[key] for key in _NAME_ANNOTATIONS if key in annotations), ""))
+    if not re.fullmatch(_DIGEST, descriptor["digest"]):
+        raise ValueError
+    layer = Layer(name, descriptor["digest"], int(descriptor["size"]))
+
+    model_archive = _MODEL_ARCHIVE.fullmatch(media_type)
+    if model_archive is not None:
+        return None if model_archive["role"] in _UNUSED_ROLES else replace(layer, archive_type=media_type)
+    if annotations.get(_PACKED_FOLDER) == "true":
+        return replace(layer, archive_type="tar+gzip")  # whatever media type the user chose
+    # ORAS gives every file a tar media type, so only an unnamed layer is really an archive.
+    return None if "tar" in media_type and not name else layer
+
+
 class _VerifiedReader:
     def __init__(self, file: Readable, layer: Layer, where: str) -> None:
         self._file, self._layer, self._where = file, layer, where
@@ -180,6 +255,13 @@ class _VerifiedReader:
                 f"model {self._where}: the layer does not match its digest {self._layer.digest}; push it again"
             )
         return block
+
+    def verify_rest(self) -> None:
+        """Read to the end of the layer, and reject it if it is damaged or too short."""
+        while self.read(_BLOCK):
+            pass
+        if self._left:
+            raise ModelUnavailableError(f"model {self._where}: the download was truncated; try again")
 
 
 def _is_plain_http(host: str) -> bool:

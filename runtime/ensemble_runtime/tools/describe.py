@@ -36,12 +36,12 @@ from ensemble_runtime.config.model_description import (
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.tools.hub_metadata import (
-    find_tokenizer,
-    has_sibling_files,
     read_hub_metadata,
     with_audio_length,
     with_classes,
 )
+from ensemble_runtime.tools.sibling_files import SiblingFiles
+from ensemble_runtime.tools.tokenizer_files import find_tokenizer
 from ensemble_runtime.util.synthetic_texts import synthetic_texts
 
 logger = logging.getLogger(__name__)
@@ -78,16 +78,14 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
             resolved = request.resolved.get(file, ResolvedModel())
             declared = signature.model_copy(update={"inputs": resolved.inputs})
             complete = _complete_signature(signature, [declared, *known], request)
-            address = file if file in request.digests else path.as_uri()
+            siblings = SiblingFiles(file if file in request.digests else path.as_uri(), cache)
             evidence = _read_evidence(path, signature.format)
-            metadata = read_hub_metadata(address, cache, resolved.metadata | evidence.metadata)
+            metadata = read_hub_metadata(siblings, resolved.metadata | evidence.metadata)
             observed = with_audio_length(sample_model(path, complete), complete, metadata.sampling_rate)
             observed = _with_operators(observed, evidence)
             if any(x.datatype is Datatype.FP64 for x in observed.outputs):
                 complete = _with_float64_inputs(complete, signature)
-            wanted = request.tokenizers or (
-                has_sibling_files(address) and any(x.name == "input_ids" for x in complete.inputs)
-            )
+            wanted = request.tokenizers or any(x.name == "input_ids" for x in complete.inputs)
             yield DescribedModel(
                 file=file,
                 sha256=digest,
@@ -95,11 +93,12 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
                 signature=complete,
                 sample=with_classes(observed, metadata.classes),
                 images=metadata.images,
-                tokenizer=find_tokenizer(address, cache) if wanted else None,
+                tokenizer=find_tokenizer(siblings, is_required=request.tokenizers) if wanted else None,
                 pairs=metadata.pairs,
                 task=metadata.task,
                 classes=metadata.classes,
                 columns=metadata.columns,
+                unread=siblings.unread,
             )
         except EnsembleError as error:
             yield DescribedModel(file=file, refused=str(error))

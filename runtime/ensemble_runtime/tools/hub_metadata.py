@@ -1,4 +1,4 @@
-"""Reads a model's metadata: its task, class and feature names, tokenizer, and image or audio preprocessing.
+"""Reads a model's metadata: its task, class and feature names, and image or audio preprocessing.
 
 transformers writes `config.json` and `preprocessor_config.json`; timm keeps everything in `config.json`. Entries in the
 model file itself take precedence over those in `config.json`.
@@ -7,32 +7,21 @@ model file itself take precedence over those in `config.json`.
 from __future__ import annotations
 
 import ast
-import hashlib
 import json
 import math
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 from pydantic import ValidationError
 
-from ensemble_runtime.config import ModelFormat, ModelSource, TruncationSide
 from ensemble_runtime.config.base import Datatype
-from ensemble_runtime.config.model_description import DeclaredTask, ImagePreprocessing, Sample, Signature, TokenizerInfo
-from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.storage.cache import FetchedModel, fetch
-from ensemble_runtime.storage.download import redact_uri
+from ensemble_runtime.config.model_description import DeclaredTask, ImagePreprocessing, Sample, Signature
+from ensemble_runtime.tools.sibling_files import SiblingFiles
 
-_MAX_DOCUMENT_BYTES = 2**24
-"""Size limit of a JSON file; most are a few kilobytes."""
-
-_NO_LENGTH_LIMIT = 10**20
-"""transformers writes a larger `model_max_length` if a tokenizer has no limit."""
 _MAX_CLASS_NAME = 256
 _MAX_SAMPLING_RATE = 192_000
 _AUDIO_SECONDS = 10
@@ -64,99 +53,6 @@ _TASKS = (
 """Metadata keys, a pattern of their value, and the task that it declares, in order of precedence."""
 
 
-def find_tokenizer(model: str, cache: Path) -> TokenizerInfo | None:
-    """Find the tokenizer next to a model URI.
-
-    Raises:
-        ModelUnavailableError: The lookup failed for another reason than a missing file.
-        ModelInvalidError: The tokenizer cannot be parsed.
-    """
-    found = _fetch_sibling(model, "tokenizer.json", cache)
-    if found is None:
-        return None
-    address, file = found
-    try:
-        document = json.loads(file.path.read_bytes())
-        vocabulary = json.dumps(document["model"].get("vocab"), sort_keys=True)
-        saved = document.get("truncation") or {}
-        tokenizer = TokenizerInfo(
-            uri=address,
-            sha256=file.sha256,
-            vocabulary=hashlib.sha256(vocabulary.encode()).hexdigest(),
-            max_length=saved.get("max_length"),
-            saved_length=saved.get("max_length"),
-            side=TruncationSide(saved.get("direction", "Right")),
-        )
-    except (ValueError, AttributeError, KeyError, TypeError, RecursionError) as error:
-        raise ModelInvalidError(f"{redact_uri(address)}: not a valid tokenizer.json") from error
-    return _apply_tokenizer_config(tokenizer, cache)
-
-
-def _apply_tokenizer_config(tokenizer: TokenizerInfo, cache: Path) -> TokenizerInfo:
-    """Return the tokenizer with the settings of the tokenizer_config.json in its folder, if there is one.
-
-    With `truncation=True`, transformers takes the length only from that file, and prefers its side.
-    """
-    found = _fetch_sibling(tokenizer.uri, "tokenizer_config.json", cache)
-    if found is None:
-        return tokenizer
-    address, file = found
-    try:
-        config = json.loads(file.path.read_bytes())
-        side = TruncationSide(config.get("truncation_side", tokenizer.side))
-        length = config.get("model_max_length", config.get("max_len"))
-        max_length = int(length) if length is not None and 0 < length <= _NO_LENGTH_LIMIT else None
-    except (ValueError, AttributeError, TypeError, RecursionError) as error:
-        raise ModelInvalidError(
-            f"{redact_uri(address)}: not a valid tokenizer_config.json; save the tokenizer again"
-        ) from error
-    return tokenizer.model_copy(update={"max_length": max_length, "side": side})
-
-
-def has_sibling_files(model: str) -> bool:
-    """Return whether to search next to a model by default; an arbitrary web server may not support that."""
-    return urlsplit(model).scheme in ("file", "hf")
-
-
-def _read_sibling_json(model: str, name: str, cache: Path) -> Mapping[str, Any]:
-    """Return the JSON object in a file next to a model; empty if the file is missing or invalid."""
-    if not has_sibling_files(model):
-        return {}
-    try:
-        found = _fetch_sibling(model, name, cache)
-        document = (
-            {} if found is None or found[1].size > _MAX_DOCUMENT_BYTES else json.loads(found[1].path.read_bytes())
-        )
-    except (ModelUnavailableError, ValueError, RecursionError):
-        return {}
-    return document if isinstance(document, dict) else {}
-
-
-def _fetch_sibling(model: str, name: str, cache: Path) -> tuple[str, FetchedModel] | None:
-    """Fetch a file from the model's folder or its parent, as needed for ``onnx/model.onnx``."""
-    for address in _sibling_uris(model, name):
-        try:
-            return address, fetch(ModelSource(uri=address, format=ModelFormat.TOKENIZER), cache)
-        except ModelUnavailableError as error:
-            if not _is_not_found(error.__cause__):
-                raise
-    return None
-
-
-def _is_not_found(cause: BaseException | None) -> bool:
-    """Return whether a fetch failed because the file does not exist."""
-    return isinstance(cause, FileNotFoundError | NotADirectoryError) or getattr(cause, "status", None) in (403, 404)
-
-
-def _sibling_uris(model: str, name: str) -> Iterator[str]:
-    folder = model.rpartition("/")[0]
-    yield f"{folder}/{name}"
-    parent = folder.rpartition("/")[0]
-    depth = parent.partition("://")[2].count("/")
-    if depth >= (1 if urlsplit(model).scheme == "hf" else 0) and not parent.endswith("/"):  # not above OWNER/NAME
-        yield f"{parent}/{name}"
-
-
 @dataclass(frozen=True)
 class HubMetadata:
     """Metadata found next to a model."""
@@ -171,9 +67,10 @@ class HubMetadata:
     columns: tuple[str, ...] = ()
 
 
-def read_hub_metadata(model: str, cache: Path, embedded: Mapping[str, str] | None = None) -> HubMetadata:
-    """Read the metadata next to a model URI and `embedded` in the file, ignoring missing and unrelated entries."""
-    config, processor = (_read_sibling_json(model, name, cache) for name in ("config.json", "preprocessor_config.json"))
+def read_hub_metadata(siblings: SiblingFiles, embedded: Mapping[str, str] | None = None) -> HubMetadata:
+    """Read the metadata next to a model and `embedded` in its file, ignoring missing and unrelated entries."""
+    config = siblings.read_json("config.json")
+    processor = siblings.read_json("preprocessor_config.json")
     images = parse_image_preprocessing(config if "pretrained_cfg" in config else processor)
     rate = processor.get("sampling_rate")
     rate = rate if isinstance(rate, int) and 0 < rate <= _MAX_SAMPLING_RATE else None

@@ -7,31 +7,31 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path, PurePosixPath
 from typing import Any
-from urllib.parse import quote, unquote, urlencode, urlsplit
+from urllib.parse import quote, unquote
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.formats import model_suffixes
-from ensemble_runtime.config.model_description import ResolvedModel, TensorSignature
+from ensemble_runtime.config.model_description import METADATA_FILES, ResolvedModel, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.storage.download import (
     HttpStatusError,
     describe_io_error,
-    open_http,
     open_remote,
     read_document,
     redact_uri,
 )
+from ensemble_runtime.storage.hub import pin_revision
 from ensemble_runtime.storage.oci import Artifact
+from ensemble_runtime.tools.mlflow_tracking import locate_model
 
 
 def resolve_source(source: str) -> list[ResolvedModel]:
-    """Return the models of an ``oci://`` or ``models:/`` URI, or of the folder of an MLflow or Triton model.
+    """Return the models of an OCI, Hub or MLflow URI, or of the folder of an MLflow or Triton model.
 
     Raises:
         EnsembleError: The source is unreadable or invalid.
@@ -39,8 +39,10 @@ def resolve_source(source: str) -> list[ResolvedModel]:
     try:
         if source.startswith("oci://"):
             return list(_resolve_artifact(source))
-        if source.startswith("models:/"):
-            return [resolve_registered_model(source)]
+        if source.startswith("hf://"):
+            return [_resolve_hub_file(source)]
+        if source.startswith(("models:/", "runs:/")):
+            return [resolve_mlflow_uri(source)]
         if Path(source, MODEL_FILE).is_file():
             return [resolve_mlflow_folder(source, Path(source).resolve().name)]
         return [resolve_triton_model(Path(source))]
@@ -49,18 +51,29 @@ def resolve_source(source: str) -> list[ResolvedModel]:
         raise ModelUnavailableError(f"{where}: {describe_io_error(error)}; check the path or the server") from error
 
 
+def _resolve_hub_file(uri: str) -> ResolvedModel:
+    """Pin a file to its commit, so that a later push to the branch does not break new pods."""
+    pinned = pin_revision(uri)
+    notes = (f"{uri}: using {pinned}",) if pinned != uri else ()
+    return ResolvedModel(file=pinned, name=unquote(uri.removeprefix("hf://")), notes=notes)
+
+
 def _resolve_artifact(uri: str) -> Iterator[ResolvedModel]:
     """Yield the file that the URI names, or else all model files, pinned by the manifest's digest."""
     artifact = Artifact(uri)
     repository = artifact.pinned_uri.partition("@")[0].rpartition("/")[2]
-    is_single = artifact.file is not None or len(artifact.layers) == 1
-    for layer in [artifact.select_layer()] if is_single else artifact.layers:
-        name = PurePosixPath(repository, layer.name.lstrip("/"))
+    files = artifact.list_files() if artifact.file is None else [artifact.file]
+    is_single = len(files) == 1
+    for file in files:
+        name = PurePosixPath(repository, file.lstrip("/"))
+        if name.name in METADATA_FILES and not is_single:
+            continue
         if is_single or name.suffix.lower() in model_suffixes():
-            file = f"{artifact.pinned_uri}/{layer.name}".removesuffix("/")
-            yield ResolvedModel(file=file, name=str(name), is_optional=not is_single, notes=(f"{uri}: using {file}",))
-        elif not any(layer.name.startswith(other.name) for other in artifact.layers if other is not layer):
-            yield ResolvedModel(notes=(f"skipped {layer.name!r} of {uri} (not a supported model file)",))
+            pinned = f"{artifact.pinned_uri}/{file}".removesuffix("/")
+            notes = (f"{uri}: using {pinned}",)
+            yield ResolvedModel(file=pinned, name=str(name), is_optional=not is_single, notes=notes)
+        elif not any(file.startswith(other) for other in files if other != file):
+            yield ResolvedModel(notes=(f"skipped {file!r} of {uri} (not a supported model file)",))
 
 
 MODEL_FILE = "MLmodel"
@@ -73,57 +86,23 @@ _FILE_KEYS = {
     "pytorch": "model_data",
 }
 """The entry that names the model's file, by flavor."""
-_REGISTERED = re.compile(r"models:/(?P<name>[^/@]+)(@(?P<alias>[\w-]+)|/(?P<version>[0-9]+))")
 
 
-def resolve_registered_model(uri: str) -> ResolvedModel:
-    """Resolve ``models:/NAME@ALIAS`` or ``models:/NAME/VERSION`` to the file of that version.
+def resolve_mlflow_uri(uri: str) -> ResolvedModel:
+    """Resolve a ``models:/`` or ``runs:/`` URI to the file of the model that it names now.
 
     Raises:
         EnsembleError: The server does not know the model, or its flavor or artifact store is unsupported.
         OSError: A network error.
     """
-    if (parts := _REGISTERED.fullmatch(uri)) is None:
-        raise ModelUnavailableError(f"{uri}: expected models:/NAME@ALIAS or models:/NAME/VERSION")
-    server = redact_uri(os.environ.get("MLFLOW_TRACKING_URI", "")).rstrip("/")
-    if not server.startswith(("http://", "https://")):
-        raise ModelUnavailableError(f"{uri}: set MLFLOW_TRACKING_URI to the http(s) URL of the tracking server")
-    name, version = parts["name"], parts["version"]
-
-    def get(endpoint: str, *keys: str, **query: str) -> str:
-        try:
-            with open_http(f"{server}/api/2.0/mlflow/{endpoint}?{urlencode(query)}", where=uri) as file:
-                value = json.loads(read_document(file, uri).decode(errors="replace"))
-            for key in keys:
-                value = value[key]
-        except HttpStatusError as error:
-            login = "set MLFLOW_TRACKING_TOKEN, or MLFLOW_TRACKING_USERNAME and MLFLOW_TRACKING_PASSWORD"
-            remedy = login if error.status in (401, 403) else f"check that {server} has this name and alias or version"
-            raise ModelUnavailableError(f"{error}; {remedy}") from None
-        except (LookupError, TypeError, RecursionError):
-            raise ModelUnavailableError(f"{uri}: unexpected response; check that {server} is MLflow") from None
-        return str(value)
-
-    version = version or get("registered-models/alias", "model_version", "version", name=name, alias=parts["alias"])
-    location = get("model-versions/get-download-uri", "artifact_uri", name=name, version=version)
-    model = resolve_mlflow_folder(_to_model_uri(location, server), name)
-    note = f"{uri} is version {version}, in {redact_uri(location)}"
-    return model.model_copy(update={"name": f"{name}-v{version}", "notes": (note,)})
+    location = locate_model(uri)
+    model = resolve_mlflow_folder(location.folder, location.name)
+    return model.model_copy(update={"notes": (f"{uri} is {location.identity}, in {redact_uri(location.folder)}",)})
 
 
-def _to_model_uri(location: str, server: str) -> str:
-    """Convert an MLflow artifact location to a local path, or to a URI that the runtime can fetch."""
-    parts = urlsplit(location)
-    if parts.scheme == "mlflow-artifacts":
-        root = urlsplit(server)._replace(netloc=parts.netloc or urlsplit(server).netloc).geturl()
-        return f"{root}/api/2.0/mlflow-artifacts/artifacts{quote(unquote(parts.path))}"
-    if parts.scheme in ("", "file"):
-        return unquote(parts.path)
-    if parts.scheme not in ("http", "https", "s3", "gs", "abfss", "wasbs"):
-        raise ModelUnavailableError(
-            f"{redact_uri(location)}: unsupported artifact store; run `mlflow artifacts download`, and pass the folder"
-        )
-    return re.sub(r"^wasbs:", "abfs:", location)
+def _to_stem(name: str) -> str:
+    """Return a model's name without the characters that `init` reads as a folder or a file suffix."""
+    return re.sub(r"[./]", "-", name)
 
 
 def resolve_mlflow_folder(folder: str, name: str) -> ResolvedModel:
@@ -160,7 +139,7 @@ def resolve_mlflow_folder(folder: str, name: str) -> ResolvedModel:
         file /= "model.pt2" if _exists(f"{folder}/{file}/model.pt2") else "model.pth"
     return ResolvedModel(
         file=f"{folder}/{quote(str(file)) if folder.startswith(('http://', 'https://')) else file}",
-        name=name,
+        name=_to_stem(name),
         inputs=inputs,
         metadata={"feature_names": json.dumps(list(map(str, names)))} if names else {},
     )
@@ -239,7 +218,7 @@ def resolve_triton_model(folder: Path) -> ResolvedModel:
     inputs = sorted(config.input, key=lambda x: int(index[1]) if (index := re.search(r"__(\d+)$", x.name)) else 0)
     return ResolvedModel(
         file=str(file),
-        name=folder.resolve().name,
+        name=_to_stem(folder.resolve().name),
         inputs=tuple(_parse_triton_tensor(tensor, config.max_batch_size) for tensor in inputs),
         metadata=_read_labels(folder, config),
         notes=tuple(notes),

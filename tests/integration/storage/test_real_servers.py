@@ -204,10 +204,11 @@ def test_registry_with_token_authentication(tmp_path: Path, monkeypatch: pytest.
 REGISTER = """
 import mlflow, onnx
 for version in (1, 2):
-    with mlflow.start_run():
+    with mlflow.start_run() as run:
         model = onnx.load(f"{version}.onnx")
-        mlflow.onnx.log_model(model, name="net", registered_model_name="fraud net", pip_requirements=[])
+        logged = mlflow.onnx.log_model(model, name="net", registered_model_name="fraud net", pip_requirements=[])
 mlflow.MlflowClient().set_registered_model_alias("fraud net", "champion", 1)
+open("uris.txt", "w").write(f"{logged.model_uri} runs:/{run.info.run_id}/net")
 """
 
 
@@ -230,6 +231,11 @@ def test_mlflow_alias_is_pinned_to_its_version(tmp_path: Path, monkeypatch: pyte
         spec, stderr = run_init("models:/fraud net@champion", "models:/fraud net/2")
         assert [member["name"] for member in spec["members"]] == ["fraud-net-v1", "fraud-net-v2"]
         assert "champion is version 1" in stderr
+
+        for uri in ("models:/fraud net/latest", *Path("uris.txt").read_text().split()):
+            other, stderr = run_init(uri)
+            assert other["members"][0]["model"] == spec["members"][1]["model"]
+            assert "cannot read" not in stderr
 
         alias = {"name": "fraud net", "alias": "champion", "version": "2"}
         assert urllib3.request("POST", f"{url}/api/2.0/mlflow/registered-models/alias", json=alias).status == 200

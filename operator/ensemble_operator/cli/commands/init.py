@@ -19,6 +19,7 @@ from ensemble_operator.api.ensemble import ServiceName
 from ensemble_operator.api.manifest import Manifest, load_manifest
 from ensemble_operator.cli.data.files import TextFormat, read_rows
 from ensemble_operator.cli.data.images import ImageFolder, natural_key
+from ensemble_operator.cli.init.decisions import Decisions
 from ensemble_operator.cli.init.evidence import Hints, InspectedModel, require_runnable
 from ensemble_operator.cli.init.image_graph import ImageGraph, graph_digest, is_image_graph, write_graphs
 from ensemble_operator.cli.init.images import infer_image_signature
@@ -33,15 +34,19 @@ from ensemble_operator.cli.output import format_names, note, progress
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource, Truncation
 from ensemble_runtime.config.formats import is_model_file, model_suffixes
-from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest, ResolvedModel, TokenizerInfo
+from ensemble_runtime.config.model_description import (
+    METADATA_FILES,
+    DescribedModel,
+    DescriptionRequest,
+    ResolvedModel,
+    TokenizerInfo,
+)
 from ensemble_runtime.config.rules import installed_rules, rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.util.columns import is_text_column, match_columns
 from ensemble_runtime.util.model_files import identify_unsupported
 from ensemble_runtime.util.tables import DataError
 
-_METADATA_FILES = ("config.json", "preprocessor_config.json", "tokenizer.json", "tokenizer_config.json")
-"""Files beside a model that `init` reads."""
 _SOURCE_FILES = frozenset({"MLmodel", "config.pbtxt"})
 """Files that make their folder an MLflow model or a Triton model."""
 _MAX_SKIPPED_NAMES = 200
@@ -60,7 +65,7 @@ class ModelFile:
     uri: str | None = None
     is_from_folder: bool = False
     source: str | None = None
-    """A Triton or MLflow model or an OCI artifact, which `resolve_sources` replaces with its files."""
+    """A Triton or MLflow model, an OCI artifact or a Hub file, which `resolve_sources` replaces with its files."""
     resolved: ResolvedModel | None = None
     """The facts that such a source declares about this file."""
 
@@ -77,12 +82,13 @@ def find_model_files(arguments: Iterable[str]) -> tuple[list[ModelFile], dict[st
     found: list[ModelFile] = []
     skipped: dict[str, list[Path]] = defaultdict(list)
     for text in arguments:
-        if text.startswith(("models:/", "oci://")):
+        if text.startswith(("models:/", "runs:/", "oci://")):
             found.append(ModelFile(Path("/"), text, source=text))
             continue
         if "://" in text:
             address = urlsplit(text)
-            found.append(ModelFile(Path("/", address.hostname or "", unquote(address.path).strip("/")), text))
+            path = Path("/", address.hostname or "", unquote(address.path).strip("/"))
+            found.append(ModelFile(path, text, source=text if address.scheme == "hf" else None))
             continue
         paths = [Path(text)] if Path(text).exists() else sorted(map(Path, glob(text, recursive=True)), key=natural_key)  # noqa: PTH207
         if not paths:
@@ -137,7 +143,7 @@ def _search_folder(folder: Path, skipped: dict[str, list[Path]]) -> list[ModelFi
         path
         for path in entries
         if path not in models
-        and path.name not in _METADATA_FILES
+        and path.name not in METADATA_FILES
         and not _is_external_data(path, models)
         and path.resolve() != output
     ]
@@ -164,7 +170,7 @@ def _reject_autogluon(folder: Path) -> None:
 
 
 def resolve_sources(files: Sequence[ModelFile]) -> tuple[list[ModelFile], list[str]]:
-    """Replace each Triton model, MLflow model and OCI artifact with its files, and print its notes.
+    """Replace each Triton model, MLflow model, OCI artifact and Hub file with its pinned files, and print its notes.
 
     Returns:
         The files, and the guesses that the resolution made.
@@ -330,6 +336,8 @@ def write_manifest(
         signature = infer_signature(inspected, hints)
     decisions = signature.decisions
     decisions.guesses += source_guesses
+    for model in inspected:
+        _report_unread_files(model, hints, decisions)
     if images is None and len({model.images for model in inspected if model.images}) > 1:
         decisions.add("the models expect different image preprocessing; pass --image any to apply each model's own")
     if versions := _find_possible_versions([file.path for file in files if file.is_from_folder]):
@@ -364,6 +372,20 @@ def write_manifest(
     write_graphs(graphs, folder)
     verify(loaded)
     sys.stdout.write(manifest)
+
+
+def _report_unread_files(model: InspectedModel, hints: Hints, decisions: Decisions) -> None:
+    """Report the metadata that may exist beside a model. Without other evidence of its task, the rest is a guess."""
+    if not model.unread:
+        return
+    cause = next(iter(model.unread.values()))
+    message = (
+        f"{model.name}: cannot read {', '.join(model.unread)} beside it ({cause}), so any settings there are ignored"
+    )
+    if model.task or model.classes or hints.tasks or hints.classes:
+        decisions.add(message)
+    else:
+        decisions.add(f"{message}; make them readable, or confirm with --task and --classes", is_guess=True)
 
 
 def _find_possible_versions(paths: Sequence[Path]) -> list[Path]:
