@@ -47,7 +47,7 @@ from ensemble_runtime.gateway.protocol.images import is_image
 from ensemble_runtime.gateway.protocol.json_tensors import CHUNK_BYTES, count_commas
 from ensemble_runtime.gateway.protocol.parser import InferRequest, ParseCache, RequestParser, is_gzip, undeclared_gzip
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
-from ensemble_runtime.gateway.protocol.staging import InfinityCheck, StagedInputs
+from ensemble_runtime.gateway.protocol.staging import StagedInputs, ValueCheck
 from ensemble_runtime.gateway.response import Response, ResponseTemplate, error_response
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters, RequestHistory
 from ensemble_runtime.gateway.telemetry.tracing import Tracer
@@ -98,7 +98,7 @@ class InferenceService:
         self.max_body = config.serving.max_body_mib << 20
         self.body_budget = BodyMemoryBudget(self.max_body * BUDGET_BODIES)
         self.bool_inputs = tuple(i for i, spec in enumerate(config.inputs) if spec.datatype is Datatype.BOOL)
-        self.infinity = InfinityCheck(config.inputs if config.shard is None else ())  # a shard's head has checked
+        self.value_check = ValueCheck(config.inputs if config.shard is None else ())  # a shard's head has checked
         self.file_executor = ThreadPoolExecutor(_FILE_THREADS, "decode")
         self.authorization: bytes | None = None
         """On a shard, the Authorization value that its head must send. Otherwise None."""
@@ -444,7 +444,7 @@ class InferenceCall:
             or request.shared_inputs
             or service.bool_inputs
         ):
-            self._staged = StagedInputs(service.config.inputs, request, lease, service.regions, service.infinity)
+            self._staged = StagedInputs(service.config.inputs, request, lease, service.regions, service.value_check)
             get_buffer = self._staged.get_buffer
         if len(request.binary) == 1:
             self._view = get_buffer(request.binary[0])
@@ -573,7 +573,7 @@ class InferenceCall:
                 self._staged.write()
                 self._staged = None
             elif not is_checked and self._lease is not None and self._request is not None:
-                self._service.infinity.check(self._request, self._lease)
+                self._service.value_check.check(self._request, self._lease)
             self._done = done
             if self._error is None and self._lease is not None and self._request is not None:
                 if self._body:

@@ -15,11 +15,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.cli.client.connection import connect, run_concurrently
-from ensemble_operator.cli.client.inference import encode_request
+from ensemble_operator.cli.client.inference import decode_response, encode_request
 from ensemble_operator.cli.client.server import RETRY_STATUSES, ServedModel, format_http_error
+from ensemble_operator.cli.client.unknown_categories import UnknownCategories
 from ensemble_operator.cli.command_errors import ServerRefusedError
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.util.synthetic_texts import synthetic_texts
+from ensemble_runtime.util.synthetic_tables import make_synthetic_rows
 
 _WARM_UP_RATIO = 0.2
 _MAX_DISTINCT_REQUESTS, _MAX_REQUEST_BYTES = 8, 32 * 2**20
@@ -53,6 +54,8 @@ class LoadResult:
     """Responses with status 429 or 503; the load continues after their `Retry-After` delay."""
     latencies: tuple[float, ...]
     """Latency of each successful request in seconds, ascending."""
+    unknown_categories: UnknownCategories = field(default_factory=UnknownCategories)
+    """Those of the first response that had any."""
 
     @property
     def rows_per_second(self) -> float:
@@ -94,6 +97,7 @@ class _Recorder:
     responses: int = 0
     rejected: int = 0
     latencies: list[float] = field(default_factory=list)
+    unknown_categories: UnknownCategories = field(default_factory=UnknownCategories)
 
     @property
     def end(self) -> float:
@@ -137,7 +141,8 @@ def generate_load(server: ServedModel, load: Load, on_progress: Callable[[float]
         raise ServerRefusedError(message) from None
     if not recorder.latencies:
         raise ServerRefusedError(f"no response within {load.seconds:g} s; increase --seconds")
-    return LoadResult(load, len(recorder.latencies), recorder.rejected, tuple(sorted(recorder.latencies)))
+    latencies = tuple(sorted(recorder.latencies))
+    return LoadResult(load, len(latencies), recorder.rejected, latencies, recorder.unknown_categories)
 
 
 def _build_requests(server: ServedModel, rows: int) -> list[bytes]:
@@ -163,6 +168,10 @@ async def _send(server: ServedModel, requests: Iterator[bytes], recorder: _Recor
                 raise ServerRefusedError(format_http_error(response.status, response.body))
             else:
                 recorder.record(sent, time.perf_counter())
+                # The requests repeat, so decoding later responses would only slow the load.
+                if recorder.responses <= _MAX_DISTINCT_REQUESTS and not recorder.unknown_categories:
+                    result = decode_response(response.body, response.header_length)
+                    recorder.unknown_categories = result.unknown_categories
 
 
 def random_rows(server: ServedModel, rows: int, seed: int = 0) -> dict[str, NDArray[np.generic]]:
@@ -172,11 +181,12 @@ def random_rows(server: ServedModel, rows: int, seed: int = 0) -> dict[str, NDAr
     for tensor in server.inputs:
         length = min(_VARIABLE_DIMENSION, tensor.max_length or _VARIABLE_DIMENSION)
         shape = (rows, *(length if dim == -1 else dim for dim in tensor.shape))
-        if tensor.datatype is Datatype.BYTES:
-            max_bytes = min(_TEXT_BYTES, tensor.max_bytes or _TEXT_BYTES)
-            arrays[tensor.name] = synthetic_texts(shape, max_bytes, random, tensor.examples)
-            continue
-        dtype = np.dtype(tensor.datatype.numpy)
-        values = random.random(shape) if dtype.kind == "f" else random.integers(0, 2, shape)
+        is_text = tensor.datatype is Datatype.BYTES
+        max_bytes = min(_TEXT_BYTES, tensor.max_bytes or _TEXT_BYTES)
+        dtype = np.dtype(f"S{max_bytes}" if is_text else tensor.datatype.numpy)
+        if is_text or tensor.examples or tensor.column_types:
+            values = make_synthetic_rows(shape, dtype, random, tensor.examples, tensor.column_types)
+        else:
+            values = random.random(shape) if dtype.kind == "f" else random.integers(0, 2, shape)
         arrays[tensor.name] = values.astype(dtype)
     return arrays

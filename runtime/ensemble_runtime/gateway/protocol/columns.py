@@ -12,14 +12,23 @@ from math import prod
 from typing import Any
 
 import numpy as np
+import orjson
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, TensorSpec
-from ensemble_runtime.gateway.errors import bad_request
-from ensemble_runtime.gateway.protocol.json_tensors import decode_tensor
+from ensemble_runtime.config.member import TEXT_BYTES
+from ensemble_runtime.gateway.errors import RequestError, bad_request
+from ensemble_runtime.gateway.protocol.json_tensors import decode_tensor, list_elements
+from ensemble_runtime.gateway.protocol.typed_inputs import convert_values, to_wire_format
 from ensemble_runtime.util.columns import select_columns
 from ensemble_runtime.util.tables import DataError
-from ensemble_runtime.util.wire_elements import decode_texts_into, encoded_size_bounds, from_bf16, round_to_bf16
+from ensemble_runtime.util.wire_elements import (
+    decode_texts,
+    decode_texts_into,
+    encoded_size_bounds,
+    from_bf16,
+    round_to_bf16,
+)
 
 DISCARDED = -1
 """The buffer index of binary columns that no input reads."""
@@ -35,6 +44,7 @@ class Field:
         data: The parsed JSON values. Unused for a binary tensor.
         size: The size of a binary tensor in bytes, or None for JSON.
         problem: The error message if an input reads this field, such as for a key that some V1 instances lack.
+        has_json_elements: Whether each element is a JSON document. MLServer sends a column with nulls or dates so.
     """
 
     shape: tuple[int, ...]
@@ -42,6 +52,7 @@ class Field:
     data: object = None
     size: int | None = None
     problem: str | None = None
+    has_json_elements: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +66,7 @@ class InputPart:
         width: The field's number of elements per row.
         datatype: The datatype of `source`.
         source: The decoded JSON values, or the index of the staging buffer that receives the binary tensor.
+        has_json_elements: See `Field`.
     """
 
     name: str
@@ -63,6 +75,7 @@ class InputPart:
     width: int
     datatype: Datatype
     source: NDArray[Any] | int
+    has_json_elements: bool = False
 
     def write(self, spec: TensorSpec, rows: NDArray[Any], buffers: Mapping[int, bytearray]) -> None:
         """Cast the values and write them into `rows`, the input as a matrix.
@@ -71,16 +84,31 @@ class InputPart:
             RequestError: 400 if a value cannot be represented in the input's datatype.
         """
         raw = memoryview(buffers[self.source]) if isinstance(self.source, int) else self.source.data.cast("B")
-        values: NDArray[Any]
         try:
-            if spec.text:
-                decode_texts_into(raw, values := np.empty(len(rows) * self.width, spec.numpy))
-            else:
-                values = from_bf16(raw) if self.datatype is Datatype.BF16 else np.frombuffer(raw, self.datatype.numpy)
-                values = _cast(values, spec.datatype, self.width)
+            values = self._decode(spec, raw, len(rows))
         except ValueError as error:
             raise bad_request(f"inputs: '{self.name}': {error}") from None
         rows[:, self.start : self.start + self.width] = values.reshape(len(rows), self.width)
+
+    def _decode(self, spec: TensorSpec, raw: memoryview, rows: int) -> NDArray[Any]:
+        is_text = self.datatype is Datatype.BYTES
+        if is_text == spec.text and not self.has_json_elements:
+            try:
+                if not is_text:
+                    return _cast(self._read_numbers(raw), spec.datatype, self.width)
+                texts = np.empty(rows * self.width, spec.numpy)
+                decode_texts_into(raw, texts)
+                return texts
+            except ValueError:
+                if not spec.column_types:
+                    raise
+        values = np.fromiter(decode_texts(raw, rows * self.width), object) if is_text else self._read_numbers(raw)
+        if self.has_json_elements:
+            values = np.fromiter(map(orjson.loads, values), object)
+        return convert_values(spec, values.reshape(rows, self.width), self.start)
+
+    def _read_numbers(self, raw: memoryview) -> NDArray[Any]:
+        return from_bf16(raw) if self.datatype is Datatype.BF16 else np.frombuffer(raw, self.datatype.numpy)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,8 +153,10 @@ def map_fields(specs: Sequence[TensorSpec], fields: Mapping[str, Field], max_row
         names = selected[spec.name]
         shapes.append(_resolve_shape(spec, {name: fields[name].shape[1:] for name in names}))
         for position, name in enumerate(names):
-            datatype, source = _read_field(name, fields[name], spec, buffers[name])
-            parts.append(InputPart(name, index, position, prod(fields[name].shape[1:]), datatype, source))
+            field = fields[name]
+            datatype, source = _read_field(name, field, spec, position, buffers[name])
+            has_json = field.has_json_elements and field.size is not None  # inline ones are decoded already
+            parts.append(InputPart(name, index, position, prod(field.shape[1:]), datatype, source, has_json))
     binary = tuple((buffers.get(name, DISCARDED), x.size) for name, x in fields.items() if x.size)
     return FieldMapping(rows, tuple(shapes), tuple(parts), binary, "; ".join(hints)[:1000] or None)
 
@@ -157,19 +187,51 @@ def _resolve_shape(spec: TensorSpec, shapes: Mapping[str, tuple[int, ...]]) -> t
     return found
 
 
-def _read_field(name: str, field: Field, spec: TensorSpec, buffer: int) -> tuple[Datatype, NDArray[Any] | int]:
+def _read_field(
+    name: str, field: Field, spec: TensorSpec, start: int, buffer: int
+) -> tuple[Datatype, NDArray[Any] | int]:
     """Decode a JSON field, or check the size of a binary one. Return the `datatype` and `source` of its part."""
-    count, datatype = prod(field.shape), field.datatype
-    if spec.text != (datatype is Datatype.BYTES):
+    is_same_kind = spec.text == (field.datatype is Datatype.BYTES)
+    if field.has_json_elements and not spec.column_types:
+        raise bad_request(f"inputs: column '{name}' mixes types; convert it to a single type")
+    if not is_same_kind and not spec.column_types:
         found, expected = ("numbers", "text") if spec.text else ("text", "numbers")
         raise bad_request(f"inputs: '{name}': got {found}, expected {expected}")
-    if field.size is not None and datatype is not None:
-        size = count * (2 if datatype is Datatype.BF16 else datatype.itemsize)
-        minimum, maximum = encoded_size_bounds(spec, count) if spec.text else (size, size)
-        if not minimum <= field.size <= maximum:
-            expected = f"{minimum} to {maximum}" if spec.text else str(size)
-            raise bad_request(f"inputs: '{name}': got {field.size} bytes of binary data, expected {expected}")
-        return datatype, buffer
+    if field.size is not None and field.datatype is not None:
+        _check_binary_size(name, field.size, prod(field.shape), field.datatype, spec)
+        return field.datatype, buffer
+    if is_same_kind and not field.has_json_elements:
+        try:
+            return _decode_json_field(name, field, spec)
+        except RequestError:
+            if not spec.column_types:
+                raise
+    try:
+        values = list_elements(field.data, prod(field.shape))
+        if field.has_json_elements:
+            values = np.fromiter(map(orjson.loads, values), object)
+    except ValueError as error:
+        raise bad_request(f"inputs: '{name}': {error}") from None
+    elements = convert_values(spec, values.reshape(field.shape[0], -1), start)
+    return Datatype.FP32 if spec.datatype is Datatype.BF16 else spec.datatype, to_wire_format(elements)
+
+
+def _check_binary_size(name: str, size: int, count: int, datatype: Datatype, spec: TensorSpec) -> None:
+    if datatype is Datatype.BYTES:
+        minimum, maximum = encoded_size_bounds(spec, count) if spec.text else (0, 0)
+        if spec.column_types:  # a text may be longer than its element, or else its error can name the row
+            maximum += count * TEXT_BYTES
+        expected = f"{minimum} to {maximum}"
+    else:
+        minimum = maximum = count * (2 if datatype is Datatype.BF16 else datatype.itemsize)
+        expected = str(minimum)
+    if not minimum <= size <= maximum:
+        raise bad_request(f"inputs: '{name}': got {size} bytes of binary data, expected {expected}")
+
+
+def _decode_json_field(name: str, field: Field, spec: TensorSpec) -> tuple[Datatype, NDArray[Any]]:
+    count = prod(field.shape)
+    datatype = field.datatype
     if datatype is None and not spec.datatype.fractions:
         with suppress(ValueError):  # integers above 2**53 would lose digits as FP64
             return spec.datatype, decode_tensor(field.data, spec.datatype, count)

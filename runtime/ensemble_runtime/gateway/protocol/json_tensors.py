@@ -292,6 +292,24 @@ def decode_tensor(data: object, datatype: Datatype, count: int, max_bytes: int =
     return _convert_values(values, datatype, max_bytes)
 
 
+def list_elements(data: object, count: int) -> NDArray[Any]:
+    """Return the `count` elements of a tensor's `data` as a flat object array, whatever their types.
+
+    Raises:
+        ValueError: The arrays are ragged, or hold another number of elements.
+    """
+    if isinstance(data, DeferredArray):
+        return data.convert("O", count, lambda values: np.fromiter(values, object))
+    if type(data) is list and data and all(type(row) is DeferredArray for row in data):
+        return np.concatenate([list_elements(row, count // len(data)) for row in data])
+    # In a flat array, an inner array is one wrong element, which the caller can then locate.
+    is_flat = type(data) is list and len(data) == count and any(type(value) is not list for value in data)
+    values = data if is_flat and isinstance(data, list) else _flatten(data)
+    if len(values) != count:
+        raise ValueError(f"expected {count} elements for the shape, got {len(values)}")
+    return np.fromiter(values, object, count)
+
+
 def _convert_values(values: list[Any], datatype: Datatype, max_bytes: int) -> NDArray[Any]:
     _check_types(values, datatype)
     if datatype.fractions:

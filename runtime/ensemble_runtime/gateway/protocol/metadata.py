@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from importlib.metadata import version
+from itertools import cycle, islice
 from math import prod
 from typing import Any
 
@@ -14,6 +15,7 @@ from ensemble_runtime.config.combination import members_per_row
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.dispatch.port import Health
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
+from ensemble_runtime.util.synthetic_tables import DEFAULT_EXAMPLES
 
 EXTENSIONS = ("binary_tensor_data", "classification", "model_configuration", "model_repository", "statistics")
 
@@ -239,7 +241,7 @@ def _request_body(config: RuntimeConfig) -> Document:
                 "name": spec.name,
                 "datatype": spec.datatype.value,
                 "shape": shape,
-                "data": _example_data(spec, prod(shape)),
+                "data": _example_data(spec, shape),
             }
             for spec, shape in rows
         ]
@@ -247,7 +249,10 @@ def _request_body(config: RuntimeConfig) -> Document:
     return {"required": True, "content": {"application/json": content}}
 
 
-def _example_data(spec: TensorSpec, count: int) -> list[Any]:
+def _example_data(spec: TensorSpec, shape: list[int]) -> list[Any]:
+    count = prod(shape)
+    if spec.text and spec.column_types and not spec.examples:
+        return [DEFAULT_EXAMPLES[column_type][0] for column_type in islice(cycle(spec.column_types), count)]
     return spec.texts(count) if spec.text else [False if spec.datatype is Datatype.BOOL else 0] * count
 
 

@@ -27,8 +27,15 @@ from ensemble_runtime.gateway.errors import RequestError, bad_request, payload_t
 from ensemble_runtime.gateway.protocol import v1
 from ensemble_runtime.gateway.protocol.columns import Field, InputPart, map_fields
 from ensemble_runtime.gateway.protocol.images import PIXELS_PER_MIB, EncodedImage, read_image_header
-from ensemble_runtime.gateway.protocol.json_tensors import MAX_ARRAYS, MAX_METADATA_BYTES, decode_tensor, load_json
+from ensemble_runtime.gateway.protocol.json_tensors import (
+    MAX_ARRAYS,
+    MAX_METADATA_BYTES,
+    decode_tensor,
+    list_elements,
+    load_json,
+)
 from ensemble_runtime.gateway.protocol.shared_memory import RegionSlice
+from ensemble_runtime.gateway.protocol.typed_inputs import convert_values, to_wire_format
 from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encoded_size_bounds
 
 V = TypeVar("V")
@@ -325,7 +332,7 @@ class RequestParser:
                 binary.append(index)
                 binary_bytes += size
             else:
-                arrays.append((index, _parse_data(tensor, spec, prod(shape), path)))
+                arrays.append((index, _parse_data(tensor, spec, shape, path)))
                 size = arrays[-1][1].nbytes if spec.text else 0
             if size and spec.datatype in self.encoded_types:
                 encoded_sizes.append((index, size))
@@ -364,10 +371,9 @@ class RequestParser:
             size = _get_integer(parameters, "binary_data_size", 1, self._max_bytes, f"{path}.parameters")
             if (size is None) == ("data" not in tensor):
                 raise bad_request(f"{path}: expected either `data` or `parameters.binary_data_size` for a column")
-            fields[name] = Field(_parse_shape(tensor, path), Datatype(datatype), tensor.get("data"), size)
-            if parameters.get("content_type") == "pd_json":  # MLServer encodes each object of such a column as JSON
-                problem = f"{path}: column {_format_value(name)} mixes types; convert it to a single type"
-                fields[name] = replace(fields[name], problem=problem)
+            has_json = parameters.get("content_type") == "pd_json" and datatype == Datatype.BYTES
+            shape = _parse_shape(tensor, path)
+            fields[name] = Field(shape, Datatype(datatype), tensor.get("data"), size, has_json_elements=has_json)
         return fields
 
     def _map_fields(self, fields: Mapping[str, Field]) -> InferRequest:
@@ -532,13 +538,23 @@ def _parse_query_value(text: str) -> object:
         return text
 
 
-def _parse_data(tensor: dict[str, Any], spec: TensorSpec, count: int, path: str) -> NDArray[Any]:
+def _parse_data(tensor: dict[str, Any], spec: TensorSpec, shape: tuple[int, ...], path: str) -> NDArray[Any]:
     if "data" not in tensor:
         raise bad_request(f"{path}: expected `data`, or `parameters.binary_data_size` with the bytes after the JSON")
     try:
-        return decode_tensor(tensor["data"], spec.datatype, count, spec.itemsize)
+        return _decode_data(tensor["data"], spec, shape)
     except ValueError as error:
         raise bad_request(f"{path}.data: {error}") from None
+
+
+def _decode_data(data: object, spec: TensorSpec, shape: tuple[int, ...]) -> NDArray[Any]:
+    try:
+        return decode_tensor(data, spec.datatype, prod(shape), spec.itemsize)
+    except ValueError:
+        if not spec.column_types:
+            raise
+    values = list_elements(data, prod(shape)).reshape(shape[0], -1)
+    return to_wire_format(convert_values(spec, values))
 
 
 def _parse_region_slice(parameters: dict[str, Any], path: str) -> RegionSlice | None:

@@ -20,20 +20,23 @@ from ensemble_runtime.gateway.protocol.columns import DISCARDED
 from ensemble_runtime.gateway.protocol.json_tensors import CHUNK_BYTES
 from ensemble_runtime.gateway.protocol.parser import InferRequest
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
-from ensemble_runtime.util.wire_elements import decode_texts_into, from_bf16, validate_texts
+from ensemble_runtime.gateway.protocol.typed_inputs import TypedInputCheck, convert_values
+from ensemble_runtime.util.wire_elements import decode_texts, decode_texts_into, from_bf16, validate_texts
 
 _INLINE_COPY_BYTES = 1 << 22
 """Copying this many bytes takes about a millisecond."""
 _MAX_INLINE_PARTS = 256
 """Casting this many columns takes about two milliseconds."""
+_MAX_INLINE_PARSED_TEXTS = 256
+"""Parsing this many timestamps takes one or two milliseconds."""
 _MAX_SCAN_BYTES = 1024
 """Up to this size, searching the bytes is faster than calling numpy."""
 _INFINITY_BYTES = {2: rb"\x00[\x7c\xfc]", 4: rb"\x80[\x7f\xff]", 8: rb"\xf0[\x7f\xff]"}
 """The last two bytes of an infinity, by element size."""
 
 
-class InfinityCheck:
-    """Rejects infinite values in an ensemble's float inputs. NaN is allowed, since it denotes a missing value."""
+class ValueCheck:
+    """Rejects infinite floats, and values that do not fit their column's type. NaN denotes a missing value."""
 
     def __init__(self, specs: Sequence[TensorSpec]) -> None:
         self._inputs = tuple(
@@ -42,12 +45,15 @@ class InfinityCheck:
             if spec.datatype.fractions
         )
         """The index, spec, dtype and byte search of each float input."""
+        typed = [(index, TypedInputCheck(spec)) for index, spec in enumerate(specs) if spec.column_types]
+        self._typed_inputs = tuple((index, check) for index, check in typed if check.columns)
+        self.parsed_texts_per_row = sum(len(check.columns) for index, check in typed if specs[index].text)
 
     def check(self, request: InferRequest, lease: Lease) -> None:
         """Check the inputs in the arena.
 
         Raises:
-            RequestError: 400 with the row and column of the first infinite value.
+            RequestError: 400 with the row and column of the first invalid value.
         """
         for index, spec, dtype, search in self._inputs:
             raw = lease.input(index)
@@ -65,6 +71,9 @@ class InfinityCheck:
                     f"inputs: '{spec.name}' is infinite in row {row}, {_describe_position(spec, request, position)}; "
                     "expected a finite number, or NaN (null in JSON) for a missing value"
                 )
+        if self._typed_inputs:
+            for index, check in self._typed_inputs:
+                check.check(lease.input(index), request.rows)
 
 
 def _describe_position(spec: TensorSpec, request: InferRequest, position: list[int]) -> str:
@@ -91,10 +100,10 @@ class StagedInputs:
         request: InferRequest,
         lease: Lease,
         regions: SharedMemoryRegistry,
-        infinity: InfinityCheck,
+        value_check: ValueCheck,
     ) -> None:
         self._specs, self._request, self._lease, self._regions = specs, request, lease, regions
-        self._infinity = infinity
+        self._value_check = value_check
         sizes = request.encoded_sizes
         self._encoded: Mapping[int, bytearray] = {index: bytearray(size) for index, size in sizes if index != DISCARDED}
         self._discarded = [size for index, size in reversed(sizes) if index == DISCARDED] if request.parts else []
@@ -103,6 +112,8 @@ class StagedInputs:
     def is_large(self) -> bool:
         """Whether `write` would block the event loop for more than a millisecond or two."""
         if self._request.image is not None or len(self._request.parts) > _MAX_INLINE_PARTS:
+            return True
+        if self._request.rows * self._value_check.parsed_texts_per_row > _MAX_INLINE_PARSED_TEXTS:
             return True
         encoded, rows = self._encoded.values(), map(self._lease.input, range(len(self._specs)))
         return sum(map(len, encoded)) > CHUNK_BYTES or sum(map(len, rows)) > _INLINE_COPY_BYTES
@@ -141,7 +152,7 @@ class StagedInputs:
         for index, spec in enumerate(self._specs):
             if spec.datatype is Datatype.BOOL and self._max_byte(index) > 1:
                 raise bad_request(f"inputs: the bytes of BOOL input '{spec.name}' must be 0 or 1")
-        self._infinity.check(self._request, self._lease)
+        self._value_check.check(self._request, self._lease)
 
     def _convert(self, index: int, raw: bytearray) -> None:
         spec = self._specs[index]
@@ -151,7 +162,13 @@ class StagedInputs:
         elif self._request.is_raw_text:
             rows[:] = validate_texts([bytes(raw)], spec.itemsize)
         else:
-            decode_texts_into(raw, rows)
+            try:
+                decode_texts_into(raw, rows)
+            except ValueError:
+                if spec.column_types:  # for an error with the row and the column
+                    texts = np.fromiter(decode_texts(raw, len(rows)), object)
+                    convert_values(spec, texts.reshape(self._request.rows, -1))
+                raise
 
     def _max_byte(self, index: int) -> int:
         return int(np.frombuffer(self._lease.input(index), np.uint8).max(initial=0))

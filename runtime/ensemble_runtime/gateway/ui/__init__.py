@@ -78,6 +78,7 @@ def build_status(service: InferenceService, health: Health) -> dict[str, Any]:
         },
         "cascade": _cascade_status(health.cascade),
         "missing": {member: count for member, count in counters.missing.items() if count},
+        "unknown_categories": [[*labels, rows] for labels, rows in health.unknown_categories.items()],
         "queues": {member: rows for member, rows in health.queue_rows.items() if rows},
         "cells": [
             [
