@@ -9,6 +9,7 @@ no correction for multiple comparisons, and a poor sequence can only cost speed.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import count
@@ -90,6 +91,11 @@ class _Variant:
     @property
     def memory_bytes(self) -> int:
         return self.runs[-1][1].memory_bytes
+
+    @property
+    def unknown_categories(self) -> Counter[str]:
+        """The rows with an unknown category among those that it has run, by column."""
+        return sum((result.unknown_categories for _, result in self.runs), Counter())
 
 
 _Choice = tuple[_Variant, ...]
@@ -331,6 +337,7 @@ class _Optimization:
             **result,
             "fp32SecondsPerRow": full["secondsPerRow"],
             "fp32MemoryBytes": full["memoryBytes"],
+            "unknownCategories": {x.member.name: x.unknown_categories for x in reference if x.unknown_categories},
             "members": [
                 {"name": x.member.name, "variant": x.name, "precision": x.member.precision.value}
                 | {"calibration": x.member.calibration, "variants": list(map(_describe_variant, own))}

@@ -7,6 +7,7 @@ import ctypes
 import multiprocessing
 import os
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -34,6 +35,7 @@ from ensemble_runtime.profiling.processes import (
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.util.process import die_with_spawner
 from ensemble_runtime.util.tables import DataError
+from ensemble_runtime.util.unknown_categories import collect_unknown_categories, find_unknown_rows
 
 _BATCH_SIZE, _LARGE_ROW_BATCH_SIZE, _LARGE_ROW_BYTES = 32, 8, 2**16
 """Larger batches of large rows, such as images, take no less time per row."""
@@ -63,6 +65,8 @@ class TrialResult:
     memory_bytes: int
     ranges: dict[str, tuple[TensorRange, float]] = field(default_factory=dict)
     """The quantization of each activation, with its estimated error."""
+    unknown_categories: Counter[str] = field(default_factory=Counter)
+    """The rows with an unknown category, by column."""
 
 
 def run_trials(
@@ -157,14 +161,18 @@ def _run_trial(
     parts: list[list[Array]] = []
     order: list[int] = []
     times: list[float] = []
+    unknown_categories = Counter[str]()
     reported, reported_at = 0, time.monotonic()
     read_batches = partial(_read_batches, folder, len(config.inputs), trial.rows, size)
     for positions, batch in read_batches():
         if not parts and not trial.calibrates:
             model.predict(batch)  # warm-up
-        start = clock()
-        results = model.predict(batch)
-        times.append(clock() - start)
+        with collect_unknown_categories() as reports:
+            start = clock()
+            results = model.predict(batch)
+            times.append(clock() - start)
+        for (_, column), rows in find_unknown_rows(reports, len(positions)).items():
+            unknown_categories[column] += len(rows)
         check_outputs(member.name, results, config.outputs, len(positions))
         parts.append([x.astype(spec.numpy) for x, spec in zip(results, config.outputs, strict=True)])
         order += positions
@@ -181,7 +189,7 @@ def _run_trial(
         spent += clock() - began
     outputs = [join_rows(own)[np.argsort(order)] for own in zip(*parts, strict=True)]
     memory = _read_resident_bytes() - before if gpu_meter is None else gpu_meter.peak_bytes()
-    return TrialResult(outputs, sum(times), max(0, memory), recorder.fit())
+    return TrialResult(outputs, sum(times), max(0, memory), recorder.fit(), unknown_categories)
 
 
 def join_rows(parts: Sequence[Array]) -> Array:

@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    import numpy as np
-    from numpy.typing import NDArray
+import numpy as np
+from numpy.typing import NDArray
 
 RESPONSE_PARAMETER = "unknown_categories"
 """The response parameter with a request's counts: a string of JSON, `{MEMBER: {COLUMN: ROWS}}`."""
 
-Reports = dict[tuple[str, str], list["NDArray[np.bool_]"]]
+Reports = dict[tuple[str, str], list[NDArray[np.bool_]]]
 """The masks that were reported for each member and column, in order."""
 
 _reports: ContextVar[Reports | None] = ContextVar("unknown_categories", default=None)
@@ -45,3 +43,13 @@ def collect_unknown_categories() -> Iterator[Reports]:
         yield reports
     finally:
         _reports.reset(token)
+
+
+def find_unknown_rows(reports: Reports, rows: int) -> dict[tuple[str, str], NDArray[np.intp]]:
+    """Return the positions with an unknown category in a batch of `rows` rows, for the columns that have any."""
+    # A batch may run in pieces. Anything after its rows is padding, or a second run by the engine's guard.
+    return {
+        key: np.flatnonzero(np.concatenate(masks)[:rows])
+        for key, masks in reports.items()
+        if any(map(np.count_nonzero, masks))
+    }

@@ -12,7 +12,7 @@ from ensemble_runtime.backends.base import Array
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.unknown_categories import UnknownCategoryTable
-from ensemble_runtime.util.unknown_categories import Reports, collect_unknown_categories
+from ensemble_runtime.util.unknown_categories import Reports, collect_unknown_categories, find_unknown_rows
 
 
 def list_rows(rows: Rows) -> NDArray[np.intp]:
@@ -22,13 +22,9 @@ def list_rows(rows: Rows) -> NDArray[np.intp]:
 
 def record_unknown_categories(table: UnknownCategoryTable, rows: Rows, reports: Reports) -> None:
     """Record what the models reported while they computed a batch."""
-    for (member, column), masks in reports.items():
-        if not any(map(np.count_nonzero, masks)):
-            continue
-        indices = list_rows(rows)
-        # A batch may run in pieces. Anything after its rows is padding, or a second run by the engine's guard.
-        is_unknown = np.concatenate(masks)[: len(indices)]
-        table.mark(member, column, indices[np.flatnonzero(is_unknown)])
+    indices = list_rows(rows)
+    for (member, column), positions in find_unknown_rows(reports, len(indices)).items():
+        table.mark(member, column, indices[positions])
 
 
 @dataclass(frozen=True, slots=True)

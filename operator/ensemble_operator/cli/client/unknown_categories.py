@@ -16,8 +16,13 @@ _MAX_LISTED = 8
 
 def read_unknown_categories(parameters: Mapping[str, object]) -> UnknownCategories:
     """Return the counts in the parameters of a response."""
+    return flatten_counts(json.loads(str(parameters.get(RESPONSE_PARAMETER, "{}"))))
+
+
+def flatten_counts(by_member: Mapping[str, Mapping[str, int]]) -> UnknownCategories:
+    """Convert the counts from their JSON form, `{MEMBER: {COLUMN: ROWS}}`."""
     counts = UnknownCategories()
-    for member, columns in json.loads(str(parameters.get(RESPONSE_PARAMETER, "{}"))).items():
+    for member, columns in by_member.items():
         for column, rows in columns.items():
             counts[member, column] = int(rows)
     return counts

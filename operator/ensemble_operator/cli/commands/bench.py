@@ -10,7 +10,7 @@ from rich.console import Group, RenderableType
 from ensemble_operator.cli.client.load_generator import Load, generate_load
 from ensemble_operator.cli.client.server import ServedModel, cascade_counts, resolve_server
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.output import OutputFormat, emit, format_number, progress, titled_table
+from ensemble_operator.cli.output import OutputFormat, emit, format_names, format_number, note, progress, titled_table
 
 
 def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: float, output: OutputFormat) -> None:
@@ -28,6 +28,9 @@ def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: 
         load = Load(connections, rows, seconds)
         result = generate_load(server, load, lambda share: bar.update(task, completed=share))
     cascade_rows, member_rows = (now - earlier for now, earlier in zip(cascade_counts(server), before, strict=True))
+    if result.unknown_categories:
+        columns = format_names(dict.fromkeys(column for _, column in result.unknown_categories))
+        note(f"warning: the synthetic rows have unknown categories in {columns}; list real rows in `examples`")
     document = result.document()
     if server.predicted_rows_per_second:
         document["predictedRowsPerSecond"] = server.predicted_rows_per_second

@@ -11,6 +11,7 @@ import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.cli.client.inference import is_ragged
+from ensemble_operator.cli.client.unknown_categories import describe_unknown_categories, flatten_counts
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.data.annotations import BoxLabels
 from ensemble_operator.cli.data.inputs import DataOptions
@@ -61,6 +62,9 @@ def run_optimization(
             request["labelled"] = dump_config(held_out.output)
             np.save(folder / "truth.npy", _read_targets(ensemble.spec, held_out, request), allow_pickle=False)
         report = _run(request)
+    warning = describe_unknown_categories(flatten_counts(report["unknownCategories"]))
+    if warning:
+        note(f"warning: among the rows that were run, there are {warning}")
     emit(output, report, lambda: render_optimization(report))
     if write:
         if read_manifest(file).ensemble.spec != ensemble.spec:

@@ -12,6 +12,7 @@ from rich.console import Group, RenderableType
 
 from ensemble_operator.cli.client.inference import InferenceResult, mask_nan_labels, predict
 from ensemble_operator.cli.client.server import ServedModel, resolve_server
+from ensemble_operator.cli.client.unknown_categories import describe_unknown_categories
 from ensemble_operator.cli.data.files import TABLE_SUFFIXES, parse_rows, read_raw, save_outputs
 from ensemble_operator.cli.data.inputs import DataOptions, to_inputs
 from ensemble_operator.cli.output import OutputFormat, emit, format_names, format_number, note, progress, titled_table
@@ -64,14 +65,18 @@ def show_predictions(
 def predict_with_progress(
     server: ServedModel, arrays: Arrays, rows_per_request: int, parameters: Mapping[str, object]
 ) -> InferenceResult:
-    """Run `predict` with a progress bar."""
+    """Run `predict` with a progress bar, and warn about unknown categories."""
     with progress() as bar:
         task = bar.add_task("predicting", detail="")
 
         def report(done: int, total: int) -> None:
             bar.update(task, completed=done, total=total, detail=f"{done} of {total} rows")
 
-        return predict(server, arrays, rows_per_request=rows_per_request, parameters=parameters, on_progress=report)
+        result = predict(server, arrays, rows_per_request=rows_per_request, parameters=parameters, on_progress=report)
+    warning = describe_unknown_categories(result.unknown_categories)
+    if warning:
+        note(f"warning: {warning}")
+    return result
 
 
 def _find_spec(name: str, server: ServedModel) -> TensorSpec | None:
