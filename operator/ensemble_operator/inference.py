@@ -7,19 +7,20 @@ import threading
 import warnings
 from collections.abc import Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn, Protocol, Self
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ensemble_operator.cli.client.inference import is_ragged, mask_nan_labels, predict
-from ensemble_operator.cli.data.files import from_arrow
-from ensemble_operator.cli.scoring.columns import find_input_columns
+from ensemble_operator.cli.client.inference import mask_nan_labels, predict
+from ensemble_operator.cli.client.unknown_categories import describe_unknown_categories
 from ensemble_operator.cli.scoring.server import OfflineServer, read_offline_manifest
+from ensemble_operator.data.memory import open_rows
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.util.columns import map_columns, text_columns_for
-from ensemble_runtime.util.tables import DataError
+from ensemble_runtime.util.batches import read_columns
+from ensemble_runtime.util.table_schema import TableSchema
 
 __all__ = ["DataFrame", "Ensemble"]
 
@@ -78,47 +79,30 @@ class Ensemble:
         # The client runs an event loop, and so may this thread, as in a notebook.
         with ThreadPoolExecutor(1) as pool:
             try:
-                outputs = (
-                    pool.submit(
-                        predict,
-                        model,
-                        inputs,
-                        rows_per_request=self._server.request_rows,
-                        parameters={"return_members": members, "disagreement": disagreement},
-                        on_progress=check_ended,
-                    )
-                    .result()
-                    .outputs
-                )
+                response = pool.submit(
+                    predict,
+                    model,
+                    inputs,
+                    rows_per_request=self._server.request_rows,
+                    parameters={"return_members": members, "disagreement": disagreement},
+                    on_progress=check_ended,
+                ).result()
             finally:
                 ended.set()  # after Ctrl-C, send no further requests
+        unknown_categories = describe_unknown_categories(response.unknown_categories)
+        if unknown_categories:
+            warnings.warn(unknown_categories, stacklevel=2)
+        outputs = response.outputs
         labels, nan_rows = mask_nan_labels(outputs, model.outputs)
         if len(nan_rows):
             warnings.warn("the result is NaN for some rows; check them for missing values", stacklevel=2)
         return {name: np.asarray(values) for name, values in {**outputs, **labels}.items()}
 
     def _to_inputs(self, rows: Any) -> Mapping[str, NDArray[Any]]:
-        model = self._server.model
-        try:
-            if isinstance(rows, Mapping):
-                table = {str(name): np.asarray(values) for name, values in rows.items()}
-            elif hasattr(rows, "columns"):
-                table = _to_arrow(rows)
-            else:
-                table = {model.inputs[0].name: np.asarray(rows)}
-        except (ValueError, TypeError) as error:
-            raise DataError(f"rows: {error}; expected an array, a dict of arrays or a DataFrame") from error
-        if isinstance(table, dict):
-            if any(values.ndim == 0 for values in table.values()):
-                raise DataError("rows: got a single value, expected a sequence of rows")
-            if table.keys() == {x.name for x in model.inputs} and all(
-                x.ndim > 1 or is_ragged(x) for x in table.values()
-            ):
-                return table
-        names = find_input_columns(model, table, lambda message: warnings.warn(message, stacklevel=2))
-        if not isinstance(table, dict):
-            table = from_arrow(table.select(names), "rows", text_columns_for(model.inputs))
-        return map_columns(model.inputs, table, names)
+        inputs = self._server.model.inputs
+        reader = open_rows(rows, inputs[0].name)
+        schema = TableSchema(inputs, warn=partial(warnings.warn, stacklevel=2), reports_ignored=False)
+        return schema.to_inputs(read_columns(reader, schema.select(reader)))
 
     def close(self) -> None:
         """Stop the ensemble's processes. They also stop when this object is collected or this process ends."""
@@ -132,12 +116,3 @@ class Ensemble:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("an Ensemble cannot be pickled; call Ensemble.load in the worker that uses it")
-
-
-def _to_arrow(frame: Any) -> Any:
-    try:
-        import pyarrow
-    except ImportError as error:
-        raise DataError("a DataFrame requires pyarrow; pip install 'ensemblectl[data]'") from error
-    # The index of a pandas frame is not a column.
-    return pyarrow.Table.from_pandas(frame, preserve_index=False) if hasattr(frame, "iloc") else pyarrow.table(frame)

@@ -132,7 +132,7 @@ def map_columns(
     parts = select_columns(inputs, arrays, chosen, warn)
     used = {name for part in parts.values() for name in part}
     if unused := [name for name in chosen or arrays if name not in used]:
-        warn(f"ignored columns: {_format_names(unused)}")
+        warn(f"ignored columns: {format_names(unused)}")
     return {x.name: _assemble_input(x, parts[x.name], arrays) for x in inputs}
 
 
@@ -141,7 +141,7 @@ def select_columns(
 ) -> dict[str, list[str]]:
     """Return the names of the arrays that each input reads; see `map_columns`. Ignored columns cause no warning."""
     if unknown := [name for name in chosen if name not in arrays]:
-        raise DataError(f"--columns: there is no '{unknown[0]}'; the data has {_format_names(arrays)}")
+        raise DataError(f"--columns: there is no '{unknown[0]}'; the data has {format_names(arrays)}")
     columns = {name: arrays[name] for name in chosen or arrays}
     by_input_name = find_columns([tensor.name for tensor in inputs], columns)
     parts = {x.name: _find_input(x, columns, by_input_name.get(x.name)) for x in inputs}
@@ -159,7 +159,7 @@ def select_columns(
     for x in inputs:
         if len(x.columns or ()) > 1 and not chosen and not find_columns(x.columns or (), parts[x.name]):
             warn(
-                f"the data does not name the columns of '{x.name}'; taken by position: {_format_names(x.columns or ())}"
+                f"the data does not name the columns of '{x.name}'; taken by position: {format_names(x.columns or ())}"
             )
     return parts
 
@@ -196,14 +196,14 @@ def _select_by_position(tensor: TableInput, columns: Arrays, chosen: Sequence[st
         size = len(names) if len(tensor.shape) == 1 else -1
     if len(names) != size or not names:
         expected = f"{size}" if size > 0 else f"rows of shape {list(tensor.shape)}"
-        found = f"{len(names)} {'text' if is_text else 'numeric'} columns ({_format_names(names)})"
+        found = f"{len(names)} {'text' if is_text else 'numeric'} columns ({format_names(names)})"
         message = f"data: got {found}, expected {expected} for input '{tensor.name}'"
         if len(names) > size > 0:
             raise DataError(f"{message}; remove the extra columns", _COLUMNS_OPTION)
         raise DataError(message)
     if len(names) > 1 and not chosen:
         warn(
-            f"input '{tensor.name}' has no column names, so columns are taken by position: {_format_names(names)}; "
+            f"input '{tensor.name}' has no column names, so columns are taken by position: {format_names(names)}; "
             "to match by name, list them in the input's `columns`"
         )
     return names
@@ -238,10 +238,12 @@ def _assemble_input(tensor: TableInput, names: Sequence[str], columns: Arrays) -
     """Return an array that holds the whole input unchanged, or else stack the input's columns."""
     import numpy as np
 
-    if len(names) == 1 and columns[names[0]].ndim != 1:
+    first = columns[names[0]]
+    is_ragged = first.dtype == object and first.size > 0 and all(isinstance(row, np.ndarray) for row in first.flat)
+    if len(names) == 1 and (first.ndim != 1 or is_ragged):
         return convert_typed_input(tensor, columns[names[0]])
     if len({columns[name].shape for name in names}) > 1:
-        raise DataError(f"data: the columns {_format_names(names)} differ in length")
+        raise DataError(f"data: the columns {format_names(names)} differ in length")
     if tensor.column_types:
         converted = [convert_typed_column(tensor, position, columns[name]) for position, name in enumerate(names)]
     else:
@@ -323,10 +325,11 @@ def _sanitize(name: str) -> str:
 
 
 def _missing_columns_error(missing: Sequence[str], found: Iterable[str]) -> DataError:
-    return DataError(f"data: missing columns: {_format_names(missing)}; the data has {_format_names(found)}")
+    return DataError(f"data: missing columns: {format_names(missing)}; the data has {format_names(found)}")
 
 
-def _format_names(names: Iterable[str]) -> str:
+def format_names(names: Iterable[str]) -> str:
+    """Join the first few names, and count the rest."""
     listed = [name or "an unnamed array" for name in names]
     rest = len(listed) - _MAX_LISTED
     return ", ".join(listed[:_MAX_LISTED]) + (f" and {rest} more" if rest > 0 else "") or "none"

@@ -3,27 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import IO, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
+from ensemble_runtime.util.image_files import ImageFile, Size
 from ensemble_runtime.util.tables import DataError
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from numpy.typing import NDArray
 
 PIXEL_RANGES = ("0-255", "0-1", "imagenet")
 """The value ranges that pixels can be converted to."""
 _IMAGENET_MEAN, _IMAGENET_STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
-_EXIF_ORIENTATION = 0x0112
-_ROTATED_ORIENTATIONS = (5, 6, 7, 8)
-"""The EXIF orientations that swap width and height."""
-
-Size = tuple[int, int]
-"""Width and height in pixels."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,12 +58,12 @@ class ImageLayout:
             remedy = "resize it or raise the input's `maxLength`" if self.width == self.height == -1 else "resize it"
             raise DataError(f"{source}: got {size[0]} x {size[1]} pixels, expected {expected}; {remedy}", "--resize")
 
-    def convert(self, image: Any, pixels: str) -> NDArray[Any]:
+    def convert(self, file: ImageFile, pixels: str) -> NDArray[Any]:
         """Convert an opened image to a row: apply its EXIF orientation, resize it, and scale it to `pixels`."""
         import numpy as np
-        from PIL import Image, ImageOps
+        from PIL import Image
 
-        ImageOps.exif_transpose(image, in_place=True)
+        image = file.decode()
         image = image if image.mode == self.mode else image.convert(self.mode)
         if (size := self.fit_size(image.size)) != image.size:
             if self.width == self.height == -1:  # the filter of Pillow's `thumbnail`
@@ -104,36 +96,3 @@ def infer_layout(shape: Sequence[int], max_side: int | None) -> ImageLayout | No
         case (size,) if size > 0 and math.isqrt(size) ** 2 == size:
             return ImageLayout("L", math.isqrt(size), math.isqrt(size), lambda x: x.reshape(-1), max_side)
     return None
-
-
-@contextmanager
-def open_image(file: Path | IO[bytes], source: str, formats: tuple[str, ...] | None = None) -> Iterator[Any]:
-    """Open an image without decoding its pixels.
-
-    Args:
-        source: The file's name in messages.
-        formats: The accepted formats, by Pillow's names; by default all.
-
-    Raises:
-        DataError: The image is corrupt, which may only show when the block decodes it, or is not an 8-bit image.
-    """
-    from PIL import Image, UnidentifiedImageError
-
-    try:
-        with Image.open(file, formats=formats) as image:
-            if image.mode.startswith(("I", "F")):
-                raise DataError(f"{source}: got more than 8 bits per channel; save it with 8 bits, or as a .npy array")
-            yield image
-    except UnidentifiedImageError as error:
-        raise DataError(f"{source}: cannot identify the image; it is corrupt or in an unsupported format") from error
-    except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
-        raise DataError(f"{source}: {error}") from error
-
-
-def get_upright_size(image: Any) -> Size:
-    """Return an opened image's size after its EXIF orientation is applied, without decoding its pixels."""
-    from PIL import Image
-
-    width, height = image.size
-    orientation = Image.Image.getexif(image).get(_EXIF_ORIENTATION)  # the PNG override would decode the pixels
-    return (height, width) if orientation in _ROTATED_ORIENTATIONS else (width, height)

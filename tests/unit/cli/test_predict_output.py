@@ -18,7 +18,8 @@ from ensemble_operator.cli.commands.predict import _to_saved_form, format_row, m
 from ensemble_operator.cli.data.files import read_rows, save_outputs
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.util.columns import find_columns, map_columns
-from ensemble_runtime.util.tables import DataError, read_table
+from ensemble_runtime.util.csv_tables import read_table
+from ensemble_runtime.util.tables import DataError
 
 NAMED = TensorMetadata("x", Datatype.FP32, (3,), columns=("rooms", "floor_area", "age"))
 BOXES = np.array([[[1, 2, 3, 4, 0.75, 1], [0] * 6], [[0] * 6] * 2], np.float32)
@@ -77,7 +78,7 @@ def test_nan_row_has_no_label_and_is_counted(
     save_outputs(tmp_path / name, mask_labels_of_nan_rows({"p": np.array([0.5, np.nan]), "label": labels}, {}))
     assert "NaN for 1 of 2 rows" in capsys.readouterr().err
     first, second = read_rows(tmp_path / name)["label"].tolist()
-    assert int(first) == int(labels[0]) and (second in (-1, "") if name == "a.npz" else np.isnan(second))
+    assert int(first) == int(labels[0]) and (second in (-1, "") if name == "a.npz" else second is None)
 
 
 @pytest.mark.parametrize("name", ["a.csv", "a.tsv"])

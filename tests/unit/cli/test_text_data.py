@@ -88,7 +88,7 @@ def test_numeric_array_is_rejected_for_text_input(tmp_path: Path) -> None:
 
 def test_ragged_text_lists_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text(json.dumps([["a", "b"], ["c"]]))
-    with pytest.raises(DataError, match="unsupported JSON layout"):
+    with pytest.raises(DataError, match="expected 2 for input 'text'"):
         read(tmp_path / "a.json", PAIR)
 
 

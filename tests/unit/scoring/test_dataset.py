@@ -7,6 +7,7 @@ import json
 import os
 import random
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -14,21 +15,48 @@ import pyarrow.parquet as pq
 import pytest
 
 from ensemble_operator.cli.data.files import read_rows
-from ensemble_operator.cli.scoring import dataset as module
-from ensemble_operator.cli.scoring.dataset import Chunk, list_dataset
+from ensemble_operator.cli.scoring.dataset import Dataset, RowError, list_dataset, read_unit
+from ensemble_operator.data import arrays, arrow_tables, json_tables
+from ensemble_operator.data.formats import TextFormat
+from ensemble_runtime.util import csv_tables
+from ensemble_runtime.util.batches import Selection, TableReader
 from ensemble_runtime.util.filesystems import StorageError
-from ensemble_runtime.util.tables import DataError
+from ensemble_runtime.util.tables import DataError, ignore_warning
 
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_CHUNK_CELLS", 64)
-    monkeypatch.setattr(module, "_CHUNK_BYTES", 1000)
+    monkeypatch.setattr(csv_tables, "_BATCH_CELLS", 64)
+    for module, name in ((arrays, "_BATCH_BYTES"), (arrow_tables, "_BATCH_BYTES"), (json_tables, "_BATCH_CHARACTERS")):
+        monkeypatch.setattr(module, name, 1000)
+
+
+class AllColumns:
+    """Stands for a schema that needs the columns of each file."""
+
+    def select(self, reader: TableReader) -> Selection:
+        return Selection(reader.names)
+
+
+class Chunk(NamedTuple):
+    file: str
+    rows: np.ndarray
+    columns: dict[str, np.ndarray]
+    errors: list[RowError]
+
+
+def read_dataset(dataset: Dataset) -> list[Chunk]:
+    chunks = []
+    for unit in dataset.units:
+        name = unit.files[0].name
+        for batch, _ in read_unit(unit, AllColumns(), TextFormat(), ignore_warning):
+            errors = [RowError(name, row, reason) for row, reason in batch.errors.items()]
+            chunks.append(Chunk(name, batch.rows, batch.columns, errors))
+    return chunks
 
 
 def read_all(*patterns: Path | str) -> list[Chunk]:
-    dataset = list_dataset([str(pattern) for pattern in patterns])
-    return [chunk for unit in dataset.units for chunk in dataset.read(unit)]
+    return read_dataset(list_dataset([str(pattern) for pattern in patterns]))
 
 
 def join(chunks: list[Chunk], name: str) -> np.ndarray:
@@ -130,7 +158,7 @@ def test_changed_file_changes_the_fingerprint_and_fails_the_read(tmp_path: Path)
     os.utime(file, (1, 1))
     assert list_dataset([str(file)]).fingerprint != before.fingerprint
     with pytest.raises(DataError, match="changed"):
-        list(before.read(before.units[0]))
+        read_dataset(before)
 
 
 def test_standard_input_is_identified_by_its_content(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,7 +167,7 @@ def test_standard_input_is_identified_by_its_content(monkeypatch: pytest.MonkeyP
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(text)))
         fingerprints.append((dataset := list_dataset(["-"])).fingerprint)
     assert fingerprints[0] == fingerprints[1] != fingerprints[2]
-    assert next(dataset.read(dataset.units[0])).columns["a"].tolist() == [2]
+    assert read_dataset(dataset)[0].columns["a"].tolist() == [2]
 
 
 @pytest.mark.parametrize(

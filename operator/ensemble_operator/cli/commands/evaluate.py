@@ -15,7 +15,6 @@ import numpy as np
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.commands.predict import predict_with_progress
-from ensemble_operator.cli.data.files import import_pyarrow
 from ensemble_operator.cli.data.inputs import DataOptions
 from ensemble_operator.cli.data.labels import (
     HeldOutSet,
@@ -39,6 +38,7 @@ from ensemble_operator.cli.reports.evaluation import (
     render_evaluation,
     render_evaluation_html,
 )
+from ensemble_operator.data.formats import import_pyarrow
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import Cascade, Certainty, OutputKind, SameAnswer, TensorSpec

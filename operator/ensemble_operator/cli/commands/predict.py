@@ -13,11 +13,10 @@ from rich.console import Group, RenderableType
 from ensemble_operator.cli.client.inference import InferenceResult, mask_nan_labels, predict
 from ensemble_operator.cli.client.server import ServedModel, resolve_server
 from ensemble_operator.cli.client.unknown_categories import describe_unknown_categories
-from ensemble_operator.cli.data.files import TABLE_SUFFIXES, parse_rows, read_raw, save_outputs
-from ensemble_operator.cli.data.inputs import DataOptions, to_inputs
+from ensemble_operator.cli.data.files import TABLE_SUFFIXES, find_sources, save_outputs
+from ensemble_operator.cli.data.inputs import DataOptions, read_inputs
 from ensemble_operator.cli.output import OutputFormat, emit, format_names, format_number, note, progress, titled_table
 from ensemble_runtime.config import OutputKind, TensorSpec
-from ensemble_runtime.util.columns import text_columns_for
 
 Arrays = Mapping[str, NDArray[Any]]
 
@@ -46,9 +45,9 @@ def show_predictions(
     Raises:
         EnsembleError: The data cannot be read, or the server is unreachable or returned an error.
     """
-    content, server = read_raw(data), resolve_server(address, port)
-    parsed = parse_rows(content, options.text_format, text_columns_for(server.inputs))
-    arrays, names = to_inputs(parsed, server, options)
+    sources = find_sources(data)
+    server = resolve_server(address, port)
+    arrays, names = read_inputs(sources, server, options)
     result = predict_with_progress(server, arrays, rows_per_request, parameters)
     if result.parameters.get("partial"):
         note(f"warning: partial responses; missing members: {result.parameters.get('members_missing', 'unknown')}")

@@ -7,20 +7,25 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import asdict
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import pyarrow
+import pyarrow.parquet
 
 from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.cli.client.unknown_categories import describe_unknown_categories
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.local.measured_plans import stable_hash
 from ensemble_operator.cli.local.serving import Terminated, raise_on_sigterm
+from ensemble_operator.cli.options import ScoreFormat
 from ensemble_operator.cli.output import OutputFormat, emit, format_number, note, note_if_no_tty, progress
 from ensemble_operator.cli.scoring.dataset import list_dataset
 from ensemble_operator.cli.scoring.parts import PartStore, Shard
 from ensemble_operator.cli.scoring.pipeline import Pipeline, ScoreOptions
 from ensemble_operator.cli.scoring.server import OfflineServer, read_offline_manifest
+from ensemble_operator.data.ids import IdSchema, resolve_id_schema
 from ensemble_runtime.config import ModelSource
 from ensemble_runtime.errors import EnsembleError
 
@@ -49,7 +54,11 @@ def score_dataset(
         raise DataError("--id: images are identified by their file names; remove it")
     manifest = read_offline_manifest(file, cascade=not needs_all_members)
     identity = describe_run(manifest.ensemble.spec, options)
-    store = PartStore.open(out, dataset, identity, f".{options.format}", Shard.parse(shard) if shard else None)
+    ids = resolve_id_schema(list(dict.fromkeys(options.ids)), dataset.sources, options.data.text_format, note)
+    share = Shard.parse(shard) if shard else None
+    store = PartStore.open(
+        out, dataset, identity, f".{options.format}", share, partial(_has_id_types, ids, options.format)
+    )
     resumed = store.committed
     summary: dict[str, Any] = {"resumedRows": resumed.rows}
     first_error = ""
@@ -58,7 +67,7 @@ def score_dataset(
     try:
         if store.pending:
             with raise_on_sigterm(), closing(OfflineServer(manifest, profiles, _warm_up_arrow)) as server:
-                pipeline = Pipeline(server, dataset, store, options)
+                pipeline = Pipeline(server, dataset, store, options, ids)
                 summary |= _run(pipeline, sum(unit.weight for unit in store.pending))
                 summary["plannedRowsPerSecond"], first_error = server.plan.rate, pipeline.first_error
         totals = store.finish()
@@ -73,7 +82,7 @@ def score_dataset(
         if shard is None:
             store.abandon()
         raise
-    summary = {"out": out, "rows": totals.rows, "badRows": totals.errors, "parts": totals.units} | summary
+    summary = {"out": out, **store.count_rows(), "parts": totals.units} | summary
     summary |= {"errorFile": store.errors_path} if totals.errors else {}
     emit(output, summary, lambda: _render(summary))
     return BAD_ROWS_EXIT_CODE if totals.errors and shard is None else 0
@@ -93,6 +102,14 @@ def describe_run(spec: EnsembleSpec, options: ScoreOptions) -> dict[str, str]:
         "models": stable_hash([*digests, stacking and stacking.sha256]),
         "options": stable_hash(asdict(options) | {"max_errors": None}),
     }
+
+
+def _has_id_types(ids: IdSchema, format: ScoreFormat, part: IO[bytes]) -> bool:
+    """Return whether a part has the run's id types. Earlier releases gave each part the types of its input file."""
+    if format is not ScoreFormat.PARQUET or not ids.unified:
+        return True
+    schema = pyarrow.parquet.read_schema(part)
+    return all(schema.field(name).type == ids.types[name] for name in ids.unified)
 
 
 def _strip(source: ModelSource | None) -> ModelSource | None:
@@ -123,6 +140,9 @@ def _run(pipeline: Pipeline, total: int) -> dict[str, float]:
         pipeline.run(report)
     if pipeline.nan_rows:
         note(f"warning: the result is NaN for {pipeline.nan_rows:,} rows, which get no label; check for missing values")
+    unknown_categories = describe_unknown_categories(pipeline.unknown_categories)
+    if unknown_categories:
+        note(f"warning: {unknown_categories}")
     seconds = time.monotonic() - started
     return {"seconds": seconds, "rowsPerSecond": pipeline.rows / seconds}
 
@@ -130,7 +150,11 @@ def _run(pipeline: Pipeline, total: int) -> dict[str, float]:
 def _render(summary: dict[str, Any]) -> Any:
     from rich.text import Text
 
-    lines = [f"scored rows: {summary['rows']:,}, in {summary['out']}"]
+    files = len(summary.get("files", ()))
+    lines = [
+        f"rows read: {summary['rowsRead']:,}" + (f", from {files:,} files" if files > 1 else ""),
+        f"scored rows: {summary['rows']:,}, in {summary['out']}",
+    ]
     if "seconds" in summary:
         rate, planned = (format_number(summary[key]) for key in ("rowsPerSecond", "plannedRowsPerSecond"))
         lines.append(f"this run took {format_number(summary['seconds'])} s at {rate} rows/s (planned: {planned})")

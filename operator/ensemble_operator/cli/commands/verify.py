@@ -24,6 +24,7 @@ from ensemble_operator.cli.verification.members import (
 )
 from ensemble_operator.cli.verification.rows import Arrays, RowSource, SelectedRows, select_rows, take_rows
 from ensemble_operator.cli.verification.samples import record_samples, store_samples
+from ensemble_operator.data.values import fill_gaps
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.library_check import Comparison
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
@@ -115,7 +116,7 @@ def _read_expected(file: Path, server: ServedModel, rows: SelectedRows, options:
     arrays = read_rows(file, options.source.options.text_format, lambda name: name.casefold() in text_outputs)
     assert not isinstance(arrays, ImageFolder)
     _require_row_count(arrays, rows.total)
-    return take_rows(arrays, rows.indices)
+    return take_rows({name: fill_gaps(values) for name, values in arrays.items()}, rows.indices)
 
 
 def _require_row_count(arrays: Arrays, total: int) -> None:

@@ -12,12 +12,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.files import TextFormat, read_raw, read_rows
+from ensemble_operator.cli.data.files import TextFormat, read_bytes, read_rows
 from ensemble_operator.cli.data.images import ImageFolder, list_images
 from ensemble_operator.cli.output import format_names, note
+from ensemble_operator.data.values import fill_gaps
 from ensemble_operator.planner.page_parts import natural
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.util.columns import find_columns
+from ensemble_runtime.util.image_files import open_image
 from ensemble_runtime.util.tables import decode_text
 
 Array = NDArray[Any]
@@ -141,11 +143,11 @@ def read_box_labels(data: Data, labels: str, text_format: TextFormat, classes: S
         elif not path.is_file():
             raise DataError(f"--labels: '{labels}' is neither an array of the data, a file nor a folder")
         elif path.suffix.lower() == ".json":
-            reader.read_json(json.loads(decode_text(read_raw(path).raw, labels, text_format.encoding)))
+            reader.read_json(json.loads(decode_text(read_bytes(path), labels, text_format.encoding)))
         else:
             table = read_rows(path, text_format)
             assert not isinstance(table, ImageFolder)
-            reader.read_table(table)
+            reader.read_table({name: fill_gaps(column) for name, column in table.items()})
     except (LookupError, TypeError, ValueError, AttributeError, OverflowError, RecursionError) as error:
         cause = f"missing key {error}" if isinstance(error, KeyError) else str(error)
         raise DataError(f"--labels: cannot read boxes from {labels}: {cause}") from error
@@ -213,7 +215,7 @@ class _BoxReader:
         if not any(file.is_file() for file in files):
             raise ValueError("expected YOLO .txt files with the names of the images in the --data folder")
         for row, file in enumerate(files):
-            raw = read_raw(file).raw if file.is_file() else b""
+            raw = read_bytes(file) if file.is_file() else b""
             for line in decode_text(raw, str(file)).splitlines() if raw else ():
                 if len(values := line.split()) not in (0, 5):
                     raise ValueError(f"{file.name}: got {len(values)} values, expected class, x, y, width and height")
@@ -258,11 +260,5 @@ class _BoxReader:
 
 def _read_image_size(file: Path) -> Size:
     """Return an image's size after its EXIF orientation is applied."""
-    from PIL import ExifTags, Image
-
-    try:
-        with Image.open(file) as image:
-            is_rotated = image.getexif().get(ExifTags.Base.Orientation) in (5, 6, 7, 8)
-            return (image.height, image.width) if is_rotated else (image.width, image.height)
-    except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
-        raise DataError(f"{file}: {error}") from error
+    with open_image(file, str(file)) as image:
+        return image.size

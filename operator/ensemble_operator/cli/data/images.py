@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,7 +9,10 @@ from typing import IO, TYPE_CHECKING, Any
 
 from ensemble_operator.cli.client.server import ServedModel
 from ensemble_operator.cli.options import PixelRange
-from ensemble_runtime.util.images import get_upright_size, infer_layout, open_image
+from ensemble_operator.data.formats import import_pillow
+from ensemble_operator.data.listing import natural_key as natural_key
+from ensemble_runtime.util.image_files import open_image
+from ensemble_runtime.util.images import infer_layout
 from ensemble_runtime.util.tables import DataError
 
 if TYPE_CHECKING:
@@ -72,7 +74,7 @@ class ImageDecoder:
         for file, source in files:
             with open_image(file, source) as image:
                 if not self._resize:
-                    self._layout.check_size(get_upright_size(image), source)
+                    self._layout.check_size(image.size, source)
                 arrays.append(self._layout.convert(image, self._pixels))
         is_uniform = len({array.shape for array in arrays}) == 1
         return {self._name: np.stack(arrays) if is_uniform else np.fromiter(arrays, object)}
@@ -94,17 +96,3 @@ def list_images(folder: Path) -> ImageFolder:
     if not files:
         raise DataError(f"{folder}: the folder has no images")
     return ImageFolder(folder, tuple(sorted(files, key=natural_key)))
-
-
-def natural_key(path: Path | str) -> list[tuple[int, str]]:
-    """Return a sort key that puts 2 before 10."""
-    return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", str(path)) if part]
-
-
-def import_pillow() -> Any:
-    """Return the module `PIL.Image`."""
-    try:
-        from PIL import Image
-    except ImportError as error:
-        raise DataError("reading images requires Pillow: pip install 'ensemblectl[data]'") from error
-    return Image

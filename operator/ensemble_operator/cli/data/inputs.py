@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.client.server import ServedModel
-from ensemble_operator.cli.data.files import TextFormat
+from ensemble_operator.cli.data.files import Sources, TextFormat, read_selected
 from ensemble_operator.cli.data.images import ImageFolder
 from ensemble_operator.cli.options import PixelRange
 from ensemble_operator.cli.output import note
 from ensemble_runtime.util.columns import map_columns
+from ensemble_runtime.util.table_schema import TableSchema
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -28,6 +30,19 @@ class DataOptions:
     text_format: TextFormat = field(default_factory=TextFormat)
     pixels: PixelRange | None = None
     resize: bool = False
+
+
+def read_inputs(sources: Sources, server: ServedModel, options: DataOptions) -> tuple[Arrays, list[str]]:
+    """Read the columns or images that a model needs, and return its inputs with the row names, if any.
+
+    Raises:
+        DataError: The data is malformed or does not match the inputs, or the mapping is ambiguous.
+    """
+    schema = TableSchema(server.inputs, options.columns, cache(note))
+    parsed = read_selected(sources, schema, options.text_format)
+    if isinstance(parsed, ImageFolder):
+        return to_inputs(parsed, server, options)
+    return schema.to_inputs(parsed), []
 
 
 def to_inputs(parsed: Arrays | ImageFolder, server: ServedModel, options: DataOptions) -> tuple[Arrays, list[str]]:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +18,14 @@ from ensemble_operator.cli.client.inference import validate_inputs
 from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.data.annotations import BoxLabels, read_box_labels, read_masks
-from ensemble_operator.cli.data.files import TextFormat, read_rows
+from ensemble_operator.cli.data.files import TextFormat, find_sources, read_rows, read_selected
 from ensemble_operator.cli.data.images import ImageFolder
 from ensemble_operator.cli.data.inputs import DataOptions, to_inputs
 from ensemble_operator.cli.output import format_names, note
+from ensemble_operator.data.values import fill_gaps
 from ensemble_runtime.config import Datatype, OutputKind, Predictions, TensorSpec
-from ensemble_runtime.util.columns import find_columns, normalize_name, text_columns_for
+from ensemble_runtime.util.columns import find_columns, normalize_name
+from ensemble_runtime.util.table_schema import TableSchema
 from ensemble_runtime.util.tables import MISSING_VALUES
 
 Array = NDArray[Any]
@@ -54,15 +57,13 @@ def split_labels(
         DataError: There is no such column or file, or the labels cannot be matched to the rows.
     """
     if not isinstance(parsed, ImageFolder):
-        for wanted in ([labels], [name.strip() for name in labels.split(",")]):
-            if len(found := find_columns(wanted, parsed)) == len(wanted):
-                columns = {found[name]: parsed[found[name]] for name in wanted}
-                return {k: v for k, v in parsed.items() if k not in columns}, _stack_columns(columns, classes)
+        columns = {name: parsed[name] for name in find_label_columns(labels, parsed)}
+        if columns:
+            return {k: v for k, v in parsed.items() if k not in columns}, _stack_columns(columns, classes)
     if Path(labels).is_dir():
         return parsed, read_masks(Path(labels), parsed)
     if not Path(labels).is_file():
-        has = "images have no columns" if isinstance(parsed, ImageFolder) else f"the data has {format_names(parsed)}"
-        raise DataError(f"--labels: '{labels}' is neither a column nor a file; {has}")
+        raise DataError(f"--labels: '{labels}' is neither a column nor a file; images have no columns")
     read = read_rows(Path(labels), text_format)
     assert not isinstance(read, ImageFolder)
     if isinstance(parsed, ImageFolder) and len(read) > 1 and any(x.dtype.kind in "OU" for x in read.values()):
@@ -80,8 +81,26 @@ def split_labels(
     return parsed, column
 
 
+def find_label_columns(labels: str | None, names: Collection[str]) -> list[str]:
+    """Return the columns that `--labels` names, or none if it is a file or a folder.
+
+    Raises:
+        DataError: There is no such column or file.
+    """
+    if labels is None:
+        return []
+    for wanted in ([labels], [name.strip() for name in labels.split(",")]):
+        matches = find_columns(wanted, names)
+        if len(matches) == len(wanted):
+            return [matches[name] for name in wanted]
+    if not Path(labels).exists():
+        raise DataError(f"--labels: '{labels}' is neither a column nor a file; the data has {format_names(names)}")
+    return []
+
+
 def _stack_columns(columns: Arrays, classes: Sequence[str]) -> Array:
     """Return a single column, or several side by side: in the order of the classes if they have those names."""
+    columns = {name: fill_gaps(column) for name, column in columns.items()}
     if len(columns) == 1:
         return next(iter(columns.values()))
     found = find_columns(classes, columns)
@@ -358,15 +377,17 @@ def read_held_out(
     output = evaluated_output(spec, target)
     if labels is not None and output.kind is OutputKind.EMBEDDING:
         raise DataError(f"--labels: output '{output.name}' is an embedding, which has no labels; omit the option")
-    parsed = read_rows(data, options.text_format, text_columns_for(spec.inputs, exclude=labels))
+    server = _expected_server(ensemble)
+    schema = TableSchema(server.inputs, options.columns, cache(note), find_labels=partial(find_label_columns, labels))
+    parsed = read_selected(find_sources(data), schema, options.text_format)
     found: Array | BoxLabels | None = None
     if labels is not None and output.kind is OutputKind.DETECTION:
         parsed, found = read_box_labels(parsed, labels, options.text_format, output.classes)
     elif labels is not None:
         width = count_label_columns(output)
         parsed, found = split_labels(parsed, labels, options.text_format, output.classes, width=width)
-    server = _expected_server(ensemble)
-    arrays, rows = validate_inputs(server, to_inputs(parsed, server, options)[0])
+    inputs = to_inputs(parsed, server, options)[0] if isinstance(parsed, ImageFolder) else schema.to_inputs(parsed)
+    arrays, rows = validate_inputs(server, inputs)
     _check_size(spec, arrays, rows)
     if found is None or isinstance(found, BoxLabels):
         return HeldOutSet(arrays, found, True, output)
@@ -425,7 +446,16 @@ def has_class_scores(spec: EnsembleSpec, output: TensorSpec) -> bool:
 def _expected_server(ensemble: InferenceEnsemble) -> ServedModel:
     """Return the metadata that the ensemble will report once it is served."""
     inputs = (
-        TensorMetadata(x.name, x.datatype, x.shape, x.max_length, x.max_bytes, tuple(x.examples), x.columns or ())
+        TensorMetadata(
+            x.name,
+            x.datatype,
+            x.shape,
+            x.max_length,
+            x.max_bytes,
+            tuple(x.examples),
+            x.columns or (),
+            x.column_types or (),
+        )
         for x in ensemble.spec.inputs
     )
     return ServedModel("", ensemble.metadata.name, tuple(inputs), 1, None)

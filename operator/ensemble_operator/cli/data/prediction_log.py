@@ -26,6 +26,7 @@ from ensemble_operator.cli.data.labels import (
     split_labels,
 )
 from ensemble_operator.cli.output import format_names, note
+from ensemble_operator.data.values import fill_gaps
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.config.prediction_log import format_digest_column, format_output_column
 from ensemble_runtime.util.columns import find_columns
@@ -128,7 +129,7 @@ def _read_labels(file: Path, text_format: TextFormat, output: TensorSpec) -> tup
     _, values = split_labels(table, ",".join(chosen), text_format, output.classes)
     if any(table[name].shape != values.shape[:1] for name in (key, row or key)):
         raise DataError(f"--labels: {file}: expected one ID for each label")
-    rows = np.zeros(len(values), np.int64) if row is None else table[row]
+    rows = np.zeros(len(values), np.int64) if row is None else fill_gaps(table[row])
     if rows.dtype.kind not in "iuf" or not (rows >= 0).all() or (rows % 1).any():
         raise DataError(f"--labels: {file}: column '{row}' must hold the index of each row in its request, from 0")
     return list(zip(map(str, table[key].tolist()), map(int, rows), strict=True)), values, row is not None

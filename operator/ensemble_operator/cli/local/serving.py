@@ -58,8 +58,12 @@ class RuntimeProcess:
         log_level: str = "WARNING",
         is_provisional: bool = False,
         updates: Path | None = None,
+        log: int = 2,
     ) -> None:
-        """Start the runtime without waiting for readiness. The port must not be 0. `updates` holds an `Update`."""
+        """Start the runtime without waiting for readiness. The port must not be 0.
+
+        `updates` holds an `Update`, and `log` is the file descriptor for the runtime's output.
+        """
         self._config = config
         host = config.listen.host
         scheme = "http" if config.serving.tls is None else "https"
@@ -68,7 +72,8 @@ class RuntimeProcess:
         self._process = subprocess.Popen(
             command if updates is None else [*command, "--updates", str(updates)],
             stdin=subprocess.PIPE,
-            stdout=2,  # in a notebook, `sys.stderr` may have no descriptor
+            stdout=log,  # in a notebook, `sys.stderr` may have no descriptor
+            stderr=log,
             env=os.environ | ({PROVISIONAL_VARIABLE: "1"} if is_provisional else {}),
             process_group=0,
             preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGTERM),

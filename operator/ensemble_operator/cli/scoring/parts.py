@@ -2,10 +2,11 @@
 
 A unit always writes the same part, atomically, so a repeated attempt replaces an earlier one and no lock is needed.
 Before the part, an attempt writes a commit record with its bad rows, whose name holds its counts and the part's digest.
-A unit is committed if its part has a record. If attempts differ, the digest selects the record of the one that won.
+A unit is committed if its part has a record. If attempts differ, the digest selects the record of the one that won. A
+process that resumes verifies the digests of its own parts, and removes those that are damaged.
 
     part-000007.parquet
-    _errors.jsonl, _SUCCESS                         written by `finish`
+    _errors.jsonl, _SUCCESS                         written by `finish`; _SUCCESS holds the row counts as JSON
     _state/run-DIGEST.json                          the manifest, models, options and inputs that all parts share
     _state/000007-ROWS-ERRORS-DIGEST.jsonl          a commit record
 """
@@ -18,7 +19,7 @@ import posixpath
 import re
 import tempfile
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from io import BytesIO
@@ -27,17 +28,24 @@ from typing import IO, Any, NamedTuple, Self
 from ensemble_operator.cli.output import format_names, note
 from ensemble_operator.cli.scoring.dataset import Dataset, WorkUnit
 from ensemble_operator.cli.scoring.dataset import RowError as RowError
+from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.filesystems import publish, resolve_filesystem, storage_errors
 from ensemble_runtime.util.tables import DataError
 
 PROGRESS_PREFIX = "progress: "
 """Starts the log lines in which a shard reports its totals as JSON."""
 _RECORD = re.compile(r"(\d+)-(\d+)-(\d+)-(\w+)\.jsonl")
+_TEMPORARY_FILE = re.compile(r"\.(?:part-)?(\d+)[-.].*\.tmp")
+"""What `publish` leaves of a part or a record if its process is killed."""
 _NO_PART = "empty"
 
 
 class OutputMismatchError(DataError):
     """The output folder holds files of another run."""
+
+
+class RowCountError(EnsembleError):
+    """The rows that were read differ from those that were scored or listed as errors."""
 
 
 class Shard(NamedTuple):
@@ -83,9 +91,21 @@ class Part:
         self._store, self._unit = store, unit
         self.file: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
 
-    def commit(self, rows: int, errors: Sequence[RowError] = ()) -> None:
-        """Publish the part with its number of scored rows and its bad rows, or raise `StorageError`."""
+    def commit(self, rows: int, errors: Sequence[RowError] = (), rows_read: int | None = None) -> None:
+        """Publish the part with its number of scored rows and its bad rows.
+
+        Raises:
+            RowCountError: These do not add up to `rows_read`, or to the rows that the file's metadata states.
+            StorageError: The folder cannot be written.
+        """
         with self.file:
+            for expected in (rows_read, self._unit.rows):
+                if expected not in (None, rows + len(errors)):
+                    name = self._unit.files[0].name if self._unit.files else f"part {self._unit.index}"
+                    raise RowCountError(
+                        f"{name}: {rows:,} rows were scored and {len(errors):,} are bad, expected {expected:,} in all; "
+                        "the part was not written; please report this"
+                    )
             self._store.commit(self._unit, self.file, rows, errors)
 
     def __enter__(self) -> Self:
@@ -114,8 +134,11 @@ class PartStore:
         identity: Mapping[str, Any],
         suffix: str = ".parquet",
         shard: Shard | None = None,
+        is_compatible: Callable[[IO[bytes]], bool] = lambda _: True,
     ) -> Self:
         """Start or resume a run. `identity` holds everything but the inputs that determines the results, as JSON.
+
+        A part is computed again if it is damaged, or if `is_compatible` rejects its content.
 
         Raises:
             OutputMismatchError: The folder has parts of another identity or dataset, or unrelated files.
@@ -124,8 +147,9 @@ class PartStore:
         store = cls(out, dataset, suffix, shard)
         with storage_errors(out):
             store._claim(json.dumps({**identity, "inputs": dataset.fingerprint, "format": suffix}, sort_keys=True))
+            store._remove_unusable_parts(is_compatible)
             store._load_records()
-            if len(store._records) < len(dataset.units) and "_SUCCESS" in store._list():  # a part was deleted
+            if len(store._records) < len(dataset.units) and "_SUCCESS" in store._list():  # a part is gone
                 store._remove("_SUCCESS")
         store._log_progress()
         return store
@@ -146,7 +170,6 @@ class PartStore:
 
     def commit(self, unit: WorkUnit, file: IO[bytes], rows: int, errors: Sequence[RowError]) -> None:
         """See `Part.commit`."""
-        assert unit.rows in (None, rows + len(errors)), "every row is either scored or reported"
         record = _Record(unit.index, rows, len(errors), _hash(file) if rows else _NO_PART)
         with storage_errors(self._out):
             self._write(record.path, BytesIO("".join(json.dumps(asdict(x)) + "\n" for x in errors).encode()))
@@ -159,6 +182,7 @@ class PartStore:
     def finish(self) -> Totals:
         """Collect the bad rows of all shards, write `_SUCCESS` if all units are committed, and return the totals."""
         with storage_errors(self._out), tempfile.TemporaryFile() as errors:
+            self._remove_temporary_files()
             self._load_records()
             is_complete = len(self._records) == len(self._dataset.units)
             if is_complete or self._shard is None:  # a shard's partial list could replace the complete one
@@ -169,9 +193,24 @@ class PartStore:
                 elif "_errors.jsonl" in self._list():
                     self._remove("_errors.jsonl")
             if is_complete:
-                self._write("_SUCCESS", BytesIO())
+                self._write("_SUCCESS", BytesIO(json.dumps(self.count_rows()).encode() + b"\n"))
                 self._log_progress(allRows=self.committed.rows, allErrors=self.committed.errors)
         return self.committed
+
+    def count_rows(self) -> dict[str, Any]:
+        """Return the rows that were read, scored and listed as bad, in all and for each table file.
+
+        `Part.commit` has checked for each unit that the first number is the sum of the other two.
+        """
+        by_file: dict[str, list[WorkUnit]] = {name: [] for name in self._dataset.tables}
+        for unit in self._dataset.units if by_file else ():
+            by_file[unit.files[0].name].append(unit)
+        files = [{"file": name, **self._count_rows(units)} for name, units in by_file.items()]
+        return self._count_rows(self._dataset.units) | ({"files": files} if files else {})
+
+    def _count_rows(self, units: Sequence[WorkUnit]) -> dict[str, Any]:
+        totals = self._sum(units)
+        return {"rowsRead": totals.rows + totals.errors, "rows": totals.rows, "badRows": totals.errors}
 
     def abandon(self) -> None:
         """Remove the run's state if it has no part, so that a corrected command can use the same folder."""
@@ -199,13 +238,50 @@ class PartStore:
                 f"--out: {self._out} belongs to a run with different {keys}; use another folder, or delete this one"
             )
 
-    def _load_records(self) -> None:
-        parts, attempts = self._list(), dict[int, list[_Record]]()  # parts first: each then has its record
+    def _remove_unusable_parts(self, is_compatible: Callable[[IO[bytes]], bool]) -> None:
+        """Remove this shard's parts and records that have changed since their commit, so that they are redone."""
+        parts = self._list()  # parts first: each then has its record
+        attempts = self._list_records()
+        for unit in self._units:
+            name = self._name_part(unit.index)
+            digests = {record.digest for record in attempts.get(unit.index, ()) if self._verify_record(record)}
+            if name not in parts:
+                continue
+            with self._filesystem.open(self._path(name), "rb") as file:
+                is_intact = _hash(file) in digests
+                is_usable = is_intact and is_compatible(file)
+            if not is_usable:
+                note(f"{name} {'has other id types' if is_intact else 'is damaged'}, and is computed again")
+                self._remove(name)
+
+    def _verify_record(self, record: _Record) -> bool:
+        """Return whether a record still lists all its bad rows, and remove it if not."""
+        if not record.errors or self._filesystem.cat_file(self._path(record.path)).count(b"\n") == record.errors:
+            return True
+        self._remove(record.path)
+        return False
+
+    def _remove_temporary_files(self) -> None:
+        """Remove what killed processes left of this shard's units. Other shards may still be writing theirs."""
+        own = {unit.index for unit in self._units}
+        for folder in ("", "_state"):
+            for name in self._list(folder):
+                match = _TEMPORARY_FILE.fullmatch(name)
+                is_stale = int(match[1]) in own if match else self._shard is None and name.endswith(".tmp")
+                if is_stale and name.startswith("."):
+                    self._remove(posixpath.join(folder, name))
+
+    def _list_records(self) -> dict[int, list[_Record]]:
+        attempts: dict[int, list[_Record]] = {}
         for match in filter(None, map(_RECORD.fullmatch, sorted(self._list("_state")))):
             record = _Record(int(match[1]), int(match[2]), int(match[3]), match[4])
             attempts.setdefault(record.unit, []).append(record)
+        return attempts
+
+    def _load_records(self) -> None:
+        parts = self._list()  # parts first: each then has its record
         records = dict[int, _Record]()
-        for unit, found in attempts.items():
+        for unit, found in self._list_records().items():
             digest: str | None = None
             if self._name_part(unit) not in parts:
                 digest = _NO_PART

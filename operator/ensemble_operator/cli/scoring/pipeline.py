@@ -21,23 +21,27 @@ from io import BytesIO
 from itertools import chain, groupby
 from typing import Any
 
+import numpy as np
 import pyarrow
 from numpy.typing import NDArray
 
 from ensemble_operator.cli.client.inference import mask_nan_labels, predict
+from ensemble_operator.cli.client.unknown_categories import UnknownCategories
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError
-from ensemble_operator.cli.data.files import from_arrow
 from ensemble_operator.cli.data.images import ImageDecoder
 from ensemble_operator.cli.data.inputs import DataOptions
 from ensemble_operator.cli.options import ScoreFormat
-from ensemble_operator.cli.output import format_names, note
-from ensemble_operator.cli.scoring.columns import find_input_columns, list_columns
-from ensemble_operator.cli.scoring.dataset import Chunk, DataFile, Dataset, RowError, WorkUnit
-from ensemble_operator.cli.scoring.parts import PartStore
+from ensemble_operator.cli.output import note
+from ensemble_operator.cli.scoring.dataset import Dataset, RowError, WorkUnit, read_unit
+from ensemble_operator.cli.scoring.parts import PartStore, RowCountError
 from ensemble_operator.cli.scoring.server import OfflineServer
 from ensemble_operator.cli.scoring.writer import PartWriter
-from ensemble_runtime.util.columns import map_columns, text_columns_for
-from ensemble_runtime.util.tables import Cell, parse_column
+from ensemble_operator.data.ids import IdSchema
+from ensemble_operator.data.listing import DataFile
+from ensemble_operator.data.sources import resolve_schema
+from ensemble_operator.data.values import take_rows
+from ensemble_runtime.util.batches import Batch, Selection
+from ensemble_runtime.util.table_schema import TableSchema
 
 Arrays = Mapping[str, NDArray[Any]]
 
@@ -86,8 +90,10 @@ class _Result:
 
     scored: list[tuple[Mapping[str, Any], Arrays]] = field(default_factory=list)
     errors: list[RowError] = field(default_factory=list)
+    rows_read: int = 0
     rows: int = 0
     nan_rows: int = 0
+    unknown_categories: UnknownCategories = field(default_factory=UnknownCategories)
 
 
 class Pipeline:
@@ -96,13 +102,18 @@ class Pipeline:
     Attributes:
         rows: The rows scored so far.
         nan_rows: The scored rows whose result is NaN.
+        unknown_categories: The rows with a category that a member does not know.
         first_error: The location and reason of the first bad row found, if any.
     """
 
-    def __init__(self, server: OfflineServer, dataset: Dataset, store: PartStore, options: ScoreOptions) -> None:
+    def __init__(
+        self, server: OfflineServer, dataset: Dataset, store: PartStore, options: ScoreOptions, ids: IdSchema
+    ) -> None:
         self._model, self._dataset, self._store, self._options = server.model, dataset, store, options
-        self._is_text = text_columns_for(server.model.inputs)
         self._warn, self._request_rows = cache(note), server.request_rows
+        self._ids = ids
+        self._schema = TableSchema(server.model.inputs, options.data.columns, self._warn, ids=list(ids.types))
+        self.unknown_categories = UnknownCategories()
         self._errors, self._lock = store.committed.errors, threading.Lock()
         self.rows, self.nan_rows, self.first_error = 0, 0, ""
         spec, plan = server.spec, server.plan
@@ -123,24 +134,34 @@ class Pipeline:
         Raises:
             EnsembleError: There are too many bad rows, the data does not match the inputs, or I/O failed.
         """
-        pool, finished = ThreadPoolExecutor(self._threads, "score"), 0
+        resolve_schema(self._schema, self._dataset.sources, self._options.data.text_format)
+        pool = ThreadPoolExecutor(self._threads, "score")
+        finished = 0
         try:
-            for unit, results in groupby(self._score_units(pool), lambda pair: pair[0]):
-                rows, errors = 0, []
-                with self._store.begin(unit) as part:
-                    with PartWriter(part.file, self._options.format) as writer:
-                        for result in (future.result() for _, future in results):
-                            for keys, outputs in result.scored:
-                                writer.write(keys, outputs)
-                            rows += result.rows
-                            errors += result.errors
-                            self.rows += result.rows
-                            self.nan_rows += result.nan_rows
-                            on_progress(finished + (unit.weight * rows / unit.rows if unit.rows else 0))
-                    part.commit(rows, sorted(errors, key=lambda error: error.row or 0))
-                on_progress(finished := finished + unit.weight)
+            for unit, pairs in groupby(self._score_units(pool), lambda pair: pair[0]):
+                for weight in self._write_part(unit, (future.result() for _, future in pairs)):
+                    on_progress(finished + weight)
+                finished += unit.weight
+                on_progress(finished)
         finally:
             pool.shutdown(wait=False, cancel_futures=True)  # running batches end when the caller stops the server
+
+    def _write_part(self, unit: WorkUnit, results: Iterator[_Result]) -> Iterator[float]:
+        """Write and commit a unit's results, and yield the finished weight after each."""
+        rows_read = 0
+        errors: list[RowError] = []
+        with self._store.begin(unit) as part:
+            with PartWriter(part.file, self._options.format, self._warn) as writer:
+                for result in results:
+                    for keys, outputs in result.scored:
+                        writer.write(keys, outputs)
+                    rows_read += result.rows_read
+                    errors += result.errors
+                    self.rows += result.rows
+                    self.nan_rows += result.nan_rows
+                    self.unknown_categories += result.unknown_categories
+                    yield unit.weight * rows_read / unit.rows if unit.rows else 0
+            part.commit(writer.rows, sorted(errors, key=lambda error: error.row or 0), rows_read)
 
     def _score_units(self, pool: ThreadPoolExecutor) -> Iterator[tuple[WorkUnit, Future[_Result]]]:
         """Yield the batches' results in order, and keep the pool busy with later ones, also of later units."""
@@ -168,49 +189,36 @@ class Pipeline:
         return (make_batch(unit.files[start : start + self._size]) for start in range(0, len(unit.files), self._size))
 
     def _read_table(self, unit: WorkUnit) -> Iterator[_Batch]:
-        data, ids = self._options.data, self._options.ids
-        names: list[str] = []
-        for chunk in self._dataset.read(unit, data.text_format, lambda name: name in ids or self._is_text(name)):
-            if chunk.errors:
-                yield _Batch(errors=chunk.errors)
-            if not len(chunk.rows):
-                continue
-            found = list_columns(chunk.columns)
-            try:
-                if missing := [name for name in ids if name not in found]:
-                    raise DataError(f"--id: there is no '{missing[0]}'; the data has {format_names(found)}")
-                if not names or not set(names) <= set(found):
-                    names = find_input_columns(self._model, chunk.columns, self._warn, data.columns, ids)
-            except DataError as error:
-                raise DataError(f"{chunk.file}: {error}") from error
-            if ignored := [name for name in data.columns or found if name not in (*names, *ids)]:
-                self._warn(f"ignored columns: {format_names(ignored)}")
-            for start in range(0, len(chunk.rows), self._size):
-                yield self._slice_chunk(chunk, names, slice(start, start + self._size))
+        name = unit.files[0].name
+        next_row = unit.first_row
+        for batch, selection in read_unit(unit, self._schema, self._options.data.text_format, self._warn):
+            next_row = _check_row_numbers(batch, next_row, name)
+            if batch.errors:
+                yield _Batch(errors=[RowError(name, row, reason) for row, reason in batch.errors.items()])
+            keys = self._ids.convert(batch.ids, name) or self._number_rows(batch, name)
+            for start in range(0, len(batch.rows), self._size):
+                yield self._slice_batch(batch, selection, keys, name, start)
 
-    def _slice_chunk(self, chunk: Chunk, names: Sequence[str], part: slice) -> _Batch:
-        numbers, is_arrow = chunk.rows[part], not isinstance(chunk.columns, Mapping)
-        keys = {name: chunk.columns[name][part] for name in self._options.ids}
-        if not keys:
-            file = pyarrow.scalar(_to_unicode(chunk.file))
-            keys = ({"file": pyarrow.repeat(file, len(numbers))} if self._dataset.has_many_files else {}) | {
-                "row": numbers
-            }
+    def _number_rows(self, batch: Batch, name: str) -> dict[str, Any]:
+        """Return the keys of a run without ids."""
+        if not self._dataset.has_many_files:
+            return {"row": batch.rows}
+        return {"file": pyarrow.repeat(pyarrow.scalar(_to_unicode(name)), len(batch.rows)), "row": batch.rows}
+
+    def _slice_batch(
+        self, batch: Batch, selection: Selection, keys: Mapping[str, Any], name: str, start: int
+    ) -> _Batch:
+        part = slice(start, start + self._size)
+        numbers = batch.rows[part]
 
         def decode(rows: slice) -> Arrays:
-            if is_arrow:
-                columns = from_arrow(chunk.columns.select(names)[part][rows], "data", self._is_text)
-            else:
-                columns = {name: chunk.columns[name][part][rows] for name in names}
-                for name, column in columns.items():  # one bad cell leaves its whole column as text
-                    if column.dtype.kind in "OU" and column.ndim == 1 and not self._is_text(name):
-                        columns[name] = parse_column([Cell(text, 0) for text in column.tolist()], chunk.decimal)
-            return map_columns(self._model.inputs, columns, names)
+            return self._schema.to_inputs(take_rows(batch, slice(start + rows.start, start + rows.stop), selection))
 
-        return _Batch(len(numbers), keys, decode, lambda row: (chunk.file, int(numbers[row])))
+        part_keys = {column: values[part] for column, values in keys.items()}
+        return _Batch(len(numbers), part_keys, decode, lambda row: (name, int(numbers[row])))
 
     def _score_batch(self, batch: _Batch) -> _Result:
-        result = _Result()
+        result = _Result(rows_read=batch.size + len(batch.errors))
         for error in batch.errors:
             self._add_error(result, error)
         if batch.size:
@@ -222,12 +230,14 @@ class Pipeline:
         parameters = {"return_members": options.members, "disagreement": options.disagreement}
         try:
             inputs = batch.decode(rows)
-            outputs = predict(self._model, inputs, rows_per_request=self._request_rows, parameters=parameters).outputs
+            response = predict(self._model, inputs, rows_per_request=self._request_rows, parameters=parameters)
         except (DataError, ServerRefusedError) as error:
             if isinstance(error, ServerRefusedError) and error.status not in _ROW_STATUSES:
                 raise
             reason = _ROW_IN_BATCH.sub("", str(error))
         else:
+            outputs = response.outputs
+            result.unknown_categories += response.unknown_categories
             labels, nan_rows = mask_nan_labels(outputs, self._model.outputs)
             result.scored.append(({name: key[rows] for name, key in batch.keys.items()}, {**outputs, **labels}))
             result.rows += stop - start
@@ -251,6 +261,16 @@ class Pipeline:
                     f"more than {self._options.max_errors} rows are bad, such as {self.first_error}; "
                     "to continue, run again with a higher --max-errors"
                 )
+
+
+def _check_row_numbers(batch: Batch, first_row: int, name: str) -> int:
+    """Check that a batch has each row from `first_row` on exactly once, and return the number of the next row."""
+    numbers = np.sort(np.append(batch.rows, list(batch.errors))) if batch.errors else batch.rows
+    end = first_row + len(numbers)
+    has_all_values = all(len(values) == len(batch.rows) for values in (*batch.columns.values(), *batch.ids))
+    if not has_all_values or not np.array_equal(numbers, np.arange(first_row, end)):
+        raise RowCountError(f"{name}: the reader lost or repeated a row after row {first_row}; please report this")
+    return end
 
 
 def _to_unicode(name: str) -> str:

@@ -16,6 +16,7 @@ from ensemble_operator.cli.local.models import fetch_digests, fetch_missing, mem
 from ensemble_operator.cli.local.planning import PlanningInput, find_best_plans, prepare_planning, resolve_digests
 from ensemble_operator.cli.local.serving import RuntimeProcess, find_free_port, local_runtime_config
 from ensemble_operator.cli.manifest_file import read_manifest
+from ensemble_operator.cli.scoring.runtime_log import LogForwarder
 from ensemble_operator.manifests.exposure import configure_shard_serving
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import Listen, Member, ModelSource, RuntimeConfig, Serving
@@ -148,9 +149,9 @@ class OfflineServer:
         config = local_runtime_config(prepared, self.plan, Listen(host=_HOST, port=find_free_port(_HOST)))
         # The runtime dies with the thread that starts it, and the caller's thread may be short-lived.
         parent = ThreadPoolExecutor(1, "ensemble-runtime")
-        # Its warnings about failed batches would repeat the errors that the caller receives.
-        runtime = parent.submit(RuntimeProcess, _configure_offline_serving(config), log_level="ERROR").result()
-        self._stop = weakref.finalize(self, _stop_runtime, runtime, parent)
+        log = LogForwarder()
+        runtime = parent.submit(RuntimeProcess, _configure_offline_serving(config), log=log.descriptor).result()
+        self._stop = weakref.finalize(self, _stop_runtime, runtime, parent, log)
         try:
             meanwhile()
             runtime.wait_until_ready()
@@ -170,6 +171,7 @@ class OfflineServer:
         self._stop()
 
 
-def _stop_runtime(runtime: RuntimeProcess, parent: ThreadPoolExecutor) -> None:
+def _stop_runtime(runtime: RuntimeProcess, parent: ThreadPoolExecutor, log: LogForwarder) -> None:
     runtime.stop()
+    log.close()
     parent.shutdown(wait=False)

@@ -16,16 +16,24 @@ from numpy.typing import NDArray
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.data.files import save_outputs
 from ensemble_operator.cli.options import ScoreFormat
+from ensemble_operator.data.ids import to_arrow_array
 from ensemble_runtime.util.filesystems import storage_errors
+from ensemble_runtime.util.tables import Warn, ignore_warning
 
 _ROW_GROUP_BYTES, _ROW_GROUP_BATCHES = 2**23, 1024
 _DESTINATION = "the temporary folder (TMPDIR)"
+_ESCAPED_CELLS = (
+    "warning: ids and texts that look like formulas are prefixed with ' so that spreadsheets do not run them; "
+    "--format parquet and jsonl keep them exactly"
+)
 
 
 class PartWriter:
     """Context manager that writes the layout of `predict --save`, after the columns that identify the rows."""
 
-    def __init__(self, file: IO[bytes], format: ScoreFormat) -> None:
+    def __init__(self, file: IO[bytes], format: ScoreFormat, warn: Warn = ignore_warning) -> None:
+        self.rows = 0
+        self._warn = warn
         self._file, self._format = file, format
         self._parquet: Any = None
         self._batches: list[Any] = []
@@ -41,11 +49,14 @@ class PartWriter:
         """
         if clashes := keys.keys() & outputs.keys():
             raise DataError(f"--id: column '{min(clashes)}' has the name of an output; choose another id column")
+        self.rows += len(next(iter(outputs.values())))
         with storage_errors(_DESTINATION):
             if self._format is not ScoreFormat.PARQUET:
                 self._write_text({**{name: _to_numpy(key) for name, key in keys.items()}, **outputs})
                 return
-            self._batches.append(pyarrow.record_batch({name: _to_arrow(x) for name, x in {**keys, **outputs}.items()}))
+            self._batches.append(
+                pyarrow.record_batch({name: to_arrow_array(x) for name, x in {**keys, **outputs}.items()})
+            )
             self._bytes += self._batches[-1].nbytes
             if self._bytes >= _ROW_GROUP_BYTES or len(self._batches) >= _ROW_GROUP_BATCHES:
                 self._write_row_group()
@@ -61,7 +72,8 @@ class PartWriter:
 
     def _write_text(self, columns: Mapping[str, NDArray[Any]]) -> None:
         with tempfile.TemporaryDirectory() as folder:
-            save_outputs(path := Path(folder, f"part.{self._format}"), columns)
+            path = Path(folder, f"part.{self._format}")
+            save_outputs(path, columns, warn=lambda _: self._warn(_ESCAPED_CELLS))
             with path.open("rb") as text:
                 header = text.readline() if self._format is ScoreFormat.CSV else b""
                 if not self._header:
@@ -80,17 +92,6 @@ class PartWriter:
                 self._write_row_group()
             if self._parquet is not None:
                 self._parquet.close()
-
-
-def _to_arrow(values: Any) -> Any:
-    """Convert an array without a loop over its rows; further axes become nested lists."""
-    if not isinstance(values, np.ndarray):
-        return values
-    column = pyarrow.array(values.reshape(-1))
-    for axis in range(values.ndim - 1, 0, -1):
-        offsets = np.arange(np.prod(values.shape[:axis]) + 1, dtype=np.int32) * values.shape[axis]
-        column = pyarrow.ListArray.from_arrays(offsets, column)
-    return column
 
 
 def _to_numpy(key: Any) -> NDArray[Any]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +13,12 @@ from numpy.typing import NDArray
 
 from ensemble_operator.cli.client.inference import validate_inputs
 from ensemble_operator.cli.client.server import ServedModel
-from ensemble_operator.cli.data.files import STDIN, read_rows
+from ensemble_operator.cli.data.files import STDIN, find_sources, read_selected
 from ensemble_operator.cli.data.images import ImageFolder
 from ensemble_operator.cli.data.inputs import DataOptions, to_inputs
-from ensemble_runtime.util.columns import match_columns, text_columns_for
+from ensemble_operator.cli.output import note
+from ensemble_runtime.util.columns import match_columns
+from ensemble_runtime.util.table_schema import TableSchema
 from ensemble_runtime.util.tables import DataError
 
 Arrays = Mapping[str, NDArray[Any]]
@@ -53,7 +56,9 @@ def select_rows(source: RowSource, server: ServedModel) -> SelectedRows:
     Raises:
         DataError: The data is unreadable, or does not match the inputs.
     """
-    parsed = read_rows(source.path, source.options.text_format, text_columns_for(server.inputs, source.labels))
+    find_labels = partial(match_columns, [] if source.labels is None else [source.labels])
+    schema = TableSchema(server.inputs, source.options.columns, cache(note), find_labels=find_labels)
+    parsed = read_selected(find_sources(source.path), schema, source.options.text_format)
     if isinstance(parsed, ImageFolder):  # only the selected images are decoded
         indices = _choose_indices(len(parsed.files), source.max_rows)
         chosen = ImageFolder(parsed.folder, tuple(parsed.files[i] for i in indices))
@@ -62,7 +67,7 @@ def select_rows(source: RowSource, server: ServedModel) -> SelectedRows:
     if source.labels is not None:
         ignored = match_columns([source.labels], parsed)
         parsed = {name: values for name, values in parsed.items() if name not in ignored}
-    inputs, total = validate_inputs(server, to_inputs(parsed, server, source.options)[0])
+    inputs, total = validate_inputs(server, schema.to_inputs(parsed))
     indices = _choose_indices(total, source.max_rows)
     return SelectedRows(take_rows(inputs, indices), indices, total)
 

@@ -15,7 +15,8 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.gateway.errors import RequestError, bad_request
-from ensemble_runtime.util.images import PIXEL_RANGES, ImageLayout, get_upright_size, infer_layout, open_image
+from ensemble_runtime.util.image_files import open_image
+from ensemble_runtime.util.images import PIXEL_RANGES, ImageLayout, infer_layout
 from ensemble_runtime.util.tables import DataError
 
 PIXELS_PER_MIB = 500_000
@@ -55,12 +56,9 @@ class EncodedImage:
         """
         try:
             with open_image(BytesIO(self.data), "image", _FORMATS) as image:
-                row = self.layout.convert(image, self.pixels)
+                return self.layout.convert(image, self.pixels)
         except DataError as error:
             raise bad_request(error.message) from None
-        if row.shape != self.shape:
-            raise bad_request("image: the EXIF orientation follows the pixel data; save the image upright")
-        return row
 
 
 def read_image_header(
@@ -96,7 +94,7 @@ def read_image_header(
     data = bytes(body)
     try:
         with open_image(BytesIO(data), "image", _FORMATS) as image:
-            size = get_upright_size(image)
+            size = image.size
         if (count := size[0] * size[1]) > max_pixels:
             message = f"image: got {count} pixels, expected at most {max_pixels}; resize it or raise serving.maxBodyMib"
             raise RequestError(413, message)

@@ -16,8 +16,9 @@ from ensemble_runtime.dispatch.port import CascadeStatus, Health
 from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.request import InferenceService
 from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS
-from ensemble_runtime.util.columns import map_columns, text_columns_for
-from ensemble_runtime.util.tables import DataError, decode_text, read_table
+from ensemble_runtime.util.csv_tables import read_table
+from ensemble_runtime.util.table_schema import TableSchema
+from ensemble_runtime.util.tables import DataError, decode_text
 
 
 @cache
@@ -45,8 +46,8 @@ def read_first_row(raw: bytes, inputs: Sequence[TensorSpec]) -> dict[str, Any]:
     """
     warnings: list[str] = []
     try:
-        columns = read_table(decode_text(raw, "table"), "table", is_text=text_columns_for(inputs), warn=warnings.append)
-        arrays = map_columns(inputs, columns, warn=warnings.append)
+        schema = TableSchema(inputs, warn=warnings.append)
+        arrays = schema.to_inputs(read_table(decode_text(raw, "table"), "table", warn=warnings.append, schema=schema))
     except DataError as error:
         raise bad_request(error.message) from None
     return {"inputs": {name: array[:1].ravel().tolist() for name, array in arrays.items()}, "warnings": warnings}

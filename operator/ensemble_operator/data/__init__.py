@@ -1,0 +1,1 @@
+"""Turns files, folders and in-memory tables into typed batches, for every command and for the Python API."""

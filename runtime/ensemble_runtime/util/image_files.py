@@ -1,0 +1,162 @@
+"""Opens image files with Pillow, and reads what it does not report reliably: the bit depth and the orientation."""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from io import BytesIO
+from pathlib import Path
+from typing import IO, Any
+
+from ensemble_runtime.util.tables import DataError
+
+Size = tuple[int, int]
+"""Width and height in pixels."""
+
+_ORIENTATION = 274
+_TIFF_WIDTH = 256
+_TIFF_HEIGHT = 257
+_TIFF_BITS = 258
+_TRANSPOSITIONS = {
+    2: "FLIP_LEFT_RIGHT",
+    3: "ROTATE_180",
+    4: "FLIP_TOP_BOTTOM",
+    5: "TRANSPOSE",
+    6: "ROTATE_270",
+    7: "TRANSVERSE",
+    8: "ROTATE_90",
+}
+"""Pillow's operation for each EXIF orientation. From 5 on, they swap width and height."""
+_PNG_SIGNATURE = b"\x89PNG\r\n\x1a\n"
+_PNG_ORIENTATION_CHUNKS = (b"eXIf", b"tEXt", b"zTXt", b"iTXt")
+_MAX_PNG_CHUNKS = 2**14
+_MAX_PNG_TEXTS = 32
+_HEADER_BYTES = 2**16
+_DECODER_ERRORS = (OSError, ValueError, SyntaxError, TypeError, LookupError, ArithmeticError, EOFError, RuntimeError)
+"""What Pillow's plug-ins raise for damaged files."""
+
+
+@dataclass(frozen=True, slots=True)
+class ImageFile:
+    """An image whose pixels are not decoded yet.
+
+    Attributes:
+        size: Its size once it is upright.
+    """
+
+    _image: Any
+    _orientation: int
+    size: Size
+
+    def decode(self) -> Any:
+        """Return the upright Pillow image. `ImageOps.exif_transpose` would fail on any malformed EXIF tag."""
+        from PIL import Image
+
+        self._image.load()
+        if self._orientation == 1 or self._image.format == "TIFF":  # the TIFF decoder has applied it
+            return self._image
+        return self._image.transpose(Image.Transpose[_TRANSPOSITIONS[self._orientation]])
+
+
+@contextmanager
+def open_image(file: Path | IO[bytes], source: str, formats: tuple[str, ...] | None = None) -> Iterator[ImageFile]:
+    """Open an image without decoding its pixels. Malformed metadata is ignored.
+
+    Args:
+        file: The image.
+        source: The file's name in messages.
+        formats: The accepted formats, by Pillow's names; by default all.
+
+    Raises:
+        DataError: The image is corrupt, which may only show when the block decodes it, or is not an 8-bit image.
+    """
+    from PIL import Image, UnidentifiedImageError
+
+    try:
+        content = file.read_bytes() if isinstance(file, Path) else file.read()
+        metadata: dict[Any, Any] = {}
+        if content.startswith(_PNG_SIGNATURE):
+            content, metadata = _split_png(content)
+        with Image.open(BytesIO(content), formats=formats) as image:
+            if _has_deep_pixels(image, content[:_HEADER_BYTES]):
+                raise DataError(f"{source}: got more than 8 bits per channel; save it with 8 bits, or as a .npy array")
+            image.info.update(metadata)
+            orientation = _read_orientation(image)
+            width, height = _get_stored_size(image)
+            yield ImageFile(image, orientation, (height, width) if orientation >= 5 else (width, height))
+    except UnidentifiedImageError as error:
+        raise DataError(f"{source}: cannot identify the image; it is corrupt or in an unsupported format") from error
+    except (*_DECODER_ERRORS, struct.error, Image.DecompressionBombError) as error:
+        raise DataError(f"{source}: {error}") from error
+
+
+def _split_png(content: bytes) -> tuple[bytes, dict[Any, Any]]:
+    """Return a PNG file without its metadata chunks, and those that may hold the orientation, as Pillow's `info`.
+
+    Pillow rejects a file for one damaged or large metadata chunk, and reads those after the pixels too late.
+    """
+    from PIL.PngImagePlugin import PngStream
+
+    file = BytesIO(content)
+    chunks = PngStream(file)
+    kept = [memoryview(_PNG_SIGNATURE)]
+    texts = 0
+    start = len(_PNG_SIGNATURE)
+    for _ in range(_MAX_PNG_CHUNKS):
+        if start + 8 > len(content):
+            break
+        length, kind = struct.unpack_from(">I4s", content, start)
+        end = start + 12 + length
+        if kind in _PNG_ORIENTATION_CHUNKS and texts < _MAX_PNG_TEXTS:
+            texts += 1
+            file.seek(start + 8)
+            with suppress(*_DECODER_ERRORS):
+                chunks.call(kind, start + 8, length)
+        is_metadata = kind.isalpha() and kind[:1].islower() and kind != b"tRNS"
+        if not is_metadata:
+            kept.append(memoryview(content)[start:end])
+        start = end
+    return b"".join([*kept, memoryview(content)[start:]]), chunks.im_info
+
+
+def _read_orientation(image: Any) -> int:
+    """Return the EXIF orientation from 1 to 8, and 1 if it is missing or malformed."""
+    from PIL import Image
+
+    try:
+        orientation = Image.Image.getexif(image).get(_ORIENTATION)  # the PNG override would decode the pixels
+    except (*_DECODER_ERRORS, struct.error, Warning):
+        return 1
+    return int(orientation) if orientation in _TRANSPOSITIONS else 1
+
+
+def _get_stored_size(image: Any) -> Size:
+    if image.format == "TIFF":  # recent versions of Pillow report the upright size
+        return int(image.tag_v2[_TIFF_WIDTH]), int(image.tag_v2[_TIFF_HEIGHT])
+    return image.width, image.height
+
+
+def _has_deep_pixels(image: Any, header: bytes) -> bool:
+    """Return whether a channel has more than 8 bits. For colour images, Pillow reports RGB and drops the low bits."""
+    if image.mode.startswith(("I", "F")):
+        return True
+    match image.format:
+        case "PNG":
+            return header[24] > 8
+        case "TIFF":
+            return bool(max(image.tag_v2.get(_TIFF_BITS, (1,))) > 8)
+        case "PPM":
+            arguments = image.tile[0][3]
+            return isinstance(arguments, tuple) and bool(arguments[-1] > 255)  # the largest value
+        case "SGI":
+            return header[3] > 1
+        case "JPEG2000":
+            size_segment = re.search(rb"\xff\x4f\xff\x51.{38}(.)", header, re.DOTALL)
+            return size_segment is not None and (size_segment[1][0] & 0x7F) + 1 > 8
+        case "AVIF":
+            configuration = re.search(rb"av1C..(.)", header, re.DOTALL)
+            return configuration is not None and bool(configuration[1][0] & 0x40)  # high_bitdepth
+    return False
