@@ -21,6 +21,7 @@ from ensemble_operator.data.memory import open_rows
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.batches import read_columns
 from ensemble_runtime.util.table_schema import TableSchema
+from ensemble_runtime.util.tables import ignore_warning
 
 __all__ = ["DataFrame", "Ensemble"]
 
@@ -101,7 +102,9 @@ class Ensemble:
     def _to_inputs(self, rows: Any) -> Mapping[str, NDArray[Any]]:
         inputs = self._server.model.inputs
         reader = open_rows(rows, inputs[0].name)
-        schema = TableSchema(inputs, warn=partial(warnings.warn, stacklevel=2), reports_ignored=False)
+        is_whole_inputs = not hasattr(rows, "columns") and set(reader.names) == {tensor.name for tensor in inputs}
+        warn = ignore_warning if is_whole_inputs else partial(warnings.warn, stacklevel=2)
+        schema = TableSchema(inputs, warn=warn, reports_ignored=False)
         return schema.to_inputs(read_columns(reader, schema.select(reader)))
 
     def close(self) -> None:
