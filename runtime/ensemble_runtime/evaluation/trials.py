@@ -35,7 +35,7 @@ from ensemble_runtime.profiling.processes import (
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.util.process import die_with_spawner
 from ensemble_runtime.util.tables import DataError
-from ensemble_runtime.util.unknown_categories import collect_unknown_categories, find_unknown_rows
+from ensemble_runtime.util.unknown_categories import Reports, collect_unknown_categories, find_unknown_rows
 
 _BATCH_SIZE, _LARGE_ROW_BATCH_SIZE, _LARGE_ROW_BYTES = 32, 8, 2**16
 """Larger batches of large rows, such as images, take no less time per row."""
@@ -171,8 +171,7 @@ def _run_trial(
             start = clock()
             results = model.predict(batch)
             times.append(clock() - start)
-        for (_, column), rows in find_unknown_rows(reports, len(positions)).items():
-            unknown_categories[column] += len(rows)
+        unknown_categories += _count_unknown_rows(reports, len(positions))
         check_outputs(member.name, results, config.outputs, len(positions))
         parts.append([x.astype(spec.numpy) for x, spec in zip(results, config.outputs, strict=True)])
         order += positions
@@ -190,6 +189,10 @@ def _run_trial(
     outputs = [join_rows(own)[np.argsort(order)] for own in zip(*parts, strict=True)]
     memory = _read_resident_bytes() - before if gpu_meter is None else gpu_meter.peak_bytes()
     return TrialResult(outputs, sum(times), max(0, memory), recorder.fit(), unknown_categories)
+
+
+def _count_unknown_rows(reports: Reports, rows: int) -> Counter[str]:
+    return Counter({column: len(found) for (_, column), found in find_unknown_rows(reports, rows).items()})
 
 
 def join_rows(parts: Sequence[Array]) -> Array:

@@ -131,6 +131,7 @@ class _PartialSums:
         self.input = lease.input
         self.member_output = lease.member_output
         self.disagreement = lease.disagreement
+        self.read_unknown_categories = lease.read_unknown_categories
         self._members = members
         combination = Combination(rule=partial.rule, predictions=partial.predictions)
         self._accumulator = partial_accumulator(combination, [partial.shares[member] for member in members])

@@ -7,16 +7,21 @@ from collections.abc import Callable
 from datetime import date, timedelta
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 import tritonclient.grpc
 from tritonclient.utils import InferenceServerException, np_to_triton_dtype, serialize_byte_tensor
+from typer.testing import CliRunner
 
 from ensemble_operator.cli.client.load_generator import Load, generate_load
 from ensemble_operator.cli.client.server import discover_model
+from ensemble_operator.cli.main import app
+from ensemble_operator.inference import Ensemble
 from support.browser import Browser
 from support.testbed.processes import free_ports
 
@@ -200,6 +205,35 @@ def test_every_request_format_gives_the_same_rows(table: Table) -> None:
         for send in SENDERS:
             assert send(table, records) is None, (seed, send.__name__)
             assert table.take_rows() == expected, (seed, send.__name__)
+
+
+def test_files_and_data_frames_give_the_same_rows(table: Table, tmp_path: Path) -> None:
+    ensemble = Ensemble(SimpleNamespace(is_closed=False, model=discover_model(table.url), request_rows=64))
+    for seed in range(12):
+        frame, records, expected = draw_table(seed)
+        frame.to_csv(tmp_path / "rows.csv", index=False)
+        frame.to_parquet(tmp_path / "rows.parquet")
+        (tmp_path / "rows.json").write_text(json.dumps(records))
+        (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, records)))
+        for file in sorted(tmp_path.glob("rows.*")):
+            result = CliRunner().invoke(app, ["predict", table.url, "--data", str(file), "--output", "json"])
+            assert result.exit_code == 0, (seed, file.name, result.output, result.exception)
+            assert table.take_rows() == expected, (seed, file.name)
+        arrow = pa.Table.from_pandas(frame)
+        for rows in (frame, arrow, arrow.to_pandas(types_mapper=pd.ArrowDtype), dict(frame), list_columns(records)):
+            ensemble.predict(rows)
+            assert table.take_rows() == expected, (seed, type(rows))
+        loaded = table.served.post((tmp_path / "rows.csv").read_bytes(), path="/v2/ensemble/table").json["inputs"]
+        assert loaded["texts"] + loaded["numbers"] == expected[0], (seed, "web UI")
+
+
+def test_only_csv_spells_null_with_words(table: Table, tmp_path: Path) -> None:
+    records = [GOOD | {"note": "NA", "city": "null"}]
+    assert send_records(table, records) is None
+    assert table.take_rows()[0][:2] == ["NA", "null"]
+    pd.DataFrame(records).to_csv(tmp_path / "rows.csv", index=False)
+    assert CliRunner().invoke(app, ["predict", table.url, "--data", str(tmp_path / "rows.csv")]).exit_code == 0
+    assert table.take_rows()[0][:2] == ["", ""]
 
 
 WRONG = [

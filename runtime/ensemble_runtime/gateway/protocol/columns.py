@@ -138,15 +138,7 @@ def map_fields(specs: Sequence[TensorSpec], fields: Mapping[str, Field], max_row
     except DataError as error:
         raise bad_request(f"inputs: {error.message.removeprefix('data: ')}"[:1000]) from None
     used = dict.fromkeys(name for names in selected.values() for name in names)
-    for name in used:
-        if problem := fields[name].problem:
-            raise bad_request(problem)
-    first = next(iter(used))
-    rows = fields[first].shape[0]
-    if not 1 <= rows <= max_rows:
-        raise bad_request(f"inputs: got {rows} rows, expected 1 to {max_rows} per request")
-    if other := next((name for name in used if fields[name].shape[0] != rows), None):
-        raise bad_request(f"inputs: '{other}': got {fields[other].shape[0]} rows, expected {rows} as in '{first}'")
+    rows = _count_rows({name: fields[name] for name in used}, max_rows)
     buffers = {name: len(specs) + position for position, name in enumerate(used)}
     shapes, parts = [], []
     for index, spec in enumerate(specs):
@@ -159,6 +151,21 @@ def map_fields(specs: Sequence[TensorSpec], fields: Mapping[str, Field], max_row
             parts.append(InputPart(name, index, position, prod(field.shape[1:]), datatype, source, has_json))
     binary = tuple((buffers.get(name, DISCARDED), x.size) for name, x in fields.items() if x.size)
     return FieldMapping(rows, tuple(shapes), tuple(parts), binary, "; ".join(hints)[:1000] or None)
+
+
+def _count_rows(fields: Mapping[str, Field], max_rows: int) -> int:
+    """Return the number of rows, after checking that the fields are complete and agree on it."""
+    for field in fields.values():
+        if field.problem:
+            raise bad_request(field.problem)
+    first = next(iter(fields))
+    rows = fields[first].shape[0]
+    if not 1 <= rows <= max_rows:
+        raise bad_request(f"inputs: got {rows} rows, expected 1 to {max_rows} per request")
+    for name, field in fields.items():
+        if field.shape[0] != rows:
+            raise bad_request(f"inputs: '{name}': got {field.shape[0]} rows, expected {rows} as in '{first}'")
+    return rows
 
 
 def _make_sample(field: Field) -> NDArray[Any]:

@@ -80,16 +80,10 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
         "rule": str(config.combination.rule),
         "predictions": config.combination.predictions.value,
         "members": ",".join(member.name for member in config.members),
-    } | {f"max_length.{spec.name}": str(spec.max_length) for spec in config.inputs if not spec.fixed}
-    parameters |= {f"max_bytes.{spec.name}": str(spec.itemsize) for spec in config.inputs if spec.text}
-    parameters |= {
-        f"examples.{spec.name}": orjson.dumps(spec.examples).decode() for spec in config.inputs if spec.examples
     }
+    for spec in config.inputs:
+        parameters |= _list_input_parameters(spec)
     parameters |= {f"classes.{spec.name}": encode_class_names(spec) for spec in config.outputs if spec.classes}
-    parameters |= {f"columns.{x.name}": orjson.dumps(x.columns).decode() for x in config.inputs if x.columns}
-    parameters |= {
-        f"column_types.{x.name}": orjson.dumps(x.column_types).decode() for x in config.inputs if x.column_types
-    }
     parameters |= {
         f"output.{spec.name}": spec.model_dump_json(by_alias=True, exclude_defaults=True, exclude={"classes"})
         for spec in config.combined_outputs
@@ -112,6 +106,18 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
         ],
         "parameters": {key: {"string_value": value} for key, value in parameters.items()},
     }
+
+
+def _list_input_parameters(spec: TensorSpec) -> dict[str, str]:
+    """Return what the protocol's metadata cannot say about an input, each value as JSON."""
+    values = {
+        "max_length": None if spec.fixed else spec.max_length,
+        "max_bytes": spec.itemsize if spec.text else None,
+        "examples": spec.examples,
+        "columns": spec.columns,
+        "column_types": spec.column_types,
+    }
+    return {f"{key}.{spec.name}": orjson.dumps(value).decode() for key, value in values.items() if value}
 
 
 def repository_index(config: RuntimeConfig, health: Health, only_ready: bool) -> list[dict[str, Any]]:
