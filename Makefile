@@ -110,8 +110,8 @@ lock: $(DEV_READY) ## Pin what images, tests and demo install, with hashes (requ
 	$(LOCK) requirements/build.in -o requirements/build.lock
 	$(LOCK) pyproject.toml --extra operator -o requirements/operator.lock
 	$(LOCK) pyproject.toml --extra runtime $(IMAGE_EXTRAS) -o requirements/runtime-onnx.lock
-	$(LOCK) pyproject.toml --extra gpu $(IMAGE_EXTRAS) --extra torch -o requirements/runtime-full.lock
-	$(LOCK) pyproject.toml --extra gpu-cuda12 $(IMAGE_EXTRAS) -o requirements/runtime-cuda12.lock
+	$(LOCK) pyproject.toml --extra gpu $(IMAGE_EXTRAS) --extra torch-extras -o requirements/runtime-full.lock
+	$(LOCK) pyproject.toml --extra gpu-cuda12 $(IMAGE_EXTRAS) --extra torch-extras -o requirements/runtime-cuda12.lock
 	$(LOCK_HERE) --extra dev -o requirements/dev.lock
 	$(LOCK_HERE) --extra demo --constraint requirements/dev.lock -o requirements/demo.lock
 	$(COMPILE) --universal requirements/bench-gpu.in --constraint requirements/dev.lock -o requirements/bench-gpu.lock

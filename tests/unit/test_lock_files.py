@@ -35,8 +35,8 @@ def pins(name: str) -> dict[str, str]:
     [
         ("operator", ["operator"]),
         ("runtime-onnx", ["runtime", "s3", "grpc", "otel"]),
-        ("runtime-full", ["gpu", "s3", "grpc", "otel", "torch"]),
-        ("runtime-cuda12", ["gpu-cuda12", "s3", "grpc", "otel", "torch"]),
+        ("runtime-full", ["gpu", "s3", "grpc", "otel", "torch-extras"]),
+        ("runtime-cuda12", ["gpu-cuda12", "s3", "grpc", "otel", "torch-extras"]),
         ("demo", ["demo"]),
         ("dev", ["dev"]),
     ],

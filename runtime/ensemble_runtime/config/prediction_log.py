@@ -20,7 +20,7 @@ class PredictionLog(Schema):
     uri: Annotated[str, StringConstraints(pattern=r"^(file|pvc|s3|gs|az|abfss?)://.+", max_length=2048)] = Field(
         description=(
             "The directory of the files: s3://, gs:// or az://; locally file:///path or file://./path; in a cluster "
-            "pvc://CLAIM/path."
+            "pvc://CLAIM/path. The runtime images cannot write to gs://; derive one with the `gcs` extra."
         )
     )
     sample_ratio: float = Field(0.01, gt=0, le=1, description="The fraction of requests that is logged.")

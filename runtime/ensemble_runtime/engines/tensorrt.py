@@ -116,7 +116,10 @@ def _load_library() -> int:
     try:
         return int(ctypes.CDLL(LIBRARY).getInferLibVersion())
     except OSError as error:
-        raise DeviceUnavailableError(f"cannot load {LIBRARY}; install TensorRT 10 for your CUDA version") from error
+        raise DeviceUnavailableError(
+            f"cannot load {LIBRARY}; install TensorRT 10, not a later release: pip install 'ensemblectl[tensorrt]', "
+            "or 'ensemblectl[tensorrt-cuda12]' for CUDA 12"
+        ) from error
 
 
 def _format_shapes(target: ModelTarget, rows: int, length: int | None) -> str:
