@@ -216,7 +216,8 @@ def _fetch(options: argparse.Namespace) -> int:
         if options.pins is not None:
             found = {source.uri: file.sha256 for source, file in zip(member.sources, (model, *others), strict=True)}
             options.pins.write_text(json.dumps(_read_pins(options.pins) | found))
-        _emit({"member": member.name, "path": str(model.path), "sha256": model.sha256, "size": model.size})
+        record = {"member": member.name, "path": str(model.path), "sha256": model.sha256, "size": model.size}
+        _emit(record | {"files": model.stamps or {}})
     if options.cache_mib is not None:
         trim_cache(options.cache, options.cache_mib * 2**20)
     return 0

@@ -33,10 +33,10 @@ from ensemble_runtime.storage.download import Readable, describe_io_error, io_er
 from ensemble_runtime.storage.external_data import (
     EXTERNAL_DATA_SUFFIX,
     external_data_files,
-    file_stamp,
     list_model_files,
 )
 from ensemble_runtime.storage.oci import Artifact
+from ensemble_runtime.util.filesystems import file_stamp
 
 _PARTIAL_PREFIX = "fetch-"
 """The prefix of downloads that are in progress, or whose process died."""
@@ -64,8 +64,8 @@ class FetchedModel:
     """The size in bytes, including external data files."""
     lease: BufferedReader | None = field(default=None, repr=False, compare=False)
     """Prevents eviction of a cached file while it stays open."""
-    stamps: tuple[tuple[int, ...], ...] | None = field(default=None, repr=False, compare=False)
-    """The `file_stamp` of each hashed file. None for cache entries, which never change."""
+    stamps: dict[str, tuple[int, ...]] | None = field(default=None, repr=False, compare=False)
+    """The `file_stamp` of each hashed file, by path. None for cache entries, which never change."""
     prepare: FetchedModel | None = None
     """The member's preprocessing model."""
     modules: tuple[str, ...] = ()
@@ -140,7 +140,7 @@ def verified_path(model: FetchedModel) -> Path:
         return model.path
     try:
         files = list_model_files(model.path, model.modules)
-        if tuple(file_stamp(file.stat()) for file in files) == model.stamps:
+        if {str(file): file_stamp(file.stat()) for file in files} == model.stamps:
             return model.path
         hasher = hashlib.sha256()
         for path in files:
@@ -171,7 +171,7 @@ def is_available_locally(source: ModelSource, cache: Path) -> bool:
 
 def _hash_local(source: ModelSource, path: Path, progress: Progress | None, max_bytes: int) -> FetchedModel:
     hasher = _Hasher(source.uri, progress, max_bytes)
-    stamps: list[tuple[int, ...]] = []
+    stamps: dict[str, tuple[int, ...]] = {}
 
     def read(path: Path) -> None:
         with path.open("rb") as file:
@@ -179,7 +179,7 @@ def _hash_local(source: ModelSource, path: Path, progress: Progress | None, max_
             if not stat.S_ISREG(status.st_mode):
                 raise ModelUnavailableError(f"model {source.uri}: {path} is not a regular file")
             hasher.copy(file, None, status.st_size)
-            stamps.append(file_stamp(status))
+            stamps[str(path)] = file_stamp(status)
 
     try:
         read(path)
@@ -195,7 +195,7 @@ def _hash_local(source: ModelSource, path: Path, progress: Progress | None, max_
             f"model {source.uri}: {error.strerror}: {error.filename or path}; {hint}"
         ) from error
     _check_digest(source, hasher)
-    return FetchedModel(path, hasher.digest, hasher.size, stamps=tuple(stamps), modules=source.modules or ())
+    return FetchedModel(path, hasher.digest, hasher.size, stamps=stamps, modules=source.modules or ())
 
 
 def _list_external_data(source: ModelSource, path: Path, hasher: _Hasher) -> tuple[str, ...]:

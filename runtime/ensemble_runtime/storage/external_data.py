@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import contextlib
 import mmap
-import os
 from collections.abc import Hashable, Iterator, Sequence
 from functools import lru_cache
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.util.filesystems import file_stamp
 
 EXTERNAL_DATA_SUFFIX = ".files"
 """Suffix of the folder that holds a cache entry's external data."""
@@ -40,11 +40,6 @@ def identify_content(path: Path) -> Hashable:
     if status.st_size < _MIN_REMEMBERED_BYTES:  # it could be rewritten within one tick of the file system's clock
         return object()
     return file_stamp(status)
-
-
-def file_stamp(status: os.stat_result) -> tuple[int, ...]:
-    """Return metadata that changes whenever a file is written or replaced."""
-    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 @lru_cache(maxsize=256)

@@ -23,6 +23,11 @@ class StorageError(EnsembleError):
     exit_code = 74
 
 
+def file_stamp(status: os.stat_result) -> tuple[int, ...]:
+    """Return metadata that changes whenever a file is written or replaced."""
+    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
 def redact_uri(uri: str) -> str:
     """Remove the user, password, query and fragment, which may hold secrets and must not be logged."""
     parts = urllib.parse.urlsplit(uri)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import onnx
 import pytest
 import yaml
 
@@ -95,6 +96,43 @@ def test_edits_are_applied_or_rejected_without_a_failed_request(tmp_path: Path) 
         matrix, weight = versions[revision]
         expected = (weight * classify(rows, matrix) + classify(rows, OTHER)) / (weight + 1)
         np.testing.assert_allclose(output, expected, atol=1e-5)
+
+
+def test_new_external_weights_are_served(tmp_path: Path) -> None:
+    def write_weights(matrix: np.ndarray, path: Path) -> None:
+        path.parent.mkdir(exist_ok=True)
+        write_classifier(path, matrix)
+        onnx.save(onnx.load(path), path, save_as_external_data=True, location="a.weights", size_threshold=0)
+
+    project = Project(tmp_path)
+    project.write()
+    write_weights(MATRIX, tmp_path / "a.onnx")
+    write_weights(PERMUTED, tmp_path / "new/a.onnx")
+    with project.serve():
+        project.expect("revision 1 is serving")
+        (tmp_path / "new/a.weights").replace(tmp_path / "a.weights")
+        project.expect("revision 2 is serving")
+        expected = (classify(ROWS[:4], PERMUTED) + classify(ROWS[:4], OTHER)) / 2
+        np.testing.assert_allclose(infer(project.url, ROWS[:4])[1], expected, atol=1e-5)
+
+
+@pytest.mark.slow
+def test_new_stacking_model_asks_for_a_restart(tmp_path: Path) -> None:
+    def write_stacking_model(scale: float) -> None:
+        header = '<ir_version: 8, opset_import: ["" : 17]> top (float[N,6] x) => (float[N,3] y)'
+        model = onnx.parser.parse_model(header + "{ z = MatMul(x, w) y = Softmax(z) }")
+        model.graph.initializer.append(onnx.numpy_helper.from_array(scale * np.eye(6, 3, dtype="f4"), "w"))
+        onnx.save(model, tmp_path / "top.onnx")
+
+    project = Project(tmp_path)
+    project.write(combination={"rule": "Stacking", "model": {"uri": "file://./top.onnx", "format": "ONNX"}})
+    write_stacking_model(1)
+    with project.serve():
+        project.expect("revision 1 is serving")
+        write_stacking_model(2)
+        project.expect("not applied: the file of combination.model changed", "restart", "revision 1 keeps serving")
+        write_stacking_model(1)
+        project.expect("nothing to apply")
 
 
 @pytest.mark.slow

@@ -45,21 +45,26 @@ def fetch_digests(members: Sequence[Member], *options: str) -> dict[str, str]:
     Raises:
         RuntimeCommandError: A model cannot be fetched.
     """
+    return {name: record["sha256"] for name, record in fetch_models(members, *options).items()}
+
+
+def fetch_models(members: Sequence[Member], *options: str) -> dict[str, dict[str, Any]]:
+    """Like `fetch_digests`, but return the whole record of each model."""
     if not members:
         return {}
     plain = set(Member.model_fields)  # omit the planner-only fields
     request = {"members": [m.model_dump(mode="json", by_alias=True, include=plain) for m in members]}
-    digests: dict[str, str] = {}
+    records: dict[str, dict[str, Any]] = {}
     with progress() as bar:
         task = bar.add_task("fetching", total=None, detail=", ".join(member.name for member in members))
         for record in run_runtime_command("fetch", *options, document=request):
             if "sha256" in record:
-                digests[record["member"]] = record["sha256"]
+                records[record["member"]] = record
             else:
                 done, total = record["bytes"], record["ofBytes"]
                 size = f"{done / _MB:,.0f}" + (f" of {total / _MB:,.0f}" if total else "")
                 bar.update(task, completed=done, total=total, detail=f"{record['member']}: {size} MB")
-    return digests
+    return records
 
 
 def fetch_missing(members: Iterable[Member]) -> None:

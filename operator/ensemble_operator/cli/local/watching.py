@@ -1,4 +1,4 @@
-"""`ensemblectl up --watch`: applies changes of the manifest and its local models to the running server."""
+"""`ensemblectl up --watch`: applies changes of the manifest and its local files to the running server."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote
 
-from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
+from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
 from ensemble_operator.cli.client.server import API_KEY_VARIABLE, auth_headers
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError, ServerUnreachableError
 from ensemble_operator.cli.local.models import (
@@ -24,12 +23,13 @@ from ensemble_operator.cli.local.models import (
 )
 from ensemble_operator.cli.local.planning import PlanningInput, pin_digest
 from ensemble_operator.cli.local.serving import RuntimeProcess, local_runtime_config
+from ensemble_operator.cli.local.watched_files import Stamp, WatchedFiles, stat_files
 from ensemble_operator.cli.manifest_file import read_manifest
 from ensemble_operator.cli.output import format_names, note
 from ensemble_operator.manifests.resources import get_cell_bytes
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.profiles.store import replace_file
-from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig
+from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, judge
 from ensemble_runtime.config.updates import Update, UpdatePhase, UpdateState, Version, check_in_place
 from ensemble_runtime.errors import EnsembleError
@@ -38,6 +38,7 @@ _POLL_SECONDS = 0.1
 _SETTLE_SECONDS = 0.5
 """Files are read once they have not changed for this long, because a half-written manifest may be valid."""
 _PROGRESS_SECONDS = 10.0
+_STACKING_FIELD = "combination.model"
 
 
 class _RestartRequiredError(Exception):
@@ -67,14 +68,15 @@ class ManifestWatcher:
         self._ids = map(str, itertools.count(1))
         self._current = Version.of(config, next(self._ids))
         self._change: _Change | None = None
-        self._models = _list_local_models(prepared.ensemble.spec)
-        self._digests = {_identify_model(m): str(m.model.sha256) for m in config.members}
-        """File digests, so that a change of settings reads no model."""
+        self._remote_digests = {member.model.uri: str(member.model.sha256) for member in config.members}
+        loaded = {name for device, name, _ in plan.cells if device.kind is not DeviceKind.SIMULATED}
+        self._files = WatchedFiles(simulated={member.name for member in config.members} - loaded)
+        self._stacking_digest = self._files.hash_sources(prepared.ensemble.spec).get(_STACKING_FIELD)
         self._write()
 
     def run(self, runtime: RuntimeProcess) -> None:
         """Apply changes until the runtime exits."""
-        note(f"watching {self._file} and its local models; revision {self._current.id} is serving")
+        note(f"watching {self._file} and its local files; revision {self._current.id} is serving")
         seen, applied, changed_at = self._stat_files(), None, 0.0
         while not runtime.wait(_POLL_SECONDS):
             if (stats := self._stat_files()) != seen:
@@ -82,20 +84,20 @@ class ManifestWatcher:
             # A version that is being promoted may start to serve at any moment, so the next one waits for it.
             is_promoting = self._change is not None and self._change.analysis is None
             if seen != applied and not is_promoting and time.monotonic() >= changed_at + _SETTLE_SECONDS:
+                self._files.mark_seen(seen)
                 self._reload(is_edited=applied is not None)
-                # The manifest may name other models now. Later changes of the known files must not be missed.
-                seen = applied = {path: seen.get(path, stat) for path, stat in self._stat_files().items()}
+                # The manifest may name other files now. Changes since they were read must not be missed.
+                applied = self._files.stamps | {self._file: seen[self._file]}
             elif self._change is not None and (state := _read_state(runtime)) is not None:
                 self._advance(self._change, state)
 
-    def _stat_files(self) -> dict[Path, object]:
-        return {path: _stat(path) for path in (self._file, *self._models)}
+    def _stat_files(self) -> dict[Path, Stamp]:
+        return stat_files([self._file, *self._files.stamps])
 
     def _reload(self, *, is_edited: bool) -> None:
         kept = f"revision {self._current.id} keeps serving"
         try:
             ensemble = read_manifest(self._file).ensemble
-            self._models = _list_local_models(ensemble.spec)
             config, loads = self._build_config(ensemble)
         except _RestartRequiredError as error:
             self._abort()
@@ -129,10 +131,7 @@ class ManifestWatcher:
         if any(device.kind not in kinds[name] for device, name, _ in plan.cells):
             raise _RestartRequiredError("a member's deviceKinds exclude its device, which needs a new plan")
         warn_about_spec(spec)
-        keys = {m.name: _identify_model(m) for m in spec.members if m.model.sha256 is None}
-        unknown = [m for m in spec.members if m.name in keys and keys[m.name] not in self._digests]
-        self._digests |= {keys[name]: digest for name, digest in fetch_digests(unknown).items()}
-        members = tuple(pin_digest(m, self._digests[keys[m.name]]) if m.name in keys else m for m in spec.members)
+        members = self._pin_members(spec)
         digests = {member.name: str(member.digest) for member in members}
         physical = [device for device in plan.devices if device.kind is not DeviceKind.SIMULATED]
         spec = apply_length_limits(spec.model_copy(update={"members": members}), digests, physical)
@@ -151,6 +150,22 @@ class ManifestWatcher:
                 raise _RestartRequiredError(f"{device.name} has no memory for a second model of '{copies[0][1]}'")
         fetch_missing(member for member in config.members if member.name in change.loads and physical)
         return config, change.loads
+
+    def _pin_members(self, spec: EnsembleSpec) -> tuple[MemberSpec, ...]:
+        """Return the members with the digests that their files have now."""
+        local_digests = self._files.hash_sources(spec)
+        if local_digests.get(_STACKING_FIELD) != self._stacking_digest:
+            raise _RestartRequiredError(f"the file of {_STACKING_FIELD} changed, which cannot be replaced in place")
+        members = []
+        for index, member in enumerate(spec.members):
+            digest = member.model.sha256 or local_digests.get(f"members[{index}].model")
+            members.append(pin_digest(member, digest or self._fetch_remote_digest(member)))
+        return tuple(members)
+
+    def _fetch_remote_digest(self, member: MemberSpec) -> str:
+        if member.model.uri not in self._remote_digests:
+            self._remote_digests[member.model.uri] = fetch_digests([member])[member.name]
+        return self._remote_digests[member.model.uri]
 
     def _advance(self, change: _Change, state: UpdateState) -> None:
         name, now = f"revision {change.version.id}", time.monotonic()
@@ -224,25 +239,3 @@ def _list_planning_fields(spec: EnsembleSpec) -> dict[str, Any]:
         "devices": spec.devices,
         "objective": spec.objective,
     }
-
-
-def _list_local_models(spec: EnsembleSpec) -> list[Path]:
-    return [path for member in spec.members if (path := _find_local_path(member))]
-
-
-def _find_local_path(member: Member) -> Path | None:
-    uri = member.model.uri
-    return Path(unquote(uri.removeprefix("file://"))) if uri.startswith("file://") else None
-
-
-def _identify_model(member: Member) -> object:
-    path = _find_local_path(member)
-    return member.model.uri, path and _stat(path)
-
-
-def _stat(path: Path) -> object:
-    try:
-        status = path.stat()
-    except OSError:
-        return None
-    return status.st_ino, status.st_size, status.st_mtime_ns
