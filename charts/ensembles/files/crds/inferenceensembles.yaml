@@ -1546,7 +1546,8 @@ spec:
                     properties:
                       uri:
                         description: 'The directory of the files: s3://, gs:// or az://; locally file:///path or file://./path;
-                          in a cluster pvc://CLAIM/path.'
+                          in a cluster pvc://CLAIM/path. The runtime images cannot write to gs://; derive one with the `gcs`
+                          extra.'
                         maxLength: 2048
                         pattern: ^(file|pvc|s3|gs|az|abfss?)://.+
                         type: string
