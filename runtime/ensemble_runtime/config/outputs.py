@@ -13,6 +13,11 @@ from ensemble_runtime.config.serving import Serving
 
 BOX_COLUMNS = 6
 """The columns of a detection: x1, y1, x2, y2, score and class."""
+UNSUPPORTED_TASKS = {"obb": "rotated boxes", "pose": "poses", "segment": "instance masks"}
+"""The tasks of Ultralytics for which no output kind exists, and what such a model returns.
+
+Their outputs resemble a detector's, with angles, keypoints or mask coefficients after the class scores.
+"""
 
 _Kind = OutputKind
 _GAUSSIAN = (_Kind.VARIANCE, _Kind.MEAN_VARIANCE)

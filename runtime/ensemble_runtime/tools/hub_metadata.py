@@ -20,6 +20,7 @@ from pydantic import ValidationError
 
 from ensemble_runtime.config.base import Datatype
 from ensemble_runtime.config.model_description import DeclaredTask, ImagePreprocessing, Sample, Signature
+from ensemble_runtime.config.outputs import UNSUPPORTED_TASKS
 from ensemble_runtime.tools.sibling_files import SiblingFiles
 
 _MAX_CLASS_NAME = 256
@@ -43,6 +44,7 @@ _TASKS = (
     (("task",), "detect", "detection"),
     (("task",), "classify", "multiclass"),
     (("task",), "segmentation", "segmentation"),
+    *((("task",), task, task) for task in UNSUPPORTED_TASKS),  # `init` rejects these by name
     (_ACTIVATION, r".*\.Identity", "regression"),
     (("architectures",), r"(Detr|Yolos|TableTransformer)ForObjectDetection", "detection:DETR"),
     (("architectures",), r".*(Detr(V2)?|Deta|DFine)ForObjectDetection", "detection:DeformableDETR"),

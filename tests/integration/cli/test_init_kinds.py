@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import warnings
+import zipfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -338,6 +339,35 @@ def test_detectors_are_recognized_and_fused_like_ensemble_boxes(init: Init, layo
     (fused,) = found.predict(x).values()
     np.testing.assert_allclose(fused[0, :2], np.column_stack([64 * boxes, scores, classes]), atol=1e-3)
     assert not fused[0, 2:].any()
+
+
+def save_with_task(file: str, task: str) -> str:
+    """Save a raw YOLO head with its task where Ultralytics stores it in this format."""
+    net, outputs = detector("YOLOv8", [[4.0, 4, 24, 20, 0.9, 1], [30, 34, 60, 62, 0.7, 2]])
+    save(file, net, outputs, torch.rand(2, 3, 64, 64), task=task)
+    if file.endswith(".pt"):
+        with zipfile.ZipFile(file, "a") as archive:
+            archive.writestr(f"{Path(file).stem}/extra/config.txt", json.dumps({"task": task, "stride": 32}))
+    return file
+
+
+@pytest.mark.parametrize(
+    ("file", "task", "content"),
+    [
+        ("m.onnx", "obb", "rotated boxes"),
+        ("m.onnx", "pose", "poses"),
+        ("m.onnx", "segment", "instance masks"),
+        ("m.pt", "obb", "rotated boxes"),
+    ],
+)
+def test_unsupported_ultralytics_task_is_rejected_by_name(init: Init, file: str, task: str, content: str) -> None:
+    supported = save_with_task("detect.onnx", "detect")
+    assert init(supported).kinds == {"output0": "Detection"}
+    with pytest.raises(EnsembleError, match=rf"^{file}: returns {content} \(task is {task} .*--task regression"):
+        init(supported, save_with_task(file, task))
+    stated = init(file, "--task", "regression")
+    assert list(stated.kinds.values()) == ["Regression"]
+    assert content in stated.stderr
 
 
 def test_boxes_in_an_unknown_layout_are_not_averaged(init: Init) -> None:

@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 from ensemble_runtime.errors import ModelInvalidError
 
 Loaded = TypeVar("Loaded")
+_MAX_CONFIG_BYTES = 2**24
 
 
 def list_archive(path: Path) -> list[str]:
@@ -57,6 +58,20 @@ def check_script(path: Path) -> None:
             "this was pickled by torch.save; expected a file from torch.jit.save or torch.export.save"
         )
     raise ModelInvalidError("not a TorchScript archive; expected a file from torch.jit.save")
+
+
+def read_script_config(path: Path) -> dict[str, Any]:
+    """Return the JSON object in the extra file `config.txt`, where Ultralytics stores its metadata; empty if none."""
+    with zipfile.ZipFile(path) as archive:
+        entry = _list_entries(archive).get("extra/config.txt")
+        if entry is None or entry.file_size > _MAX_CONFIG_BYTES:
+            return {}
+        content = archive.read(entry)
+    try:
+        config = json.loads(content)
+    except (ValueError, RecursionError):
+        return {}
+    return config if isinstance(config, dict) else {}
 
 
 def retry_with_torchvision(path: Path, load: Callable[[], Loaded]) -> Loaded:

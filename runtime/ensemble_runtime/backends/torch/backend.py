@@ -11,9 +11,16 @@ from typing import Any
 
 from ensemble_runtime.backends.base import Array, Model, ModelBackend, UncheckedModel
 from ensemble_runtime.backends.evidence import read_export_evidence, read_script_evidence
-from ensemble_runtime.backends.torch.archive import export_parts, list_archive, retry_with_torchvision, script_parts
+from ensemble_runtime.backends.torch.archive import (
+    export_parts,
+    list_archive,
+    read_script_config,
+    retry_with_torchvision,
+    script_parts,
+)
 from ensemble_runtime.config import Datatype, Device, Member, TensorSpec
 from ensemble_runtime.config.model_description import ModelEvidence, Signature, TensorSignature
+from ensemble_runtime.config.outputs import UNSUPPORTED_TASKS
 from ensemble_runtime.errors import ModelInvalidError
 
 MAX_GRAPH_BYTES = 2**30
@@ -126,7 +133,11 @@ class TorchScriptBackend(_TorchBackend):
     def read_evidence(self, path: Path) -> ModelEvidence:
         from ensemble_runtime.backends.torch.graph import load_script
 
-        return read_script_evidence(load_script(path, "cpu"))
+        evidence = read_script_evidence(load_script(path, "cpu"))
+        # `init` recognizes a supported task by the outputs, but would take an unsupported one for detection.
+        task = str(read_script_config(path).get("task"))
+        metadata = {"task": task} if task in UNSUPPORTED_TASKS else {}
+        return evidence.model_copy(update={"metadata": metadata})
 
     def architecture_parts(self, path: Path) -> Iterable[bytes]:
         return script_parts(path)

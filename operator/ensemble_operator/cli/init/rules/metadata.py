@@ -6,19 +6,13 @@ from ensemble_operator.cli.init.decisions import Decisions
 from ensemble_operator.cli.init.evidence import Evidence, InspectedModel
 from ensemble_operator.cli.init.samples import list_output_names
 from ensemble_operator.cli.init.tasks import DERIVED_KINDS, Task, TaskOptions, parse_task
+from ensemble_runtime.config.outputs import UNSUPPORTED_TASKS
 from ensemble_runtime.errors import ModelInvalidError
-
-_UNSUPPORTED_TASKS = {
-    "obb": "rotated boxes",
-    "pose": "poses",
-    "segment": "instance masks",
-}
-"""Tasks of Ultralytics. Their outputs resemble a detector's, with angles, keypoints or masks after the class scores."""
 
 
 def read_declared_task(model: InspectedModel) -> Task | None:
     """Return the task in a model's metadata, if it has a supported one."""
-    if model.task is None or model.task.task in _UNSUPPORTED_TASKS:
+    if model.task is None or model.task.task in UNSUPPORTED_TASKS:
         return None
     return parse_task(model.task.task, model.task.source)
 
@@ -30,9 +24,9 @@ def reject_unsupported_tasks(evidence: Evidence, decisions: Decisions) -> None:
         ModelInvalidError: The message names the model and its task.
     """
     for model in evidence.models:
-        if model.task is None or model.task.task not in _UNSUPPORTED_TASKS:
+        if model.task is None or model.task.task not in UNSUPPORTED_TASKS:
             continue
-        content = _UNSUPPORTED_TASKS[model.task.task]
+        content = UNSUPPORTED_TASKS[model.task.task]
         problem = f"{model.file}: returns {content} ({model.task.source}), which an ensemble cannot combine"
         if not _has_stated_task(model, evidence.options):
             raise ModelInvalidError(
