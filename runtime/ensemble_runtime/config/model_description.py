@@ -36,6 +36,9 @@ class TensorSignature(Schema):
         description="For a table, the columns that are text, by position, each with a known value. The value is empty "
         "if the model hashes its categories, so that they may be integers too.",
     )
+    threshold: float | None = Field(
+        None, description="For a binary output, the tuned probability above which the label is the second class."
+    )
 
     @property
     def fixed_batch(self) -> int | None:

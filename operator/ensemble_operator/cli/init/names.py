@@ -1,4 +1,4 @@
-"""What the name of an output suggests about its content. Pure."""
+"""Predicates on the names of outputs, which suggest their content. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the sample run shows about an output, in one model and across all models. Pure."""
+"""Properties of an output in the sample run, in one model and across all models. Pure."""
 
 from __future__ import annotations
 

@@ -25,6 +25,7 @@ from ensemble_operator.cli.init.outputs.predictions import (
 from ensemble_operator.cli.init.outputs.records import BuiltOutput, InferredOutputs, MemberOutputs
 from ensemble_operator.cli.init.outputs.report import report_unused_outputs
 from ensemble_operator.cli.init.outputs.scores import build_scores
+from ensemble_operator.cli.init.outputs.thresholds import TUNED_LABEL, apply_thresholds, list_tuned_files
 from ensemble_operator.cli.init.outputs.values import build_values
 from ensemble_operator.cli.init.samples import MatchedOutput, list_output_names
 from ensemble_operator.cli.init.tasks import CLASSIFYING_KINDS, DERIVED_KINDS, Task
@@ -50,6 +51,7 @@ def assemble_outputs(
     assembly.declare_predictions()
     assembly.add_model_labels()
     assembly.add_requested_outputs()
+    assembly.apply_thresholds()
     return assembly.finish()
 
 
@@ -114,10 +116,12 @@ class _Assembly:
 
     def add_requested_outputs(self) -> None:
         """Add the labels and uncertainty maps that `--task` requests, and reject the options that remain."""
-        model_outputs = {name for model in self._evidence.models for name in list_output_names(model)}
+        skippable = {name for model in self._evidence.models for name in list_output_names(model)}
+        if list_tuned_files(self._evidence.models):
+            skippable.add(TUNED_LABEL)
         sources = self._find_sources()
         for name, task in self._unused_options.items():
-            if task.kind is None and name in model_outputs:
+            if task.kind is None and name in skippable:
                 continue
             if task.kind not in DERIVED_KINDS:
                 names = format_names(tensor.name for tensor in self._list_tensors())
@@ -128,6 +132,10 @@ class _Assembly:
                     "--task segmentation"
                 )
             self._derived.append(derive_output(name, task, sources[0].tensor, self._decisions))
+
+    def apply_thresholds(self) -> None:
+        """Make the label follow the models' tuned decision thresholds, if they have any."""
+        self._derived = apply_thresholds(self._combined[0], self._derived, self._evidence, self._decisions)
 
     def finish(self) -> InferredOutputs:
         """Return the outputs with each member's differences, and report the models' outputs that are left out."""
