@@ -72,3 +72,9 @@ class StartupError(EnsembleError):
     """A process of the runtime ended before it was ready."""
 
     exit_code = 73
+
+
+class VerificationError(EnsembleError):
+    """Predictions differ from the library's, from the expected or stored ones, or on a GPU from those on a CPU."""
+
+    exit_code = 79

@@ -44,6 +44,41 @@ class CpuEngine(Engine):
         return [output + (fault == "wrong") for output in self._model.predict(inputs)]
 
 
+class LargeValuesEngine(CpuEngine):
+    """Clips its inputs, which changes none of the synthetic rows with which engines are verified."""
+
+    def predict(self, inputs):
+        return self._model.predict([values.clip(-50, 50) for values in inputs])
+
+
+class LargeValuesFusionEngine(LargeValuesEngine):
+    """The same for a fused group."""
+
+    def build(self, target):
+        from ensemble_runtime.members.fusion import SequentialModel
+
+        self._model = SequentialModel(target.models)
+        return self
+
+
+class LargeValuesStreamEngine(CpuEngine):
+    """Captures CUDA graphs of a model that clips its inputs."""
+
+    def build(self, target):
+        import onnx
+
+        from ensemble_runtime.engines.cuda.onnx_graphs import OnnxCompiler
+
+        model = target.read_graph()
+        (name,) = target.input_names
+        for node in model.graph.node:
+            node.input[:] = ["clipped" if each == name else each for each in node.input]
+        model.graph.initializer.append(onnx.helper.make_tensor("largest", onnx.TensorProto.FLOAT, [], [50]))
+        model.graph.node.insert(0, onnx.helper.make_node("Min", [name, "largest"], ["clipped"]))
+        clipping = target.with_graph(model)
+        return lambda stream, terms=(): OnnxCompiler(clipping, stream, graphs=True, terms=terms)
+
+
 class StreamEngine(CpuEngine):
     """Captures CUDA graphs, whose replay then raises or does nothing."""
 

@@ -71,6 +71,9 @@ class PlacedMember(Schema):
     demoted_engines: tuple[Text, ...] | None = Field(
         None, max_length=MAX_ENGINES, description="Engines that were disabled because they failed or were wrong."
     )
+    verification: Text | None = Field(
+        None, description="With `spec.verification`: Verified, or Unverified if the stored outputs do not apply."
+    )
 
 
 class MatrixRow(Schema):

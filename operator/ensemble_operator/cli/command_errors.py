@@ -33,9 +33,3 @@ class ClusterConfigError(EnsembleError):
     """No usable kubeconfig was found."""
 
     exit_code = 78
-
-
-class PredictionMismatchError(EnsembleError):
-    """The served predictions differ from those of the members' libraries, or from the user's own."""
-
-    exit_code = 79

@@ -40,6 +40,10 @@ _ESTIMATES = {"predicted_rows_per_second", "under_load_requests"}
 """Fields that the plan derives. A runtime keeps those that it started with."""
 
 
+class RestartRequiredError(ManifestError):
+    """A version is valid, but cannot be applied in place."""
+
+
 class MemberVersion(Schema):
     """The fields of a member that can change in place. `Version.apply` validates them."""
 

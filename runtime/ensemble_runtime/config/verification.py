@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Sequence
+from enum import StrEnum
 from typing import Annotated
 
 from pydantic import Field, StringConstraints
@@ -16,9 +17,22 @@ from ensemble_runtime.util.member_digests import MemberDigests
 SAMPLES_FORMAT = "Samples"
 """The format under which a samples file is fetched like a model. No backend loads it."""
 
-_MEMBER_SETTINGS = {"inputs", "outputs", "classes", "columns", "detection"}
-_INPUT_SETTINGS = {"name", "datatype", "shape", "columns", "column_types"}
-_IGNORED_OUTPUT_SETTINGS = {"rule", "max_length", "max_bytes"}
+SAMPLES_KEY = "spec.verification"
+"""The key of the samples file among the members' fetched files. No member can have this name."""
+
+# The digests cover all fields but these, so that a field that is added later counts unless it is listed here.
+_EXECUTION_FIELDS = {"weight", "shadow", "precision", "calibration", "partition", "engines", "rows_interact", "dropout"}
+_MEMBER_SETTINGS = Member.model_fields.keys() - _EXECUTION_FIELDS - {"name", "model", "prepare", "predictions"}
+_IGNORED_SOURCE_FIELDS = {"uri", "sha256", "secret_name", "allow_pickle", "allow_code"}
+_IGNORED_TENSOR_FIELDS = {"rule", "examples", "max_length", "max_bytes"}
+
+
+class VerificationState(StrEnum):
+    """The result of a serving cell's check against the samples file."""
+
+    VERIFIED = "Verified"
+    UNVERIFIED = "Unverified"
+    """The stored outputs do not apply, for example because the member's file has changed since."""
 
 
 class Verification(Schema):
@@ -59,11 +73,9 @@ def hash_member(
     """
     settings = {
         "member": member.model_dump(mode="json", include=_MEMBER_SETTINGS, exclude_defaults=True),
-        "classNames": [source.class_name for source in member.sources],
+        "sources": [_dump_settings(source, _IGNORED_SOURCE_FIELDS) for source in member.sources],
         "inputs": [_dump_input(spec) for spec in inputs],
-        "outputs": [
-            x.model_dump(mode="json", exclude=_IGNORED_OUTPUT_SETTINGS, exclude_defaults=True) for x in outputs
-        ],
+        "outputs": [_dump_settings(spec, _IGNORED_TENSOR_FIELDS) for spec in outputs],
         "returns": [member.predictions or spec.predictions or predictions for spec in outputs],
         "predictions": predictions,
     }
@@ -75,5 +87,8 @@ def hash_member(
 def _dump_input(spec: TensorSpec) -> dict[str, object]:
     # A tokenizer truncates a text to `maxLength`. For other inputs it is only a limit, which `up` may lower.
     is_truncated = spec.text and spec.fixed
-    fields = _INPUT_SETTINGS | {"max_length"} if is_truncated else _INPUT_SETTINGS
-    return spec.model_dump(mode="json", include=fields, exclude_defaults=True)
+    return _dump_settings(spec, _IGNORED_TENSOR_FIELDS - {"max_length"} if is_truncated else _IGNORED_TENSOR_FIELDS)
+
+
+def _dump_settings(document: Schema, ignored: set[str]) -> dict[str, object]:
+    return document.model_dump(mode="json", exclude=ignored, exclude_defaults=True)

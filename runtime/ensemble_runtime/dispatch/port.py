@@ -169,6 +169,8 @@ class CellStatus:
     engines: tuple[str, ...] = ()
     """The engines in use, or only "reference"; none if the cell does not run a model in this pod."""
     demoted_engines: tuple[str, ...] = ()
+    verification: str | None = None
+    """Verified or Unverified; None without a samples file, or if the cell runs in another pod."""
 
 
 @dataclass(frozen=True, slots=True)

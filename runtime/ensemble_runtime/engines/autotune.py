@@ -280,6 +280,11 @@ def time_calls(calls: Sequence[Callable[[], object]], clock: Callable[[], float]
 
 Matches = Callable[[Sequence[Array], Sequence[Array], float], bool]
 """Returns whether the expected and the actual outputs are equal within a tolerance."""
+MakeRows = Callable[[int, int, np.random.Generator], list[Array]]
+"""Returns a batch of varied rows for all inputs, given the number of rows and the length of variable dimensions."""
+
+NARROW_TOLERANCE = 2e-2
+"""Applies if no two rows differ by enough for a wider one. An engine that passes it is close enough all the more."""
 
 
 def are_outputs_close(expected: Sequence[Array], actual: Sequence[Array], tolerance: float) -> bool:
@@ -313,12 +318,17 @@ class ModelBenchmark(Benchmark[Model]):
     """See `find_distinct_rows`."""
     scales: Sequence[float] | None = None
     """The largest value of each output. `guard` measures it unless it is known."""
+    make_rows: MakeRows | None = None
+    """Replaces the synthetic inputs, to which a model may hardly respond."""
+    _max_tolerance: float = field(default=math.inf, init=False)
+    """`NARROW_TOLERANCE`, if the rows are distinct only at that tolerance."""
     _cases: list[tuple[list[Array], list[Array]]] = field(default_factory=list, init=False)
     """The inputs and the reference's outputs of each batch."""
 
     def verify(self, result: Model, tolerance: float | None) -> str | None:
         tolerance = self.tolerance if tolerance is None else tolerance
         self.record_cases(tolerance)
+        tolerance = min(tolerance, self._max_tolerance)
         for batch, expected in self._cases:
             if not self.matches(expected, result.predict(batch), tolerance):
                 return f"outputs differ from the reference by more than {tolerance:g} at batch size {len(batch[0])}"
@@ -330,7 +340,13 @@ class ModelBenchmark(Benchmark[Model]):
 
     def record_cases(self, tolerance: float | None = None) -> None:
         """Record the reference's outputs, unless that is done. Verification does so when it first needs them."""
-        self._cases = self._cases or self._run_distinct_batches(tolerance or self.tolerance)
+        if self._cases:
+            return
+        tolerance = tolerance or self.tolerance
+        self._cases = self._run_distinct_batches(tolerance)
+        if not self._cases and tolerance > NARROW_TOLERANCE:
+            self._cases = self._run_distinct_batches(NARROW_TOLERANCE)
+            self._max_tolerance = NARROW_TOLERANCE if self._cases else math.inf
 
     def run_reference(self) -> None:
         """Run the reference on the largest recorded batch, so that it allocates its peak memory."""
@@ -366,10 +382,14 @@ class ModelBenchmark(Benchmark[Model]):
                     *(self.reference, self.inputs, length, tolerance, largest),
                     is_slow=self.is_slow,
                     checks_indices=self.checks_indices,
+                    make_rows=self.make_rows,
                 )
             if (known := distinct[length]) is None:
                 return []
-            batch = [varied_rows(spec, size, length, random) for spec in self.inputs]
+            if self.make_rows is None:
+                batch = [varied_rows(spec, size, length, random) for spec in self.inputs]
+            else:
+                batch = self.make_rows(size, length, random)
             for values, rows in zip(batch, known, strict=True):
                 values[: len(rows)] = np.roll(rows, -turn, axis=0)[:size]
             # Copied, because a model may reuse its output buffers.
@@ -397,6 +417,7 @@ def find_distinct_rows(
     *,
     is_slow: bool = False,
     checks_indices: bool = False,
+    make_rows: MakeRows | None = None,
 ) -> list[Array] | None:
     """Return two or more rows whose outputs all differ by more than the tolerance, or None if none are found.
 
@@ -409,6 +430,7 @@ def find_distinct_rows(
         is_slow: Run fewer rows, and settle for two distinct ones.
         checks_indices: Whether the process survives an index out of range, as it does on a CPU but not on a GPU. Only
             then are many token IDs tried, and large values in flat rows, whose columns may be category numbers.
+        make_rows: Replaces the synthetic rows.
 
     Raises:
         Exception: The model fails on ordinary synthetic rows.
@@ -417,11 +439,10 @@ def find_distinct_rows(
     best: list[Array] | None = None
     for attempt, scale in enumerate(_SCALES):
         count = 2 + attempt if is_slow else _ROWS << attempt
-        scales = [scale if checks_indices or len(spec.shape) > 1 else 1 for spec in inputs]
-        rows = [varied_rows(spec, count, length, random, each) for spec, each in zip(inputs, scales, strict=True)]
-        for spec, values in zip(inputs, rows, strict=True):
-            if attempt and checks_indices and spec.name == "input_ids" and values.dtype in (np.int32, np.int64):
-                values[..., :-1] += random.integers(0, _TOKENS_PER_SCALE * scale, values[..., :-1].shape, values.dtype)
+        if make_rows is None:
+            rows = _make_scaled_rows(inputs, count, length, random, scale, checks_indices=checks_indices)
+        else:
+            rows = make_rows(count, length, random)
         try:
             parts = [
                 [output.copy() for output in model.predict([x[start : start + max_batch_size] for x in rows])]
@@ -437,6 +458,24 @@ def find_distinct_rows(
         if len(kept) >= (2 if is_slow else _ENOUGH_ROWS):
             break
     return best
+
+
+def _make_scaled_rows(
+    inputs: Sequence[TensorSpec],
+    count: int,
+    length: int,
+    random: np.random.Generator,
+    scale: int,
+    *,
+    checks_indices: bool,
+) -> list[Array]:
+    """Return synthetic rows whose values are as large as is safe; see `find_distinct_rows`."""
+    scales = [scale if checks_indices or len(spec.shape) > 1 else 1 for spec in inputs]
+    rows = [varied_rows(spec, count, length, random, each) for spec, each in zip(inputs, scales, strict=True)]
+    for spec, values in zip(inputs, rows, strict=True):
+        if scale > 1 and checks_indices and spec.name == "input_ids" and values.dtype in (np.int32, np.int64):
+            values[..., :-1] += random.integers(0, _TOKENS_PER_SCALE * scale, values[..., :-1].shape, values.dtype)
+    return rows
 
 
 def varied_rows(spec: TensorSpec, count: int, length: int, random: np.random.Generator, scale: float = 1) -> Array:

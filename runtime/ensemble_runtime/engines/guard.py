@@ -10,6 +10,8 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import exclude_nan_inputs, find_non_finite_rows, max_magnitude, summarize_error
+from ensemble_runtime.config import Precision
+from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.engines.base import UnsupportedBatchError
 from ensemble_runtime.engines.tuning_cache import TuningCache
 
@@ -24,6 +26,12 @@ _SAMPLE_INTERVAL = 200
 """After a sample, the engine computes for this multiple of the sample's time, so samples take 0.5% of the time."""
 _TOLERANCE_FACTOR, _MAX_TOLERANCE = 10, 0.1
 """Real inputs may round worse than the synthetic ones at load time, and a false alarm costs throughput."""
+_INT8 = get_tolerance(Precision.INT8)
+_MAX_EXCESS_OUTLIERS = 6
+"""An INT8 engine is demoted once this many more sampled rows have differed than its share of outliers explains."""
+
+_ComparedOutput = tuple[int, Array, Array]
+"""An output's index among the scales, the reference's values and the engine's."""
 
 
 class EngineGuard:
@@ -37,12 +45,16 @@ class EngineGuard:
         Args:
             subject: The member or group, for the log.
             engines: The engines that are demoted together.
-            tolerance: The tolerance at load time.
+            tolerance: The tolerance at load time. One as wide as INT8's would accept anything if it were widened,
+                so it is kept, and a share of the rows may exceed it.
             cache: Records a demotion.
             scales: The largest value of each output at load time. One row alone may be too near 0 to set the scale.
         """
         self._subject, self._engines, self._cache = subject, engines, cache
-        self._tolerance = min(_TOLERANCE_FACTOR * tolerance, max(_MAX_TOLERANCE, 2 * tolerance))
+        self._allows_outliers = tolerance >= _INT8.relative
+        widened = min(_TOLERANCE_FACTOR * tolerance, max(_MAX_TOLERANCE, 2 * tolerance))
+        self._tolerance = tolerance if self._allows_outliers else widened
+        self._excess_outliers = 0.0
         self._scales = dict(enumerate(scales))
         self._failures = 0
         self._seconds_until_sample = 0.0
@@ -63,11 +75,21 @@ class EngineGuard:
         """
         # Rounding can flip the label of a near tie, so labels count only if there are no scores.
         floats = [i for i, output in enumerate(expected) if output.dtype.kind == "f"]
-        if all(self._matches(first + i, expected[i], actual[i]) for i in floats or range(len(expected))):
+        compared = [(first + i, expected[i], actual[i]) for i in floats or range(len(expected))]
+        for output, values, _ in compared:
+            if values.dtype.kind == "f":
+                self._scales[output] = max(self._scales.get(output, 0.0), max_magnitude(values))
+        if self._allows_outliers:
+            self._count_outliers(compared)
+            matches = self._excess_outliers <= _MAX_EXCESS_OUTLIERS
+        else:
+            matches = self._are_rows_close(compared, slice(None))
+        if matches:
             self._failures = 0
         else:
             self._demote(f"its outputs differ from the reference's by more than {self._tolerance:g}")
-        self._seconds_until_sample = _SAMPLE_INTERVAL * (perf_counter() - started)
+        is_suspect = self._excess_outliers > 1  # more than one stray row: the next batch is sampled too
+        self._seconds_until_sample = 0.0 if is_suspect else _SAMPLE_INTERVAL * (perf_counter() - started)
 
     def record_failure(self, reason: str | Exception) -> None:
         """Count a batch on which the engine failed and the reference did not."""
@@ -79,10 +101,18 @@ class EngineGuard:
         if self._failures >= MAX_FAILURES:
             self._demote(f"it failed on {MAX_FAILURES} batches that the reference model computed: {text}")
 
-    def _matches(self, output: int, expected: Array, actual: Array) -> bool:
-        if expected.dtype.kind == "f":
-            self._scales[output] = max(self._scales.get(output, 0.0), max_magnitude(expected))
-        return is_close(expected, actual, self._tolerance, self._scales.get(output, 0.0))
+    def _count_outliers(self, compared: Sequence[_ComparedOutput]) -> None:
+        """Add a sample to a cumulative sum (CUSUM), since a batch may have too few rows to show a share."""
+        _, expected, _ = compared[0]
+        rows = len(expected)
+        outliers = sum(not self._are_rows_close(compared, slice(row, row + 1)) for row in range(rows))
+        self._excess_outliers = max(0.0, self._excess_outliers + outliers - _INT8.outlier_share * rows)
+
+    def _are_rows_close(self, compared: Sequence[_ComparedOutput], rows: slice) -> bool:
+        return all(
+            is_close(expected[rows], actual[rows], self._tolerance, self._scales.get(output, 0.0))
+            for output, expected, actual in compared
+        )
 
     def _demote(self, reason: str) -> None:
         if not self.is_demoted:

@@ -9,11 +9,12 @@ from typing import Any, cast
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.calibration import Calibration
+from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.engines.base import ModelTarget
 from ensemble_runtime.engines.openvino import OpenVinoEngine, compile_session, native_precisions
 
-_TOLERANCE = 0.5
-"""Single rows can be far off in INT8, and one such sample would demote the engine. `optimize` bounds their share."""
+_TOLERANCE = get_tolerance(Precision.INT8).relative
+"""Single rows can be farther off than this, so the guard bounds their share."""
 
 
 class Int8Engine(OpenVinoEngine):

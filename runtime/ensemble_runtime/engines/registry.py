@@ -25,11 +25,12 @@ from ensemble_runtime.backends.checks import (
 )
 from ensemble_runtime.backends.trees.model import TabularModel
 from ensemble_runtime.backends.wrappers import FixedBatchModel
-from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
+from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
+from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.devices.resources import available_memory
-from ensemble_runtime.engines.autotune import UNVERIFIED, ModelBenchmark, are_outputs_close, autotune, time_calls
+from ensemble_runtime.engines.autotune import NARROW_TOLERANCE, ModelBenchmark, are_outputs_close, autotune, time_calls
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget
 from ensemble_runtime.engines.guard import PaddedModel
 from ensemble_runtime.engines.trees.nodes import tune_trees
@@ -49,7 +50,10 @@ _AMPLE_MEMORY_FACTOR = 16
 _CPU_SIZES, _GPU_SIZES = (1, 8), (8,)
 _LONG_BATCH_SECONDS = 0.02
 """If one row takes longer than this, a larger batch takes no less per row, and timing it only delays the start."""
-_FP32_TOLERANCE, _NARROW_TOLERANCE, _HALF_TOLERANCE = 1e-3, 2e-2, 5e-2
+_FP32_TOLERANCE = get_tolerance(Precision.FP32).relative
+_HALF_TOLERANCE = get_tolerance(Precision.FP16).relative
+_EMULATION_TOLERANCE = 0.5
+"""Single rows can be far off in INT8, and the few synthetic rows are too few to bound their share."""
 
 
 def load_engine(name: str) -> Engine[Any, Any]:
@@ -177,15 +181,14 @@ class _MemberBenchmark(ModelBenchmark):
     """Whether to time by CPU time, which excludes other members that load on the same core."""
 
     def verify(self, result: Model, tolerance: float | None) -> str | None:
-        """See `Benchmark.verify`. If a wide tolerance covers all differences between rows, a narrower one applies."""
+        """See `Benchmark.verify`. With a wide tolerance, labels are not compared."""
         if (emulate := getattr(result, "emulate", None)) is not None:  # synthetic rows may exceed calibrated ranges
             emulation = replace(self, reference=emulate(), matches=_are_scores_close)
-            emulation.record_cases(_NARROW_TOLERANCE)
-            return ModelBenchmark.verify(emulation, result, tolerance)
+            emulation.record_cases(NARROW_TOLERANCE)
+            return ModelBenchmark.verify(emulation, result, _EMULATION_TOLERANCE)
         is_wide = tolerance is not None and tolerance > _HALF_TOLERANCE
         self.matches = _are_scores_close if is_wide else are_outputs_close
-        mismatch = super().verify(result, tolerance)
-        return super().verify(result, _NARROW_TOLERANCE) if is_wide and mismatch == UNVERIFIED else mismatch
+        return super().verify(result, tolerance)
 
     def time(self, best: Model, challenger: Model, size: int) -> Sequence[float]:
         if not self.uses_cpu_time:

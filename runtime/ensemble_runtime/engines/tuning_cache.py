@@ -11,6 +11,7 @@ CACHE_BYTES = 2048
 """The size of a store that holds all decisions of a cell."""
 
 _DEMOTED, _ON_TRIAL = "demoted", "on trial"
+_VERIFICATION = "verification"
 
 
 class TextStore(Protocol):
@@ -61,6 +62,20 @@ class TuningCache:
     def demote(self, *engines: str) -> None:
         """Keep engines from being selected again."""
         self[_DEMOTED] = ",".join(dict.fromkeys([*self.list_demoted(), *engines]))
+
+    def list_selected(self) -> list[str]:
+        """Return all engines that were selected and not demoted, including those of the fallbacks."""
+        selected = dict.fromkeys(name for key in ("fusion", "engine", "stream") for name in self._list(key))
+        return [name for name in selected if name not in (REFERENCE, *self.list_demoted())]
+
+    def get_verification(self) -> str | None:
+        """Return the cell's `VerificationState`, if it has one."""
+        state = self[_VERIFICATION]
+        return None if state is None else str(state)
+
+    def set_verification(self, state: str) -> None:
+        """Record the cell's `VerificationState`."""
+        self[_VERIFICATION] = state
 
     def set_on_trial(self, engine: str = "") -> None:
         """Name the engine that is to blame if the process dies from here on; by default none."""

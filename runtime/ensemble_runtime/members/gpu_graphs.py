@@ -12,7 +12,7 @@ from ensemble_runtime.backends.checks import find_working_length
 from ensemble_runtime.backends.tokenizer import GPU_BUCKETS
 from ensemble_runtime.backends.wrappers import PostprocessedModel
 from ensemble_runtime.config import Member, TensorSpec
-from ensemble_runtime.engines.autotune import ModelBenchmark, Policy, autotune, sole_result
+from ensemble_runtime.engines.autotune import MakeRows, ModelBenchmark, Policy, autotune, sole_result
 from ensemble_runtime.engines.base import Candidate
 from ensemble_runtime.engines.cuda.executor import ThreadBoundModel, create_compute_thread, release_device_memory
 from ensemble_runtime.engines.cuda.selection import TOLERANCE, reopen_model, stream_candidates
@@ -22,6 +22,7 @@ from ensemble_runtime.engines.cuda.streams import (
     DevicePreprocessedModel,
     padded_sizes,
 )
+from ensemble_runtime.engines.guard import GuardedModel
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.members.preprocess import PreprocessedModel, TextModel
 from ensemble_runtime.members.validation import LengthLimitedModel
@@ -55,7 +56,10 @@ def compile_blocking(
         by_length = {length: padded_sizes(max(1, min(batch_size, GPU_BUCKETS.tokens // length))) for length in lengths}
         shapes = [(size, length) for length, each in by_length.items() for size in each]
         build = partial(BlockingStreamModel, model.model, model.given, by_length)
-        return model.before(select(model.model, model.model, model.given, shapes, build))
+        selected = select(model.model, model.model, model.given, shapes, build, model.make_token_rows)
+        if not isinstance(selected, GuardedModel):  # without an engine, padding only costs time
+            model.stop_padding()
+        return model.before(selected)
     if overlaps:
         return model
     if not isinstance(model, PreprocessedModel):
@@ -96,6 +100,7 @@ def _select_engine(
     inputs: Sequence[TensorSpec],
     shapes: Sequence[tuple[int, int]],
     build: Callable[[CompilerFactory], Model],
+    make_rows: MakeRows | None = None,
 ) -> Model:
     """Autotune the stream engines of `compiled`, which is `reference` or its last part, on each of the shapes."""
     engines = stream_candidates(member, compiled)
@@ -112,7 +117,7 @@ def _select_engine(
     timed = min(batch_size, GPU_BUCKETS.tokens // _PROBE_LENGTH)
     # Every shape runs twice, so that a graph that does nothing returns other rows than it should.
     twice = [shape for shape in reversed(shapes) for _ in range(2)]
-    benchmark = ModelBenchmark(fallback, inputs, twice, (timed,), TOLERANCE[member.precision])
+    benchmark = ModelBenchmark(fallback, inputs, twice, (timed,), TOLERANCE[member.precision], make_rows=make_rows)
     release_device_memory()
     benchmark.record_cases()  # first, because building an engine may replace the reference's session
     choices = autotune(

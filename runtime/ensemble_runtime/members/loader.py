@@ -6,14 +6,26 @@ import logging
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import numpy as np
 
-from ensemble_runtime.backends.base import Model
-from ensemble_runtime.backends.checks import classify_errors
+from ensemble_runtime.backends.base import Model, default_cpu_device
+from ensemble_runtime.backends.checks import classify_errors, summarize_error
 from ensemble_runtime.backends.registry import describe_missing_package, explain_format_mismatch, get_backend
-from ensemble_runtime.config import Device, DeviceKind, Member, ModelSource, Predictions, TensorSpec
+from ensemble_runtime.config import (
+    Datatype,
+    Device,
+    DeviceKind,
+    Engines,
+    Member,
+    ModelSource,
+    Precision,
+    Predictions,
+    TensorSpec,
+)
 from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.engines.openvino import explain_fp32_fallback
 from ensemble_runtime.engines.registry import open_artifacts, optimize_model
@@ -21,13 +33,37 @@ from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.detection import Detector
 from ensemble_runtime.members.postprocess import add_postprocessing, read_outputs
-from ensemble_runtime.members.preprocess import ColumnSelection, load_with_graph, load_with_tokenizer
+from ensemble_runtime.members.preprocess import (
+    ColumnSelection,
+    LoadFile,
+    PreprocessedModel,
+    Specs,
+    TextModel,
+    load_with_graph,
+    load_with_tokenizer,
+)
 from ensemble_runtime.members.preprocess_cache import PreprocessCache
-from ensemble_runtime.members.validation import ensure_row_independence, limit_length
+from ensemble_runtime.members.validation import (
+    LengthLimitedModel,
+    ensure_row_independence,
+    find_max_length,
+    limit_length,
+)
+from ensemble_runtime.storage.external_data import total_model_bytes
 
 logger = logging.getLogger(__name__)
 
-__all__ = ["Model", "format_modules", "load_member", "preload_modules"]
+__all__ = ["Model", "format_modules", "load_cpu_reference", "load_member", "preload_modules"]
+
+_MAX_LENGTH_KEY = "max length"
+"""Tuning cache key of the length that a GPU member accepts on a CPU."""
+_CPU_MEMORY_FACTOR = 2
+"""Loading a model on a CPU needs about this multiple of its file's size."""
+
+
+Files = tuple[Path, Path | None]
+"""A member's model file, and its preprocessing file if it has one."""
+_Result = TypeVar("_Result")
 
 
 def preload_modules(members: Iterable[Member]) -> tuple[str, ...]:
@@ -81,14 +117,11 @@ def load_member(
     member = member.model_copy(update={"outputs": {k: v for k, v in member.outputs.items() if k not in derived}})
     load_file = partial(_load_file, cache=cache, optimize=member.model if is_batched else None, adapt=adapt)
     try:
-        preprocessed = None
-        if member.prepare is None:
-            model = load_file(member, path, selection.specs, read, device)
-        else:
-            assert prepare is not None, "fetched with the model"
-            load = load_with_tokenizer if format_info(member.prepare.format).is_tokenizer else load_with_graph
-            model = preprocessed = load(member, (path, prepare), selection.specs, read, device, load_file)
-        model = selection.wrap(model)
+        files = (path, prepare)
+        longest = _find_length_for_gpu(member, files, selection.specs, read, device, cache)
+        model = _load_chain(member, files, _limit_specs(selection.specs, longest), read, device, load_file)
+        preprocessed = model if isinstance(model, PreprocessedModel) else None
+        model = selection.wrap(_limit_rows(model, selection.specs, longest))
         is_pinned = member.prepare is None or member.prepare.sha256 is not None
         artifacts = open_artifacts(member, path, (*inputs, *read), device) if is_pinned else None
         model = ensure_row_independence(member, model, inputs, device, cache, artifacts) if is_batched else model
@@ -103,6 +136,97 @@ def load_member(
     except ImportError as error:
         message = describe_missing_package(member.model.format, error)
         raise ModelInvalidError(f"member '{member.name}': `model.format` {message}") from error
+
+
+def load_cpu_reference(member: Member, files: Files, inputs: Specs, outputs: Specs, predictions: Predictions) -> Model:
+    """Load a member as `load_member` does, but on a CPU, without engines, and in FP32 if its file allows that.
+
+    Raises:
+        EnsembleError: It cannot run on a CPU, or there is too little memory.
+    """
+    path, prepare = files
+
+    def load(reference: Member, device: Device) -> Model:
+        return load_member(reference, path, inputs, outputs, device, predictions, prepare)
+
+    return _load_on_cpu(member, path, load)
+
+
+def _load_on_cpu(member: Member, path: Path, load: Callable[[Member, Device], _Result]) -> _Result:
+    """Call `load` with the settings of a member's reference model, and a CPU device."""
+    needed = _CPU_MEMORY_FACTOR * total_model_bytes(path)
+    if needed > available_memory():  # the kernel would kill the process
+        raise OutOfMemoryError(f"it needs about {needed >> 20} MiB of host memory")
+    settings = {"engines": Engines(disable=("*",)), "partition": None, "calibration": None}
+    reference = member.model_copy(update=settings)
+    try:
+        return load(reference.model_copy(update={"precision": Precision.FP32}), default_cpu_device())
+    except ModelInvalidError:
+        if member.precision is not Precision.FP16:
+            raise
+    return load(reference, default_cpu_device())  # the file itself may be in FP16
+
+
+def _load_chain(member: Member, files: Files, inputs: Specs, outputs: Specs, device: Device, load: LoadFile) -> Model:
+    """Load a member's model, behind its preprocessing step if it has one."""
+    path, prepare = files
+    if member.prepare is None:
+        return load(member, path, inputs, outputs, device)
+    assert prepare is not None, "fetched with the model"
+    load_both = load_with_tokenizer if _has_tokenizer(member) else load_with_graph
+    return load_both(member, (path, prepare), inputs, outputs, device, load)
+
+
+def _has_tokenizer(member: Member) -> bool:
+    return member.prepare is not None and format_info(member.prepare.format).is_tokenizer
+
+
+def _find_length_for_gpu(
+    member: Member, files: Files, inputs: Specs, outputs: Specs, device: Device, cache: TuningCache
+) -> int | None:
+    """Return the most tokens that a GPU member accepts in a row; None for other devices, and for other inputs.
+
+    The limit is probed on a CPU. Beyond a table of positions, a GPU returns zeros in ONNX Runtime, and loses its CUDA
+    context in torch.
+    """
+    has_token_ids = any(not spec.fixed and spec.datatype in (Datatype.INT32, Datatype.INT64) for spec in inputs)
+    if device.kind is not DeviceKind.GPU or not (has_token_ids or _has_tokenizer(member)):
+        return None
+    known = cache[_MAX_LENGTH_KEY]
+    if isinstance(known, int):
+        return known
+    load_file = partial(_load_file, cache=TuningCache(), optimize=None, adapt=None)
+
+    def probe(reference: Member, cpu: Device) -> int | None:
+        model = _load_chain(reference, files, inputs, outputs, cpu, load_file)
+        return model.given[0].max_length if isinstance(model, TextModel) else find_max_length(model, inputs)
+
+    try:
+        longest = _load_on_cpu(member, files[0], probe)
+    except Exception as error:  # some models run only on a GPU
+        logger.warning(
+            "member '%s': its maximum length cannot be found on a CPU, so check `maxLength`: %s",
+            *(member.name, summarize_error(error)),
+        )
+        return None
+    if longest is not None:
+        cache[_MAX_LENGTH_KEY] = longest
+    return longest
+
+
+def _limit_specs(inputs: Specs, longest: int | None) -> Specs:
+    """Lower `maxLength`, to which a tokenizer truncates, and beyond which no probe goes."""
+    if longest is None:
+        return inputs
+    return tuple(spec.model_copy(update={"max_length": min(spec.max_length, longest)}) for spec in inputs)
+
+
+def _limit_rows(model: Model, inputs: Specs, longest: int | None) -> Model:
+    """Reject longer rows with an error, as the model itself does on a CPU."""
+    if longest is None or isinstance(model, TextModel):
+        return model
+    allows_longer = any(not spec.fixed and spec.max_length > longest for spec in inputs)
+    return LengthLimitedModel(model, inputs, longest) if allows_longer else model
 
 
 def _load_file(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
@@ -10,7 +11,7 @@ from typing import Self
 
 import numpy as np
 
-from ensemble_runtime.backends.base import Array, Model
+from ensemble_runtime.backends.base import Array, Model, default_cpu_device
 from ensemble_runtime.backends.checks import (
     classify_error,
     is_out_of_memory,
@@ -27,14 +28,30 @@ from ensemble_runtime.backends.tokenizer import (
     find_truncation_length,
     token_specs,
 )
-from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, Precision, TensorSpec
+from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, Precision, TensorSpec
 from ensemble_runtime.config.model_description import TensorSignature
+from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.members.gpu_preprocess import CpuStep, find_step_difference
 from ensemble_runtime.members.preprocess_cache import PreprocessCache
 from ensemble_runtime.members.validation import find_max_length
 
+logger = logging.getLogger(__name__)
+
 Specs = tuple[TensorSpec, ...]
 LoadFile = Callable[[Member, Path, Specs, Specs, Device], Model]
+
+_TEXTS = (
+    "A wonderful, moving film, and I loved every minute of it. ",
+    "What a terrible, boring waste of time and money. I hate it! ",
+    "The central bank raised interest rates, and shares fell by 3%. ",
+    "The team won the final with a goal in the last minute. ",
+    "Please reset my password, because I cannot log in to my account. ",
+    "Researchers found a protein that slows the growth of tumors. ",
+    "Click here now to claim your free prize, you lucky winner! ",
+    "I am afraid, sad and very angry about what happened yesterday. ",
+)
+"""Texts that differ in sentiment and topic, so that most models return distinct outputs for them."""
 
 
 class ColumnSelection:
@@ -126,13 +143,33 @@ def load_with_graph(
         half = Datatype.FP16 in {tensor.datatype for tensor in (*signature.inputs, *(signature.outputs or ()))}
         full = Precision.FP32_STRICT if member.precision is Precision.FP32_STRICT else Precision.FP32
         step_member = Member(name=member.name, model=member.prepare, precision=Precision.FP16 if half else full)
-        graph = load(step_member, graph_path, tuple(inputs[index] for index in taken), prepared, device)
+        graph = _load_step(step_member, graph_path, tuple(inputs[index] for index in taken), prepared, device, load)
     except ModelInvalidError as error:
         raise ModelInvalidError(f"`prepare`: {error}") from error
     model, specs, passed = _load_downstream_model(
         lambda x: load(member, path, x, outputs, device), prepared, taken, inputs
     )
     return PreprocessedModel(graph, model, specs, taken, passed)
+
+
+def _load_step(step: Member, path: Path, inputs: Specs, outputs: Specs, device: Device, load: LoadFile) -> Model:
+    """Load a preprocessing step. An ONNX graph that computes differently on a GPU runs on a CPU instead."""
+    on_device = load(step, path, inputs, outputs, device)
+    if device.kind is not DeviceKind.GPU or step.model.format != ModelFormat.ONNX:
+        return on_device
+    try:
+        on_cpu = load(step, path, inputs, outputs, default_cpu_device())
+    except ModelInvalidError as error:  # some operators exist only for GPUs
+        logger.warning("member '%s': `prepare` cannot be compared with a CPU: %s", step.name, error)
+        return on_device
+    difference = find_step_difference(on_device, on_cpu, inputs)
+    if difference <= get_tolerance(step.precision, device.kind).relative:
+        return on_device
+    logger.error(
+        "member '%s': `prepare` runs on the CPU, because its outputs on %s differ by %.0f%%",
+        *(step.name, device.name, 100 * min(difference, 1)),
+    )
+    return CpuStep(on_cpu)
 
 
 def _load_downstream_model(
@@ -203,6 +240,25 @@ class TextModel(PreprocessedModel):
         if relative_difference(results[0], results[1]) > tolerance:
             self._tokenizer.lengths = ()
         return bool(self._tokenizer.lengths)
+
+    def stop_padding(self) -> None:
+        """Undo `pad_to_lengths`."""
+        self._tokenizer.lengths = ()
+
+    def make_token_rows(self, count: int, length: int, random: np.random.Generator) -> list[Array]:
+        """Return inputs for `model`: real texts of `length` tokens, of which every third is shorter and padded."""
+        first = int(random.integers(len(_TEXTS)))
+        texts = []
+        for row in range(count):
+            repeats = 1 if row % 3 == 2 else length // 2 + 1  # each text has far more than two tokens
+            texts.append((_TEXTS[(first + row) % len(_TEXTS)] * repeats).encode())
+        self._tokenizer.set_truncation(length)
+        try:
+            tokens = self._tokenizer.predict([np.array(texts)])
+        finally:
+            self._tokenizer.set_truncation(self.given[0].max_length)
+        others = [random_rows(spec, count, length, random) for spec in self.given[len(tokens) :]]
+        return [*tokens, *others]
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""

@@ -24,8 +24,9 @@ from ensemble_runtime.backends.checks import (
     warm_up,
 )
 from ensemble_runtime.backends.wrappers import FixedBatchModel
-from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
+from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.devices.cuda import find_cuda_error
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
@@ -191,9 +192,8 @@ def _with_traced_batch_size(member: Member, model: Model, row: _Batch) -> Model:
 
 def _tolerance(member: Member, device: Device) -> float:
     """Return the tolerated rounding error, relative to the largest value."""
-    if not member.precision.full:
-        return 5e-2
-    return 1e-2 if device.kind is DeviceKind.GPU else 1e-3
+    precision = Precision.FP32 if member.precision.full else Precision.FP16
+    return get_tolerance(precision, device.kind).relative
 
 
 def find_max_length(model: Model, inputs: Sequence[TensorSpec]) -> int | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -78,6 +79,8 @@ class PartitionedModel:
         """Start the executor for a proposal; see `PartitionExecutor`."""
         graph, self.steps = proposal.graph, proposal.steps
         self._executor = PartitionExecutor(graph, proposal.placement, devices)
+        self._close = weakref.finalize(self, self._executor.close)  # a cell drops a model that fails verification
+        self._close.atexit = False
         self._inputs = [names.input_names.index(name) for name in graph.inputs]
         self._outputs = [
             (graph.outputs.index(name), spec) for name, spec in zip(names.output_names, outputs, strict=True)
@@ -90,7 +93,7 @@ class PartitionedModel:
 
     def close(self) -> None:
         """Stop the second device's process."""
-        self._executor.close()
+        self._close()
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         outputs = self._executor.compute([inputs[i] for i in self._inputs])

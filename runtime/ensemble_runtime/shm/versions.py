@@ -22,6 +22,8 @@ from ensemble_runtime.storage.cache import FetchedModel
 _TABLE_BYTES = 32 * 2**20
 """Address space for the published versions. Only the pages that are written use memory."""
 _ERROR_BYTES = 512
+NEEDS_RESTART = 0
+"""Stands in `VersionTable.errors` for the exit code, if a version has failed only because it is applied in place."""
 
 
 @dataclass(frozen=True, slots=True)

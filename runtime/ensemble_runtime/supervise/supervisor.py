@@ -21,6 +21,7 @@ from ensemble_runtime.combine.combiner import run_combination
 from ensemble_runtime.combine.rules.registry import COMBINATION_MODEL, check_rules
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.sharding import expand_config
+from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.errors import StartupError
 from ensemble_runtime.members.loader import preload_modules
@@ -47,7 +48,7 @@ from ensemble_runtime.supervise.processes import (
     run_child,
     startup_error,
 )
-from ensemble_runtime.supervise.updates import UpdateFile, Updater
+from ensemble_runtime.supervise.updates import UpdateFile, Updater, fetch_samples
 from ensemble_runtime.util.process import adopt_orphans
 from ensemble_runtime.workers.prediction_process import run_prediction
 from ensemble_runtime.workers.remote.process import run_remote
@@ -66,12 +67,14 @@ _REGISTRATION_POLL_SECONDS = 0.001
 
 
 def fetch_models(config: RuntimeConfig, cache: Path) -> dict[str, FetchedModel]:
-    """Fetch and check every model that a real device will load."""
+    """Fetch and check every model that a real device will load, and the samples that they must reproduce."""
     real = {device.name for device in config.devices if device.kind is not DeviceKind.SIMULATED}
     needed = {cell.member for cell in config.cells if cell.device in real}
     models = {m.name: fetch_member(m, cache) for m in config.members if m.name in needed}
     if config.combination.model is not None:
         models[COMBINATION_MODEL] = fetch(config.combination.model, cache)
+    if config.verification is not None and needed:
+        models[SAMPLES_KEY] = fetch_samples(config.verification, cache)
     return models
 
 

@@ -15,19 +15,29 @@ from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.updates import (
     MAX_UPDATE_BYTES,
+    RestartRequiredError,
     Update,
     UpdatePhase,
     UpdateState,
     Version,
     check_in_place,
 )
+from ensemble_runtime.config.verification import SAMPLES_KEY, Verification
 from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError, StartupError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells, ring
-from ensemble_runtime.shm.versions import LiveVersion, Versions
-from ensemble_runtime.storage.cache import FetchedModel, fetch_member, is_available_locally, try_evict, with_lease
+from ensemble_runtime.shm.versions import NEEDS_RESTART, LiveVersion, Versions
+from ensemble_runtime.storage.cache import (
+    FetchedModel,
+    fetch,
+    fetch_member,
+    is_available_locally,
+    try_evict,
+    with_lease,
+)
 from ensemble_runtime.supervise.processes import describe_status, error_from_exit_code, kill, run_child
+from ensemble_runtime.util.samples import MAX_BYTES, read_samples
 
 logger = logging.getLogger(__name__)
 
@@ -39,8 +49,18 @@ _LOAD_FACTOR = 2
 """Loading a model needs about this multiple of its file's size."""
 
 
-class RestartRequiredError(ManifestError):
-    """A version is valid, but cannot be applied in place."""
+def fetch_samples(verification: Verification, cache: Path) -> FetchedModel:
+    """Fetch a samples file, and check that it can be read.
+
+    Raises:
+        EnsembleError: It is unavailable, has another digest, or is not a samples file.
+    """
+    try:
+        file = fetch(verification.source, cache, max_bytes=2 * MAX_BYTES)
+    except EnsembleError as error:
+        raise type(error)(f"verification: {str(error).removeprefix('model ')}") from error
+    read_samples(file.path)
+    return file
 
 
 class UpdateFile:
@@ -96,17 +116,23 @@ class UpdateFile:
 class _Download:
     """Fetches and verifies models in a child process, because the supervisor must neither block nor start threads."""
 
-    def __init__(self, members: list[Member], cache: Path, close_sockets: Callable[[], None]) -> None:
+    def __init__(
+        self, members: list[Member], samples: Verification | None, cache: Path, close_sockets: Callable[[], None]
+    ) -> None:
         def main() -> int:
             close_sockets()
             try:
                 models = {member.name: fetch_member(member, cache) for member in members}
+                if samples is not None:
+                    models[SAMPLES_KEY] = fetch_samples(samples, cache)
                 writer.send({name: model.without_lease() for name, model in models.items()})
             except EnsembleError as error:
                 writer.send((error.exit_code, str(error)))
             return 0
 
         self.uncached = [member.name for member in members if not is_available_locally(member.model, cache)]
+        if samples is not None and not is_available_locally(samples.source, cache):
+            self.uncached.append(SAMPLES_KEY)
         (self._reader, writer), parent = Pipe(duplex=False), os.getpid()
         self._pid = os.fork()
         if self._pid == 0:
@@ -149,7 +175,7 @@ class _Attempt:
     download: _Download | None = None
     models: dict[str, FetchedModel] = field(default_factory=dict)
     processes: frozenset[int] = frozenset()
-    """The prediction processes that load a model for it."""
+    """The prediction processes that load or check a model for it."""
     started_at: float = 0.0
     exits: int = 0
     error: EnsembleError | None = None
@@ -213,10 +239,8 @@ class Updater:
         attempt.exits, attempt.started_at = attempt.exits + 1, time.monotonic()
         self._versions = replace(self._versions, is_ready=False)
         if attempt.exits >= _MAX_EXITS:
-            names = ", ".join(attempt.loads)
-            self._fail(
-                attempt, StartupError(f"a process with the new model of {names} {describe_status(status)} again")
-            )
+            change = f"the new model of {', '.join(attempt.loads)}" if attempt.loads else "the new samples"
+            self._fail(attempt, StartupError(f"a process with {change} {describe_status(status)} again"))
         self._publish()
 
     def abandon(self) -> None:
@@ -235,10 +259,7 @@ class Updater:
     def _advance(self, attempt: _Attempt, *, should_serve: bool) -> None:
         if attempt.config is None:
             attempt.config, attempt.loads = self._file.resolve(attempt.version, self.config)
-            pairs = zip(self.config.members, attempt.config.members, strict=True)
-            files = self._versions.current.models  # simulated members have none
-            if members := [b for a, b in pairs if a.model != b.model and b.name in files]:  # also if a file has moved
-                attempt.download = _Download(members, self._cache, self._close_sockets)
+            attempt.download = self._start_download(attempt.config)
         if attempt.download is not None:
             if (models := attempt.download.poll()) is None:
                 return
@@ -259,6 +280,18 @@ class Updater:
             self._serving, self.config, self._attempt = attempt.version, attempt.config, None
             logger.info("serving a new version", extra={"version": current.id, "loaded": attempt.loads})
 
+    def _start_download(self, config: RuntimeConfig) -> _Download | None:
+        """Start fetching the files of a version that are new or have moved, if there are any."""
+        files = self._versions.current.models  # simulated members have none
+        pairs = zip(self.config.members, config.members, strict=True)
+        members = [new for old, new in pairs if old.model != new.model and new.name in files]
+        has_models = any(member.name in files for member in config.members)
+        has_new_samples = has_models and config.verification != self.config.verification
+        samples = config.verification if has_new_samples else None
+        if not members and samples is None:
+            return None
+        return _Download(members, samples, self._cache, self._close_sockets)
+
     def _stage(self, attempt: _Attempt, config: RuntimeConfig) -> None:
         """Make a version pending, so that the prediction processes load its models."""
         current, geometry, expanded = self._versions.current, self._arena.geometry, expand_config(config)
@@ -274,7 +307,12 @@ class Updater:
         origins = tuple(number if member.name in attempt.loads else origin for member, origin in pairs)
         pending = LiveVersion(number, attempt.version.id, expanded, origins, models, has_served=False)
         self._versions = replace(self._versions, pending=pending)
-        attempt.processes, attempt.started_at = frozenset(geometry.hosts[cell] for cell in cells), time.monotonic()
+        affected = set(cells)
+        if SAMPLES_KEY in attempt.models:  # the other cells check the models that they keep
+            local = {device.name for device in config.devices}
+            affected |= {index for index, cell in enumerate(expanded.cells) if cell.device in local}
+        attempt.processes = frozenset(geometry.hosts[cell] for cell in affected)
+        attempt.started_at = time.monotonic()
 
     def _has_loaded(self, attempt: _Attempt, number: int) -> bool:
         """Return whether all processes have loaded a version; raise the error of one that has failed."""
@@ -283,11 +321,14 @@ class Updater:
         for text in (table.errors[process].get() for process in waiting):
             if text.startswith(f"{number} "):
                 _, code, message = text.split(" ", 2)
+                if int(code) == NEEDS_RESTART:
+                    raise RestartRequiredError(message)
                 raise error_from_exit_code(int(code), message)
         if waiting and time.monotonic() - attempt.started_at > seconds:
             for pid in filter(None, (self._arena.pids[process] for process in waiting)):
                 kill(pid)  # nothing else ends the thread that loads the model
-            raise StartupError(f"{', '.join(attempt.loads)} was not ready within {seconds:g} s (startupTimeoutMs)")
+            names = ", ".join(attempt.loads) or "verification"
+            raise StartupError(f"{names} was not ready within {seconds:g} s (startupTimeoutMs)")
         return not waiting
 
     def _publish(self) -> None:

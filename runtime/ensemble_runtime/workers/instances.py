@@ -7,6 +7,8 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
@@ -16,8 +18,9 @@ from numpy.typing import NDArray
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import check_outputs, exclude_nan_inputs, find_non_finite_rows
 from ensemble_runtime.backends.simulated import STAGES, SimulatedModel
-from ensemble_runtime.config import IN_FLIGHT
-from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
+from ensemble_runtime.config import IN_FLIGHT, TensorSpec
+from ensemble_runtime.devices.cuda import CudaError
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows, allocate_shared_table
 from ensemble_runtime.engines.cuda.executor import (
     BatchExecutor,
     FinishBatch,
@@ -77,6 +80,10 @@ class ModelInstance(ABC):
     def model(self, cell: int) -> Model:
         """Return a cell's model, for use with variable shapes."""
         return self.adapters[cell].model
+
+    def predict(self, cell: int, specs: Sequence[TensorSpec], inputs: Sequence[Array]) -> Sequence[Array]:
+        """Compute rows that are not in the arena, with the engines that compute requests. `specs` are the inputs'."""
+        return self.model(cell).predict(inputs)
 
     def merge(self, other: ModelInstance, offset: int) -> None:
         """Take over the models of another instance of the same class, and add `offset` to their keys."""
@@ -305,6 +312,24 @@ class GpuInstance(AsyncInstance):
     def model(self, cell: int) -> Model:
         return ThreadBoundModel(self.adapters[cell].model, self._launch_threads[cell])
 
+    def predict(self, cell: int, specs: Sequence[TensorSpec], inputs: Sequence[Array]) -> Sequence[Array]:
+        """Run the cell's executor, with its CUDA graphs, on private tables."""
+        if self.uploads is None:
+            return super().predict(cell, specs, inputs)
+        count = len(inputs[0])
+        adapter = _with_private_tables(self.adapters[cell], specs, inputs)
+        self.uploads.cuda.make_current()
+        uploads = DeviceInputs(self.uploads.cuda, adapter.inputs, is_mirrored=self.uploads.is_mirrored)
+        try:
+            executor = self._executors[cell].rebind(adapter, uploads)
+            launch = executor.begin(slice(0, count), np.zeros(count, np.int64))
+            finish = self._launch_threads[cell].submit(launch).result()
+            finish()
+        finally:
+            with suppress(CudaError):  # the computation reports the error
+                uploads.stream.synchronize()  # before the memory of a pending upload is freed
+        return adapter.outputs
+
     def idle(self, cell: int) -> bool:
         """Members run concurrently, so only the cell's own batches count."""
         return cell not in self._last or self._last[cell].done()
@@ -314,6 +339,19 @@ class GpuInstance(AsyncInstance):
 
     def _notify(self, _: object) -> None:
         ring(self._doorbell)
+
+
+def _with_private_tables(adapter: BatchAdapter, specs: Sequence[TensorSpec], inputs: Sequence[Array]) -> BatchAdapter:
+    """Return an adapter whose tables hold only these rows. Other cells may be serving from those of the arena."""
+    count = len(inputs[0])
+    tables = [allocate_shared_table(spec, count) for spec in specs]
+    for table, values in zip(tables, inputs, strict=True):
+        table[...] = values
+    outputs = [allocate_shared_table(spec, count) for spec in adapter.specs]
+    sums = adapter.sums
+    if sums is not None:
+        sums = replace(sums, tables=[np.zeros((count, *table.shape[1:]), table.dtype) for table in sums.tables])
+    return replace(adapter, inputs=tables, outputs=outputs, sums=sums, shared=None)
 
 
 def _raise(error: Exception) -> FinishBatch:

@@ -5,6 +5,7 @@ It sleeps only when all its queues are empty, so requests are batched dynamicall
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -13,17 +14,17 @@ from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.backends.simulated import SimulatedFusedModel, SimulatedModel
 from ensemble_runtime.combine.partial_sums import fused_sum_terms
-from ensemble_runtime.config import Device, DeviceKind
+from ensemble_runtime.config import Device, DeviceKind, Engines
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.sizes import input_mirror_bytes
 from ensemble_runtime.devices.binding import SchedBatchPolicy, bind, reclaim_cores, release_cores
 from ensemble_runtime.devices.resources import limit_device, limit_torch, trim_heap
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, FusedSums
-from ensemble_runtime.engines.cuda.executor import BatchExecutor, SyncExecutor
+from ensemble_runtime.engines.cuda.executor import BatchExecutor, SyncExecutor, release_device_memory
 from ensemble_runtime.engines.cuda.memory import DeviceInputs
 from ensemble_runtime.engines.guard import EngineGuard
 from ensemble_runtime.engines.tuning_cache import REFERENCE
-from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.errors import EnsembleError, VerificationError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import FAILED, LOADING, WARMING
 from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, spin_wait
@@ -38,11 +39,14 @@ from ensemble_runtime.workers.instances import (
     list_members,
 )
 from ensemble_runtime.workers.overlapping import OverlappingWorker, serve_overlapping
+from ensemble_runtime.workers.self_check import CellCheck
 from ensemble_runtime.workers.unknown_categories import add_recording
 from ensemble_runtime.workers.versions import VersionLoader, claim_tuning_caches
 from ensemble_runtime.workers.worker import Worker, wait_for_work
 
 logger = logging.getLogger(__name__)
+
+_VERIFICATION_REMEDY = "check the device and the library versions with `ensemblectl doctor`"
 
 
 def create_instance(
@@ -53,7 +57,7 @@ def create_instance(
     doorbells: Doorbells,
     beside: ModelInstance | None = None,
 ) -> ModelInstance:
-    """Load and warm up the cells' models, and return the instance that executes them.
+    """Load, warm up and check the cells' models, and return the instance that executes them.
 
     Args:
         device: The device that this process is bound to.
@@ -62,7 +66,69 @@ def create_instance(
 
     Raises:
         EnsembleError: A model cannot be loaded, or does not match the manifest.
+        VerificationError: A member returns wrong outputs even without its engines.
     """
+    uploads = beside.uploads if isinstance(beside, GpuInstance) else None
+    instance = _load_instance(arena, cells, device, models, doorbells, uploads)
+    checks = {cell: CellCheck(arena, cell, models) for cell in cells if arena.geometry.computed[cell]}
+    mismatches = _find_mismatches(arena, instance, checks)
+    if mismatches and all(_list_engines(arena, cell) for cell in mismatches):
+        # The models are loaded again, because some engines replace their reference model.
+        arena = _demote_engines(arena, mismatches)
+        uploads = instance.uploads if isinstance(instance, GpuInstance) else None
+        del instance
+        release_device_memory()
+        instance = _load_instance(arena, cells, device, models, doorbells, uploads)
+        mismatches = _find_mismatches(arena, instance, checks)
+    if mismatches:
+        culprit = min(mismatches, key=lambda cell: len(_list_engines(arena, cell)))
+        raise VerificationError(f"{mismatches[culprit]}; {_VERIFICATION_REMEDY}")
+    for check in checks.values():
+        for cell, state in check.states.items():
+            arena.tuning_caches[cell].set_verification(state)
+    if device.kind is DeviceKind.GPU:
+        trim_heap()  # the models that ran on the CPU
+    for cell in cells:
+        arena.tuning_caches[cell].is_serving = True
+    return instance
+
+
+def _find_mismatches(arena: Arena, instance: ModelInstance, checks: Mapping[int, CellCheck]) -> dict[int, str]:
+    """Run each cell's check, and return the messages of those that fail."""
+    results = {cell: check.run(partial(instance.predict, cell, arena.config.inputs)) for cell, check in checks.items()}
+    return {cell: mismatch for cell, mismatch in results.items() if mismatch is not None}
+
+
+def _list_engines(arena: Arena, cell: int) -> list[str]:
+    """Return the engines of a cell, or of all members of its fused group."""
+    caches = [arena.tuning_caches[each] for each in arena.geometry.computed[cell]]
+    return list(dict.fromkeys(engine for cache in caches for engine in cache.list_selected()))
+
+
+def _demote_engines(arena: Arena, mismatches: Mapping[int, str]) -> Arena:
+    """Demote the engines of these cells, and return a view of the arena in which their members may use none."""
+    members = list(arena.config.members)
+    for cell, mismatch in mismatches.items():
+        logger.error("%s; demoted engine '%s'", mismatch, ", ".join(_list_engines(arena, cell)))
+        for each in arena.geometry.computed[cell]:
+            cache = arena.tuning_caches[each]
+            cache.demote(*cache.list_selected())
+            index = arena.geometry.member_of[each]
+            members[index] = members[index].model_copy(update={"engines": Engines(disable=("*",))})
+    view = copy.copy(arena)
+    view.config = arena.config.model_copy(update={"members": tuple(members)})
+    return view
+
+
+def _load_instance(
+    arena: Arena,
+    cells: Sequence[int],
+    device: Device,
+    models: Mapping[str, FetchedModel],
+    doorbells: Doorbells,
+    uploads: DeviceInputs | None,
+) -> ModelInstance:
+    """Load and warm up the cells' models. `uploads` is the GPU's copy of the inputs, if it has one already."""
     working = [cell for cell in cells if arena.geometry.computed[cell]]
     planned = [arena.config.cells[cell] for cell in cells]
     limit_torch(arena.config, planned)
@@ -82,12 +148,11 @@ def create_instance(
     else:
         doorbell = doorbells.descriptor(arena.geometry.hosts[cells[0]])
         create_guard = partial(_create_executor_guard, arena, adapters)
-        uploads = beside.uploads if isinstance(beside, GpuInstance) else _create_uploads(arena, adapters)
+        uploads = uploads or _create_uploads(arena, adapters)
         instance = GpuInstance(adapters, partial(_create_executor, arena, adapters, uploads), doorbell, create_guard)
         instance.uploads = uploads
     for cell in cells:
         arena.tuning_caches[cell].set_on_trial()
-        arena.tuning_caches[cell].is_serving = True
     return instance
 
 
@@ -174,7 +239,7 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
     from ensemble_runtime.members.postprocess import add_postprocessing, check_class_axis
 
     path = verified_path(models[member.name])
-    combined = (config.shard and config.shard.predictions) or config.combination.predictions
+    combined = config.predictions
     cache = arena.tuning_caches[cell]
     model: Model
     if second is None:

@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 
 from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.combine.partial_sums import fused_sum_terms
 from ensemble_runtime.config import Engines, Member
+from ensemble_runtime.config.updates import RestartRequiredError
+from ensemble_runtime.config.verification import VerificationState
 from ensemble_runtime.devices.resources import trim_heap
 from ensemble_runtime.engines.batch_adapter import Rows
 from ensemble_runtime.engines.cuda.executor import release_device_memory
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TuningCache
-from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.errors import EnsembleError, VerificationError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbell, ring
 from ensemble_runtime.shm.rings import SharedText
-from ensemble_runtime.shm.versions import LiveVersion, Versions
+from ensemble_runtime.shm.versions import NEEDS_RESTART, LiveVersion, Versions
 from ensemble_runtime.storage.cache import FetchedModel
 from ensemble_runtime.workers.instances import CellModel, ModelInstance, NonFiniteRows, SyncInstance, list_members
+from ensemble_runtime.workers.self_check import CellCheck
 from ensemble_runtime.workers.worker import Worker
 
 logger = logging.getLogger(__name__)
@@ -69,6 +73,10 @@ class VersionLoader:
         self._thread = ThreadPoolExecutor(1, "load")
         self._running: tuple[_Load, Future[ModelInstance]] | None = None
         self._failed: set[int] = set()
+        self._rechecks: dict[int, Iterator[bool]] = {}
+        """By version, the remaining steps of the check of the models that it keeps."""
+        self._states: dict[int, dict[int, VerificationState]] = {}
+        """By version and cell, the results of that check, which are reported once the version serves."""
         for version in arena.versions.read().live.values():
             if version.has_served and self._start(version):
                 self._finish()
@@ -91,12 +99,62 @@ class VersionLoader:
         for cell in self._cells:
             _, source = self._loaded[cell, find_origin(self._arena, versions.current, cell)]
             claim_tuning_caches(self._arena, versions.current, cell, source)
-        if (pending := versions.pending) is None:
+        for cell, state in self._states.pop(versions.current.number, {}).items():
+            self._arena.tuning_caches[cell].set_verification(state)
+        self._rechecks = {number: steps for number, steps in self._rechecks.items() if number in versions.live}
+        self._states = {number: states for number, states in self._states.items() if number in versions.live}
+        pending = versions.pending
+        if pending is None or pending.number in self._failed:
             return
         if not self._find_missing(pending):
-            self._arena.versions.loaded[self._process] = pending.number
-        elif self._running is None and pending.number not in self._failed:
+            self._advance_recheck(versions.current, pending)
+        elif self._running is None:
             self._start(pending)
+
+    def _advance_recheck(self, current: LiveVersion, pending: LiveVersion) -> None:
+        """Run one batch of the pending version's samples, and acknowledge the version after the last one.
+
+        The models are not thread-safe, so this runs between the batches of requests.
+        """
+        steps = self._rechecks.setdefault(pending.number, self._recheck_kept_models(current, pending))
+        try:
+            has_more_steps = next(steps, False)
+        except EnsembleError as error:
+            self._publish_failure(pending, error)
+            return
+        if has_more_steps:
+            self._notify(None)
+        else:
+            self._arena.versions.loaded[self._process] = pending.number
+
+    def _recheck_kept_models(self, current: LiveVersion, pending: LiveVersion) -> Iterator[bool]:
+        """Check the models that both versions use against new samples; the others were checked when they loaded.
+
+        Raises:
+            RestartRequiredError: A model with engines differs. Only loading it again falls back to the reference.
+            VerificationError: A reference model differs.
+        """
+        if pending.config.verification in (None, current.config.verification):
+            return
+        for cell in self._cells:
+            origin = find_origin(self._arena, pending, cell)
+            if origin == pending.number:
+                continue
+            key, _ = self._loaded[cell, origin]
+            check = CellCheck(self._arena.at(pending), cell, pending.models, compares_with_cpu=False)
+            for _ in check.run_in_steps(partial(self._instance.predict, key, pending.config.inputs)):
+                yield True
+            if check.mismatch is not None:
+                caches = [self._arena.tuning_caches[each] for each in self._arena.geometry.computed[cell]]
+                if any(cache.list_selected() for cache in caches):
+                    raise RestartRequiredError(f"{check.mismatch}; a restart falls back to its reference model")
+                raise VerificationError(check.mismatch)
+            self._states.setdefault(pending.number, {}).update(check.states)
+
+    def _publish_failure(self, version: LiveVersion, error: EnsembleError) -> None:
+        self._failed.add(version.number)
+        code = NEEDS_RESTART if isinstance(error, RestartRequiredError) else error.exit_code
+        self._arena.versions.errors[self._process].set(f"{version.number} {code} {error}")
 
     def _find_missing(self, version: LiveVersion) -> list[int]:
         return [cell for cell in self._cells if (cell, find_origin(self._arena, version, cell)) not in self._loaded]
@@ -129,8 +187,7 @@ class VersionLoader:
             if not isinstance(error, EnsembleError):
                 cause = error if isinstance(error, Exception) else RuntimeError(repr(error))
                 error = classify_error(cause, f"cannot load the new model: {summarize_error(cause)}")
-            self._failed.add(version.number)
-            self._arena.versions.errors[self._process].set(f"{version.number} {error.exit_code} {error}")
+            self._publish_failure(version, error)
             return
         offset = (version.number + 1) * self._arena.geometry.cells
         self._instance.merge(future.result(), offset)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+from functools import partial
 
 import numpy as np
 import onnx
 import onnx.parser
+import onnxruntime
 import pytest
 import tokenizers
 
@@ -20,9 +22,10 @@ from ensemble_runtime.engines.cuda.streams import StreamExecutor
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TuningCache
 from ensemble_runtime.members.gpu_graphs import compile_blocking
 from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.members.validation import find_max_length
 from ensemble_runtime.shm.rings import SharedText
 from support.gpu.deferred_torch import CORE
-from support.gpu.fake_gpu import DEVICE
+from support.gpu.fake_gpu import DEVICE, replace_operator
 
 BATCH, GRAPHS = 4, "onnx.stream.cuda-graph"
 OUTPUTS = (TensorSpec(name="y", datatype="FP32", shape=(3,)),)
@@ -37,9 +40,16 @@ TEXT = """(int64[n,t] input_ids, int64[n,t] attention_mask) => (float[n,3] y)
 }"""
 
 
-def save(path, graph):
-    onnx.save(onnx.parser.parse_model(f'<ir_version: 8, opset_import: ["": 17]> graph {graph}'), path)
+def save(path, graph, opset=17):
+    onnx.save(onnx.parser.parse_model(f'<ir_version: 8, opset_import: ["": {opset}]> graph {graph}'), path)
     return source(path, "ONNX")
+
+
+def save_tokenizer(path, words):
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel({word: i for i, word in enumerate(words)}, "[UNK]"))
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    tokenizer.save(str(path))
+    return source(path, "Tokenizer")
 
 
 def source(path, kind):
@@ -55,8 +65,8 @@ def cache():
 def load(gpu, tmp_path):
     """Return a function that loads a member which returns logits, on the GPU and on CPU."""
 
-    def load(graph, prepare, spec):
-        fields = {"predictions": "Logits", "engines": {"pin": [GRAPHS]}, "prepare": prepare}
+    def load(graph, prepare, spec, precision="FP32"):
+        fields = {"predictions": "Logits", "engines": {"pin": [GRAPHS]}, "prepare": prepare, "precision": precision}
         member = Member(name="m", model=save(tmp_path / "model", graph), **fields)
         files = tmp_path / "model", (spec,), OUTPUTS
         on_gpu, on_cpu = (
@@ -101,13 +111,10 @@ def test_images_of_any_size_stay_on_the_device_after_preprocessing(gpu, load, tm
 
 @pytest.mark.parametrize("masks", [True, False], ids=["model masks padding", "padding changes outputs"])
 def test_texts_are_bucketed_by_length_if_that_is_safe(gpu, load, tmp_path, cache, caplog, masks):
-    vocabulary = {word: i for i, word in enumerate(["[PAD]", "[UNK]", "the", "of", "end", "it", "good", "bad"])}
-    tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "[UNK]"))
-    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    tokenizer.save(str(tmp_path / "prepare"))
+    prepare = save_tokenizer(tmp_path / "prepare", ["[PAD]", "[UNK]", "the", "of", "end", "it", "good", "bad"])
     spec = TensorSpec(name="text", datatype="BYTES", shape=(1,), max_length=40)
     graph = TEXT.replace("MASK", "mask" if masks else "words")
-    member, model, reference = load(graph, source(tmp_path / "prepare", "Tokenizer"), spec)
+    member, model, reference = load(graph, prepare, spec)
     model = compile_blocking(member, model, (spec,), BATCH, cache, overlaps=True)
     assert gpu.captures == (3 * 3 if masks else 0), "16, 32 and 40 tokens at three batch sizes"
     for texts in (["good"], ["bad " * 20, "the end", "good bad"], ["it " * 100, "of"]):
@@ -123,3 +130,100 @@ def test_member_with_its_own_process_gets_graphs(gpu, load, cache):
     model = compile_blocking(member, model, (spec,), BATCH, cache, overlaps=False)
     assert cache.list_active() == [GRAPHS]
     np.testing.assert_allclose(model.predict([x])[0], reference.predict([x])[0], rtol=1e-5)
+
+
+SENTIMENT = """(int64[n,t] input_ids, int64[n,t] attention_mask) => (float[n,3] y)
+<float[8,3] table = {0,0,0, 0,0,0, 0,0,0, 0,0,0, 0,0,0, 0,0,0, 9,0,0, 0,9,0}, int64[1] last = {2}> {
+    words = Gather(table, input_ids)  ones = Cast<to=1>(attention_mask)  mask = Unsqueeze(ones, last)
+    kept = Mul(words, mask)  y = ReduceMax<axes=[1], keepdims=0>(kept)
+}"""
+"""Responds only to two words, neither of which has the ID of a synthetic token."""
+
+
+def test_fp16_text_member_is_verified_with_real_texts(gpu, load, tmp_path, cache):
+    prepare = save_tokenizer(tmp_path / "prepare", ["[PAD]", "[UNK]", "a", "b", "c", "d", "wonderful", "terrible"])
+    spec = TensorSpec(name="text", datatype="BYTES", shape=(1,), max_length=40)
+    member, model, reference = load(SENTIMENT, prepare, spec, "FP16")
+
+    model = compile_blocking(member, model, (spec,), BATCH, cache, overlaps=True)
+
+    assert cache.list_active() == [GRAPHS]
+    x = np.array([["a " * 39 + "terrible wonderful"]], "S4096")  # the truncation is unchanged
+    np.testing.assert_allclose(model.predict([x])[0], reference.predict([x])[0], atol=1e-2)
+
+
+POSITIONS = """(int64[n,t] input_ids) => (float[n,3] y)
+<float[41,3] positions = {TABLE}, int64 one = {1}, int64[1] t = {1}> {
+    mask = Sign(input_ids)  counts = CumSum(mask, one)  places = Mul(counts, mask)
+    found = Gather(positions, places)  y = ReduceSum<keepdims=0>(found, t)
+}""".replace("TABLE", ",".join(["0"] * 3 + ["0.01"] * 40 * 3))
+"""Has 40 positions, and one for padding."""
+
+
+def gather_zeros_out_of_range(model):
+    """CUDA's Gather returns zeros where a CPU raises an error."""
+    (table,) = (tensor for tensor in model.graph.initializer if tensor.name == "positions")
+    padded = np.pad(onnx.numpy_helper.to_array(table), ((0, 1000), (0, 0)))
+    table.CopyFrom(onnx.numpy_helper.from_array(padded, "positions"))
+
+
+def test_texts_are_truncated_to_the_same_length_as_on_a_cpu(gpu, load, tmp_path):
+    gpu.alter_graph = gather_zeros_out_of_range
+    prepare = save_tokenizer(tmp_path / "prepare", ["[PAD]", "[UNK]"])
+
+    _, model, reference = load(
+        POSITIONS, prepare, TensorSpec(name="text", datatype="BYTES", shape=(1,), max_length=128)
+    )
+
+    assert model.model.given[0].max_length == reference.model.given[0].max_length == 40
+
+
+def test_too_many_token_ids_are_rejected_as_on_a_cpu(gpu, load):
+    gpu.alter_graph = gather_zeros_out_of_range
+    spec = TensorSpec(name="input_ids", datatype="INT64", shape=(-1,), max_length=128)
+
+    _, model, _ = load(POSITIONS, None, spec)
+
+    assert find_max_length(model, (spec,)) == 40
+    with pytest.raises(ValueError, match="at most 40"):
+        model.predict([np.ones((1, 41), np.int64)])
+
+
+ANY_IMAGE = TensorSpec(name="image", datatype="UINT8", shape=(-1, -1, 3), max_length=64)
+
+
+def test_preprocessing_that_differs_on_the_gpu_runs_on_the_cpu(gpu, load, tmp_path, cache, caplog):
+    gpu.alter_graph = partial(replace_operator, "ReduceMean", "ReduceMax")
+    member, model, reference = load(CLASSIFIER, save(tmp_path / "prepare", PREPARE), ANY_IMAGE)
+    model = compile_blocking(member, model, (ANY_IMAGE,), BATCH, cache, overlaps=False)
+
+    x = images(3, 20, 30)
+    np.testing.assert_allclose(model.predict([x])[0], reference.predict([x])[0], rtol=1e-5)
+    assert "`prepare` runs on the CPU" in caplog.text
+
+
+RESIZE = """(uint8[n,h,w,3] image) => (float[n,3] x) <int64[2] size = {8, 8}, int64[2] axes = {1, 2}> {
+    floats = Cast<to=1>(image)
+    small = Resize<mode="%s", antialias=1, axes=[1,2]>(floats, , , size)
+    x = ReduceMean<keepdims=0>(small, axes)
+}"""
+
+
+@pytest.mark.parametrize(
+    ("release", "mode", "is_on_gpu"),
+    [("1.26.0", "linear", False), ("1.30.0", "linear", True), ("1.26.0", "cubic", True), ("1.22.0", "cubic", False)],
+)
+def test_antialiased_resize_stays_off_faulty_cuda_kernels(
+    gpu, load, tmp_path, cache, monkeypatch, release, mode, is_on_gpu
+):
+    monkeypatch.setattr(onnxruntime, "__version__", release)
+    operators = set()
+    gpu.alter_graph = lambda model: operators.update(node.op_type for node in model.graph.node)
+
+    member, model, reference = load(CLASSIFIER, save(tmp_path / "prepare", RESIZE % mode, opset=18), ANY_IMAGE)
+    model = compile_blocking(member, model, (ANY_IMAGE,), BATCH, cache, overlaps=False)
+
+    assert "MatMul" in operators
+    assert ("Resize" in operators) is is_on_gpu
+    x = images(2, 20, 30)
+    np.testing.assert_allclose(model.predict([x])[0], reference.predict([x])[0], rtol=1e-4, atol=1e-6)

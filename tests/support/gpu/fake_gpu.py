@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import os
 import threading
 import time
 import weakref
@@ -56,6 +57,9 @@ READ_ON_HOST = {
 
 DEVICE = Device(name="gpu0", kind=DeviceKind.GPU, type="absent", memory_bytes=2**30, uuid="GPU-0")
 
+FAULTY_KERNEL = "STUB_FAULTY_KERNEL"
+"""With a value such as ``Relu=Abs`` in this variable, the device computes the first operator as the second."""
+
 LATE = 0.0002
 """Delay of each run, in seconds."""
 
@@ -81,6 +85,12 @@ def at(address: int, size: int) -> np.ndarray:
     if not size:
         return np.zeros(0, np.uint8)
     return np.frombuffer((ctypes.c_uint8 * size).from_address(address), np.uint8)
+
+
+def replace_operator(intended: str, computed: str, model: onnx.ModelProto) -> None:
+    for node in model.graph.node:
+        if node.op_type == intended:
+            node.op_type = computed
 
 
 class AbsentGpu:
@@ -124,6 +134,10 @@ class AbsentGpu:
         """References to the enqueued callbacks."""
         self.captures = 0
         """Number of captured CUDA graphs."""
+        self.alter_graph: Callable[[onnx.ModelProto], None] | None = None
+        """Changes each graph before the device computes it, as a faulty kernel would."""
+        if FAULTY_KERNEL in os.environ:
+            self.alter_graph = partial(replace_operator, *os.environ[FAULTY_KERNEL].split("="))
         self._free = threading.Event()
         self._free.set()
 
@@ -385,6 +399,9 @@ def install(patch: pytest.MonkeyPatch, library: Path) -> AbsentGpu:
             return found
         stream = of_cuda[0].get("user_compute_stream")
         parsed = onnx.load(model) if isinstance(model, str) else onnx.load_from_string(model)
+        if gpu.alter_graph is not None:
+            gpu.alter_graph(parsed)
+            found = real(parsed.SerializeToString(), options, providers=["CPUExecutionProvider"])
         recorded = on(options.get_session_config_entry, "session.record_ep_graph_assignment_info")
         made = Session(gpu, found, parsed, None if stream is None else int(stream), recorded)
         return made.with_graphs() if of_cuda[0].get("enable_cuda_graph") else made

@@ -5,9 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from ensemble_runtime.config import Engines, Member, TensorSpec
+from ensemble_runtime.config import Engines, Member, Precision, TensorSpec
+from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.engines import guard
-from ensemble_runtime.engines.autotune import find_distinct_rows
+from ensemble_runtime.engines.autotune import UNVERIFIED, ModelBenchmark, find_distinct_rows
 from ensemble_runtime.engines.guard import MAX_FAILURES, EngineGuard, GuardedModel, PaddedModel
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TuningCache
 from ensemble_runtime.shm.rings import SharedText
@@ -145,3 +146,41 @@ def test_engine_settings_select_engines_and_the_profile(engines, allowed):
     names = "onnx.stream.cuda-graph", "onnx.stream.eager", "onnx.fusion.merged"
     assert [member(**engines).allows_engine(name) for name in names] == allowed
     assert (member(**engines).digest != member().digest) is bool(engines)
+
+
+PROBABILITIES = np.array([[0.9, 0.1], [0.3, 0.7]] * 4, "f4")
+
+
+def guard_int8(cache, function):
+    guard = EngineGuard("m", ["fast"], get_tolerance(Precision.INT8).relative, cache, [1.0])
+    return GuardedModel(Function(function), Function(np.copy), guard)
+
+
+@pytest.mark.parametrize("rows", [1, 8])
+@pytest.mark.parametrize("fault", [np.fliplr, np.zeros_like], ids=["opposite class", "zeros"])
+def test_wrong_int8_engine_is_demoted_within_a_few_rows(cache, monkeypatch, fault, rows):
+    monkeypatch.setattr(guard, "_SAMPLE_INTERVAL", 0)
+    model = guard_int8(cache, fault)
+    for start in range(0, len(PROBABILITIES), rows):
+        model.predict([PROBABILITIES[start : start + rows]])
+    assert cache.list_demoted() == ["fast"]
+
+
+def test_int8_engine_may_be_far_off_in_a_few_rows(cache, monkeypatch):
+    monkeypatch.setattr(guard, "_SAMPLE_INTERVAL", 0)
+    random = np.random.default_rng(0)
+    model = guard_int8(cache, lambda x: np.fliplr(x) if random.random() < 0.05 else x + 0.1)
+    for _ in range(1000):
+        model.predict([PROBABILITIES[:1]])
+    assert model.reference.calls == 1000
+    assert not cache.list_demoted()
+
+
+def test_narrow_tolerance_applies_if_rows_differ_too_little_for_the_wide_one():
+    reference = Function(lambda x: 1 + 0.04 * np.sign(x))
+    spec = TensorSpec(name="x", datatype="FP32", shape=(2,))
+    benchmark = ModelBenchmark(reference, [spec], [(4, 1)], (1,), get_tolerance(Precision.FP16).relative)
+
+    assert benchmark.verify(reference, None) is None
+    swapping = Function(lambda x: reference.function(x)[::-1])
+    assert benchmark.verify(swapping, None) not in (None, UNVERIFIED)

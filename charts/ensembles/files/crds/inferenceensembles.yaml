@@ -2325,6 +2325,10 @@ spec:
                             items:
                               maxLength: 1024
                               type: string
+                          verification:
+                            description: 'With `spec.verification`: Verified, or Unverified if the stored outputs do not apply.'
+                            maxLength: 1024
+                            type: string
                         required:
                         - member
                         - batchSize

@@ -107,4 +107,5 @@ def _matrix_row(row: Mapping[str, Any]) -> list[str]:
 
 def _describe_cell(cell: Mapping[str, Any]) -> list[str]:
     demoted = [f"demoted {name}" for name in cell.get("demotedEngines") or ()]
-    return [f"batch {cell['batchSize']}", *(cell.get("engines") or ()), *demoted]
+    verification = [cell["verification"].lower()] if cell.get("verification") else []
+    return [f"batch {cell['batchSize']}", *(cell.get("engines") or ()), *demoted, *verification]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.cli.client.server import ServedModel, discover_model
-from ensemble_operator.cli.command_errors import DataError, PredictionMismatchError
+from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.data.files import TextFormat, read_rows
 from ensemble_operator.cli.data.images import ImageFolder
 from ensemble_operator.cli.data.inputs import DataOptions
@@ -28,7 +28,7 @@ from ensemble_operator.data.values import fill_gaps
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.library_check import Comparison
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
-from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.errors import EnsembleError, VerificationError
 from ensemble_runtime.util.differences import summarize_differences
 
 _INIT_ROWS = 200
@@ -50,7 +50,7 @@ def verify_manifest(file: Path, options: VerifyOptions) -> None:
     """Serve a manifest on this machine, compare its predictions, and print the report.
 
     Raises:
-        PredictionMismatchError: A prediction differs from its reference.
+        VerificationError: A prediction differs from its reference.
         EnsembleError: The manifest or the data is invalid, or the ensemble does not start.
     """
     manifest = read_manifest(file)
@@ -77,7 +77,7 @@ def verify_server(url: str, options: VerifyOptions) -> None:
     """Compare the predictions of a running ensemble with `--expected`, and print the report.
 
     Raises:
-        PredictionMismatchError: A prediction differs.
+        VerificationError: A prediction differs.
         EnsembleError: The data is invalid, or a request failed.
     """
     _require_files(options)
@@ -130,7 +130,7 @@ def _print_report(report: VerificationReport, options: VerifyOptions) -> None:
     emit(options.output, report.to_document(), report.render)
     if report.is_mismatch:
         unwritten = "; nothing was written" if options.write else ""
-        raise PredictionMismatchError(f"the served predictions differ from their reference{unwritten}")
+        raise VerificationError(f"the served predictions differ from their reference{unwritten}")
     if report.is_empty:
         note("warning: nothing was verified; pass your own predictions with --expected")
 
@@ -141,7 +141,7 @@ def verify_new_manifest(
     """Check the manifest that `init` has generated, and report the result on stderr.
 
     Raises:
-        PredictionMismatchError: With `strict`, a member differs from its library.
+        VerificationError: With `strict`, a member differs from its library.
     """
     note_if_no_tty("verifying the predictions; --no-verify skips this")
     try:
@@ -156,6 +156,6 @@ def verify_new_manifest(
         note(line)
     mismatches = report.describe_mismatches()
     if strict and mismatches:
-        raise PredictionMismatchError("\n".join(f"--strict forbids wrong predictions: {line}" for line in mismatches))
+        raise VerificationError("\n".join(f"--strict forbids wrong predictions: {line}" for line in mismatches))
     for line in mismatches:
         note(f"\nWARNING: WRONG PREDICTIONS: {line}\n")

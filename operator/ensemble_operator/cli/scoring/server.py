@@ -12,7 +12,7 @@ from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.cli.client.server import discover_model
 from ensemble_operator.cli.local.measured_plans import load_measured_plan
-from ensemble_operator.cli.local.models import fetch_digests, fetch_missing, members_to_load
+from ensemble_operator.cli.local.models import fetch_digests, fetch_missing, members_to_load, warn_once
 from ensemble_operator.cli.local.planning import PlanningInput, find_best_plans, prepare_planning, resolve_digests
 from ensemble_operator.cli.local.serving import RuntimeProcess, find_free_port, local_runtime_config
 from ensemble_operator.cli.manifest_file import read_manifest
@@ -22,6 +22,7 @@ from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import Listen, Member, ModelSource, RuntimeConfig, Serving
 from ensemble_runtime.config.serving import MAX_DURATION_MS
 from ensemble_runtime.config.sizes import queue_rows, tensor_bytes
+from ensemble_runtime.config.verification import VerificationState
 
 _HOST = "127.0.0.1"
 _MIN_MEMBER_TIMEOUT_SECONDS = 60
@@ -120,6 +121,17 @@ def _configure_offline_serving(config: RuntimeConfig) -> RuntimeConfig:
     return config.model_copy(update={"serving": configure_shard_serving(serving).model_copy(update=changes)})
 
 
+def _warn_about_unverified_members(runtime: RuntimeProcess) -> None:
+    """Report the members to which the stored samples do not apply, since the runtime's own warnings are hidden."""
+    cells = runtime.read_statistics()["cells"]
+    unverified = [cell["name"] for cell in cells if cell.get("verification") == VerificationState.UNVERIFIED]
+    for member in sorted({name.partition("@")[0] for name in unverified}):
+        warn_once(
+            f"member '{member}' is unverified: the stored samples do not apply to it; if it has changed, run "
+            "`ensemblectl verify --write` again"
+        )
+
+
 class OfflineServer:
     """A runtime on a free loopback port. It stops on `close`, on garbage collection, and when this process ends.
 
@@ -155,6 +167,8 @@ class OfflineServer:
         try:
             meanwhile()
             runtime.wait_until_ready()
+            if config.verification is not None:
+                _warn_about_unverified_members(runtime)
             self.model = discover_model(runtime.url, config.name)
             self.request_rows = max(1, self.model.max_rows // 4)
         except BaseException:

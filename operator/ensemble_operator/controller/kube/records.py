@@ -43,7 +43,7 @@ from ensemble_operator.manifests.revision import (
     RolloutState,
 )
 from ensemble_operator.manifests.services import AWAITS_REPLACEMENT
-from ensemble_runtime.errors import ModelEvictedError
+from ensemble_runtime.errors import ModelEvictedError, VerificationError
 
 DIGEST = "ensembles.dev/digest"
 """Annotation of a child object: the hash of the manifest that was applied."""
@@ -412,6 +412,8 @@ def _container_problem(container: Body) -> str | None:
     if not end.get("exitCode"):
         return _format_reason(waiting) if pending else None
     reason = (waiting if pending else end).get("reason") or "Error"
+    if end["exitCode"] == VerificationError.exit_code:
+        reason = "VerificationFailed"
     text = f"container {container['name']} ended with {end['exitCode']}"
     lines = (end.get("message") or "").strip().splitlines()
     if lines and end["exitCode"] < _SIGNAL_EXIT_CODE:  # the last log line of a killed process does not explain its exit

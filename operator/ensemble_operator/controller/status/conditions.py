@@ -145,7 +145,7 @@ class RuntimeStats:
     """The fraction of rows that reaches each cascade stage. Empty until enough rows were counted."""
     drifted: bool = False
     """Whether a cascade's thresholds no longer achieve the required agreement."""
-    engines: Mapping[tuple[str, str], Mapping[str, list[str]]] = field(default_factory=dict)
+    engines: Mapping[tuple[str, str], Mapping[str, Any]] = field(default_factory=dict)
     """The engine fields of `PlacedMember`, by pod and ``MEMBER@DEVICE``."""
 
 

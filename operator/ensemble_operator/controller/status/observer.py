@@ -27,6 +27,7 @@ from ensemble_operator.controller.status.conditions import RuntimeStats
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_runtime.config.updates import UpdateState
+from ensemble_runtime.config.verification import VerificationState
 
 MIN_ROWS = 10_000
 """Minimum number of rows for an estimate of the stage ratios."""
@@ -107,7 +108,7 @@ class PodSample:
     """Rows per second since the previous sample."""
     drifted: bool = False
     """Whether the pod has widened its cascade's thresholds."""
-    engines: dict[str, dict[str, list[str]]] = field(default_factory=dict)
+    engines: dict[str, dict[str, Any]] = field(default_factory=dict)
     """The engine fields of the status, by ``MEMBER@DEVICE``."""
 
 
@@ -219,10 +220,15 @@ def damp_rate(published: float | None, rate: float | None) -> float | None:
     return published if is_close else rate
 
 
-def _read_engines(cell: dict[str, Any]) -> dict[str, list[str]]:
-    """Return a cell's engines within the limits of the status. Earlier runtimes report none."""
+def _read_engines(cell: dict[str, Any]) -> dict[str, Any]:
+    """Return a cell's engines and verification within the limits of the status. Earlier runtimes report none."""
     fields = {"engines": cell.get("engines"), "demotedEngines": cell.get("demoted_engines")}
-    return {key: [str(name)[:_MAX_NAME_LENGTH] for name in x[:MAX_ENGINES]] for key, x in fields.items() if x}
+    status: dict[str, Any] = {
+        key: [str(name)[:_MAX_NAME_LENGTH] for name in x[:MAX_ENGINES]] for key, x in fields.items() if x
+    }
+    if cell.get("verification") in tuple(VerificationState):
+        status["verification"] = cell["verification"]
+    return status
 
 
 @dataclass(slots=True)

@@ -16,6 +16,7 @@ from onnx import TensorProto, helper, numpy_helper
 from onnx.external_data_helper import _get_all_tensors, uses_external_data
 
 from ensemble_runtime.backends.base import SumTerms
+from ensemble_runtime.config import Precision
 from ensemble_runtime.storage.external_data import external_data_files, external_data_folder
 
 RANDOM_OPS = {"Bernoulli", "Multinomial", "RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike"}
@@ -143,6 +144,24 @@ def _copy_or_read(path: Path, changed: Any) -> Any:
 def node_subgraphs(node: Any) -> list[Any]:
     """Return a node's nested graphs: the branches of an If, or the body of a Loop or Scan."""
     return [graph for x in node.attribute for graph in ([x.g] if x.HasField("g") else x.graphs)]
+
+
+def walk_nodes(model: Any) -> Iterator[Any]:
+    """Yield every node of a model, including those of nested graphs and functions."""
+    graphs = [model.graph, *model.functions]
+    while graphs:
+        for node in graphs.pop().node:
+            graphs += node_subgraphs(node)
+            yield node
+
+
+def find_lowest_precision(path: Path) -> Precision:
+    """Return the lowest precision inside a model. Its inputs and outputs may be FP32 all the same."""
+    model = read_graph(path)
+    if any(node.op_type.endswith("QuantizeLinear") or "DynamicQuantize" in node.op_type for node in walk_nodes(model)):
+        return Precision.INT8
+    has_fp16_weights = any(tensor.data_type == onnx.TensorProto.FLOAT16 for tensor in model.graph.initializer)
+    return Precision.FP16 if has_fp16_weights else Precision.FP32
 
 
 def get_attribute(node: Any, name: str, default: Any = None) -> Any:

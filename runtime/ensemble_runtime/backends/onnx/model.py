@@ -44,6 +44,7 @@ from ensemble_runtime.backends.onnx.batch_axis import (
     find_batch_axes,
     probe_batch_size,
 )
+from ensemble_runtime.backends.onnx.cuda_faults import find_faulty_operator
 from ensemble_runtime.backends.onnx.saturation import create_exact_session
 from ensemble_runtime.backends.onnx.session import create_cpu_session, retry_with_extensions
 from ensemble_runtime.backends.wrappers import FixedBatchModel
@@ -109,6 +110,8 @@ class OnnxModel:
         self._weights = weights or {}
         self._is_converted = False
         changed = self._open(changed, spins=spins)
+        if device.kind is DeviceKind.GPU and not _uses_cuda(self.session):
+            self.framework = "onnx-reference"  # see `create_session`; GPU engines do not apply
         self.runs_file = changed is None
         """Whether the session runs the graph in the file, apart from `exported_batch`."""
         self.exported_batch: int | None = None
@@ -351,6 +354,8 @@ def create_session(
 ) -> Any:
     """Create a session on a device, without ONNX Runtime's silent fallback to CPU.
 
+    The exception is a graph that the installed CUDA provider is known to compute wrongly. It gets a CPU session.
+
     Args:
         model: The serialized model, or its path.
         tf32: Allow TF32 matrix multiplication on a GPU.
@@ -362,6 +367,10 @@ def create_session(
     """
     if device.kind is not DeviceKind.GPU:
         return create_cpu_session(model, chosen, enable_fallback=0)
+    fault = find_faulty_operator(model)
+    if fault is not None:
+        logger.warning("%s: a graph runs on the CPU, because %s; release 1.30 or later is faster", device.name, fault)
+        return create_cpu_session(model, chosen, enable_fallback=0)
     message = f"{device.name}: ONNX Runtime cannot start CUDA here; check that the CUDA and cuDNN versions match"
     try:
         found = execution_providers(device, stream, tf32=tf32, graphs=graphs)
@@ -371,9 +380,13 @@ def create_session(
         if not is_out_of_memory(error):
             raise DeviceUnavailableError(f"{message}: {summarize_error(error)}") from error
         raise
-    if "CUDAExecutionProvider" not in session.get_providers():
+    if not _uses_cuda(session):
         raise DeviceUnavailableError(message)
     return session
+
+
+def _uses_cuda(session: Any) -> bool:
+    return "CUDAExecutionProvider" in session.get_providers()
 
 
 def _match_session_tensors(

@@ -17,7 +17,8 @@ import numpy as np
 from ensemble_runtime.backends.base import Array, Model, Rows
 from ensemble_runtime.backends.checks import classify_errors, max_magnitude
 from ensemble_runtime.backends.wrappers import strip_postprocessing
-from ensemble_runtime.config import IN_FLIGHT, Member, Precision, TensorSpec
+from ensemble_runtime.config import IN_FLIGHT, DeviceKind, Member, Precision, TensorSpec
+from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.devices.cuda import CudaError
 from ensemble_runtime.engines.autotune import (
     UNVERIFIED,
@@ -43,8 +44,7 @@ from ensemble_runtime.engines.registry import find_candidates
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import EnsembleError
 
-TOLERANCE = {Precision.FP32_STRICT: 1e-3, Precision.FP32: 1e-2, Precision.FP16: 5e-2, Precision.BF16: 5e-2}
-TOLERANCE[Precision.INT8] = TOLERANCE[Precision.FP32]  # a GPU computes such members in FP32
+TOLERANCE = {precision: get_tolerance(precision, DeviceKind.GPU).relative for precision in Precision}
 """Tolerances relative to the largest output value. A padded batch may use another algorithm, or TF32."""
 _SAMPLES = 5
 

@@ -162,6 +162,8 @@ def _collect_cells(cells: Mapping[tuple[str, str], CellStatus]) -> Iterator[Metr
     yield _gauge("ensemble_cell_engine", "1 for each engine in use.", engines, *labels, "engine")
     demoted = {(*key, engine): 1 for key, cell in cells.items() for engine in cell.demoted_engines}
     yield _gauge("ensemble_cell_engine_demoted", "1 for each demoted engine.", demoted, *labels, "engine")
+    verified = {key: float(cell.verification == "Verified") for key, cell in cells.items() if cell.verification}
+    yield _gauge("ensemble_cell_verified", "Whether the cell has reproduced the stored samples.", verified, *labels)
     ready = {key: float(cell.state == "Ready") for key, cell in cells.items()}
     yield _gauge("ensemble_cell_ready", "Whether the cell is ready.", ready, *labels)
     sizes = {key: cell.batch_size for key, cell in cells.items()}

@@ -42,6 +42,10 @@ def pod_problem(container, kind="initContainerStatuses"):
             "Error: container fetch-0 ended with 66: ensemble-runtime: HTTP 404",
         ),
         (
+            {"state": {"waiting": BACK_OFF}, "lastState": {"terminated": {"exitCode": 79, "message": "member 'a'"}}},
+            "VerificationFailed: container fetch-0 ended with 79: member 'a'",
+        ),
+        (
             {"state": {"terminated": OUT_OF_MEMORY}},
             "OOMKilled: container fetch-0 ended with 137",
         ),
