@@ -66,7 +66,8 @@ def _choose_graph(
             raise ModelInvalidError(f"{model.file}: the model has no fixed image size; choose one with --image N")
         height, width = (size if own == -1 else own for own in model_size)
         return ImageGraph(height, width, normalize, channels_last)
-    if (images := model.images) is None:
+    images = model.images
+    if images is None:
         raise ModelInvalidError(
             f"{model.file}: its preprocessing is unknown, because there is no preprocessor_config.json beside it; "
             "pass --normalize"
