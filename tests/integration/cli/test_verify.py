@@ -1,0 +1,127 @@
+"""`ensemblectl verify` and `init --data`, with a real server."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import lightgbm
+import numpy as np
+import pandas as pd
+import pytest
+from typer.testing import CliRunner
+
+from ensemble_operator.cli.command_errors import DataError
+from ensemble_operator.cli.main import app
+from ensemble_operator.cli.manifest_file import read_manifest
+from ensemble_operator.cli.verification.members import start_server
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.util.samples import read_samples
+
+pytestmark = [pytest.mark.measures, pytest.mark.extended]
+
+MISMATCH_EXIT_CODE = 79
+TABLE = pd.DataFrame(np.random.default_rng(0).normal(size=(300, 3)).round(2), columns=["age", "debt", "rent"])
+
+
+def run(*arguments: object):
+    """Run a command, and return its exit code, stdout and stderr."""
+    result = CliRunner().invoke(app, list(map(str, arguments)))
+    if isinstance(result.exception, EnsembleError):
+        return result.exception.exit_code, result.stdout, result.stderr + str(result.exception)
+    assert result.exception is None or isinstance(result.exception, SystemExit), result.exc_info
+    return result.exit_code, result.stdout, result.stderr
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """A model without feature names, rows, the user's predictions, and the manifest from `init --data`."""
+    folder = tmp_path_factory.mktemp("verify")
+    model = lightgbm.LGBMClassifier(n_estimators=5, n_jobs=1, verbose=-1)
+    model.fit(TABLE.to_numpy(), TABLE["age"] > TABLE["debt"])
+    model.booster_.save_model(folder / "lgb.txt")
+    TABLE.to_csv(folder / "rows.csv", index=False)
+    pd.DataFrame({"p": model.booster_.predict(TABLE.to_numpy())}).to_csv(folder / "mine.csv")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        patch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
+        code, manifest, messages = run("init", "lgb.txt", "--data", "rows.csv", "--strict")
+        assert code == 0, messages
+        (folder / "ensemble.yaml").write_text(manifest)
+        (folder / "init.log").write_text(messages)
+        yield folder
+
+
+def test_init_verifies_only_with_data(folder: Path) -> None:
+    assert "verified lgb against" in (folder / "init.log").read_text()
+    _, _, messages = run("init", "lgb.txt")
+    assert sum("nothing was verified" in line for line in messages.splitlines()) == 1
+
+
+def test_written_samples_are_pinned_and_served(folder: Path) -> None:
+    manifest = folder / "written.yaml"
+    original = (folder / "ensemble.yaml").read_text() + "# my comment\n"
+    manifest.write_text(original)
+
+    code, report, messages = run(
+        "verify", manifest, "--data", "rows.csv", "--expected", "mine.csv", "--write", "-o", "json"
+    )
+
+    assert code == 0, messages
+    document = json.loads(report)
+    assert [document["result"], document["members"][0]["result"]] == ["match", "match"]
+    assert document["expected"][0]["largestDifference"] < 1e-6
+    assert "rows of your data" in messages
+    assert set(original.splitlines()) <= set(manifest.read_text().splitlines())
+    samples = read_samples(folder / "written.samples.npz")
+    assert [batch.rows for batch in samples.batches] == [32]
+    assert read_manifest(manifest).ensemble.spec.verification.uri.endswith("/written.samples.npz")
+
+
+def test_swapped_column_is_a_mismatch_and_nothing_is_written(folder: Path) -> None:
+    manifest = folder / "swapped.yaml"
+    swapped = (folder / "ensemble.yaml").read_text().replace("[age, debt, rent]", "[debt, age, rent]")
+    manifest.write_text(swapped)
+
+    code, report, _ = run("verify", manifest, "--data", "rows.csv", "--write")
+
+    assert code == MISMATCH_EXIT_CODE
+    assert "MISMATCH" in report
+    assert "orders the columns age, debt differently" in report
+    assert "the class changes in rows" in report
+    assert manifest.read_text() == swapped
+    assert not list(folder.glob("*swapped.samples*"))
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_mismatch_in_init_is_a_warning_or_an_error(folder: Path, monkeypatch: pytest.MonkeyPatch, strict: bool) -> None:
+    """The server's reader has a fault, which the reference does not share."""
+    from ensemble_operator.cli.verification import rows
+
+    read = rows.to_inputs
+
+    def lose_first_column(*arguments):
+        inputs, names = read(*arguments)
+        return {name: values * [np.nan, 1, 1] for name, values in inputs.items()}, names
+
+    monkeypatch.setattr(rows, "to_inputs", lose_first_column)
+
+    code, manifest, messages = run("init", "lgb.txt", "--data", "rows.csv", *["--strict"] * strict)
+
+    assert code == (MISMATCH_EXIT_CODE if strict else 0)
+    assert bool(manifest) is not strict
+    assert "wrong predictions: lgb" in messages.lower()
+    assert "column 'age'" in messages
+
+
+def test_running_ensemble_is_compared_with_a_file_or_another_ensemble(folder: Path) -> None:
+    pd.read_csv("mine.csv")[::-1].to_csv("reversed.csv", index=False)
+    pd.read_csv("mine.csv")[:10].to_csv("short.csv", index=False)
+    with start_server(read_manifest(folder / "ensemble.yaml")) as server:
+        command = ["verify", server.model.base, "--data", "rows.csv", "--max-rows", 50]
+        codes = [
+            run(*command, "--expected", x)[0] for x in ("mine.csv", server.model.base, "reversed.csv", "short.csv")
+        ]
+    assert codes == [0, 0, MISMATCH_EXIT_CODE, DataError.exit_code]
+    assert run(*command)[0] == 2

@@ -1,0 +1,50 @@
+"""`ensemblectl verify` compares exported text models with the transformers models that they came from."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pandas as pd
+import pytest
+import transformers
+from typer.testing import CliRunner
+
+from ensemble_operator.cli.main import app
+
+pytestmark = [pytest.mark.measures, pytest.mark.extended]
+
+WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "a", "good", "bad", "film"]
+
+
+def verify(manifest: str) -> dict:
+    Path("ensemble.yaml").write_text(manifest)
+    result = CliRunner().invoke(app, ["verify", "ensemble.yaml", "--data", "rows.csv", "-o", "json"])
+    assert result.stdout, result.exception
+    (member,) = json.loads(result.stdout)["members"]
+    return member
+
+
+def test_wrong_truncation_side_is_found_and_named(export, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}
+    config = transformers.BertConfig(vocab_size=len(WORDS), max_position_embeddings=32, initializer_range=0.5, **sizes)
+    transformers.BertForSequenceClassification(config).save_pretrained("bert")
+    vocabulary = {word: i for i, word in enumerate(WORDS)}
+    transformers.BertTokenizer(vocab=vocabulary, model_max_length=12, truncation_side="left").save_pretrained("bert")
+    texts = ["a good film", "good " * 20 + "bad " * 20, "bad", "a film " * 30 + "good " * 9]
+    pd.DataFrame({"text": texts}).to_csv("rows.csv", index=False)
+    export("bert")
+    manifest = CliRunner().invoke(app, ["init", "exported", "--text"], catch_exceptions=False).stdout
+
+    right = verify(manifest)
+    assert right["result"] == "match"
+    assert right["library"] == f"transformers {transformers.__version__}"
+
+    shutil.rmtree("bert")  # the exported tokenizer's settings must be enough
+    wrong = verify(manifest.replace("side: Left", "side: Right"))
+    assert wrong["result"] == "mismatch"
+    assert wrong["library"].endswith("(tokenizer only)")
+    assert wrong["comparisons"][0]["mismatchedRows"] == [1, 3]
+    assert "truncates long texts on the right, and transformers on the left" in wrong["cause"]
