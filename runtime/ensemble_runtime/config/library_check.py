@@ -10,6 +10,7 @@ from ensemble_runtime.config.base import Schema
 from ensemble_runtime.config.combination import Combination
 from ensemble_runtime.config.member import Member, TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance
+from ensemble_runtime.util.comparison import Comparison
 
 
 class DataFile(Schema):
@@ -34,18 +35,6 @@ class LibraryCheckRequest(Schema):
     data: DataFile
     served: Path = Field(description="An .npz file with the served outputs of the members, as OUTPUT@MEMBER.")
     tolerances: dict[str, Tolerance] = Field(description="The tolerance of each member.")
-
-
-class Comparison(Schema):
-    """The difference between the served values of one output and the expected ones. Rows count from 0 in the file."""
-
-    output: str
-    rows: int = Field(description="The number of rows that were compared.")
-    tolerance: float
-    largest_difference: float = Field(description="It is infinite if only one side is NaN, or if labels differ.")
-    mismatched_rows: tuple[int, ...] = Field((), description="The rows that differ by more than the tolerance.")
-    changed_class_rows: tuple[int, ...] = Field((), description="The rows whose most probable class differs.")
-    is_mismatch: bool = Field(description="Whether more rows differ than the precision explains.")
 
 
 class MemberCheck(Schema):

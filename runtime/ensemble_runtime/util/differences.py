@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.config.library_check import Comparison
-from ensemble_runtime.config.tolerances import Tolerance
+from ensemble_runtime.util.comparison import Comparison
 
 Array = NDArray[Any]
+
+
+class Tolerance(Protocol):
+    """The differences that are no mismatch, such as a `config.tolerances.Tolerance`."""
+
+    @property
+    def relative(self) -> float:
+        """The largest difference; see `ValuePair.find_mismatches`."""
+
+    def count_allowed_outliers(self, rows: int) -> int:
+        """Return how many rows may differ by more."""
 
 
 @dataclass(frozen=True)
@@ -91,5 +101,4 @@ def add_negative_class(probabilities: Array) -> Array:
 
 
 def _any_in_row(flags: Array) -> NDArray[np.bool_]:
-    by_row: NDArray[np.bool_] = flags.any(axis=tuple(range(1, flags.ndim)))
-    return by_row
+    return np.asarray(flags.any(axis=tuple(range(1, flags.ndim))))

@@ -26,9 +26,9 @@ from ensemble_operator.cli.verification.rows import Arrays, RowSource, SelectedR
 from ensemble_operator.cli.verification.samples import record_samples, store_samples
 from ensemble_operator.data.values import fill_gaps
 from ensemble_runtime.config import Precision
-from ensemble_runtime.config.library_check import Comparison
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.errors import EnsembleError, VerificationError
+from ensemble_runtime.util.comparison import Comparison
 from ensemble_runtime.util.differences import summarize_differences
 
 _INIT_ROWS = 200

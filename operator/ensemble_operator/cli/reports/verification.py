@@ -9,7 +9,8 @@ from typing import Any
 from rich.console import Group, RenderableType
 
 from ensemble_operator.cli.output import format_names, titled_table
-from ensemble_runtime.config.library_check import Comparison, MemberCheck
+from ensemble_runtime.config.library_check import MemberCheck
+from ensemble_runtime.util.comparison import Comparison
 
 _COLUMNS = ("member", "reference", "result", "largest difference", "rows that differ", "changed class")
 

@@ -70,11 +70,11 @@ def wrap_estimator(model: Any) -> TableModel:
 
     def to_table(frame: Any) -> Any:
         if takes_texts(model):
-            return frame.iloc[:, 0].tolist()
+            return frame.iloc[:, 0].reset_index(drop=True)
         return frame.set_axis(names, axis=1) if names else frame.to_numpy()
 
     def predict_labels(frame: Any) -> Array:
-        return np.searchsorted(classes, model.predict(to_table(frame)))
+        return np.asarray(np.searchsorted(classes, model.predict(to_table(frame))))
 
     return TableModel(
         f"scikit-learn {sklearn.__version__}",

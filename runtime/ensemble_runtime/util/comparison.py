@@ -1,0 +1,20 @@
+"""The result of comparing one output with its reference. It is apart from `differences`, which needs NumPy."""
+
+from __future__ import annotations
+
+from pydantic import BaseModel, ConfigDict, Field
+from pydantic.alias_generators import to_camel
+
+
+class Comparison(BaseModel):
+    """The difference between the served values of one output and the expected ones. Rows count from 0 in the file."""
+
+    model_config = ConfigDict(alias_generator=to_camel, populate_by_name=True, frozen=True)
+
+    output: str
+    rows: int = Field(description="The number of rows that were compared.")
+    tolerance: float
+    largest_difference: float = Field(description="It is infinite if only one side is NaN, or if labels differ.")
+    mismatched_rows: tuple[int, ...] = Field((), description="The rows that differ by more than the tolerance.")
+    changed_class_rows: tuple[int, ...] = Field((), description="The rows whose most probable class differs.")
+    is_mismatch: bool = Field(description="Whether more rows differ than the precision explains.")
