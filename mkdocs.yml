@@ -49,6 +49,7 @@ nav:
       - how-to/export.md
       - how-to/text.md
       - how-to/tree-models.md
+      - how-to/verify.md
       - how-to/send-requests.md
       - how-to/score-a-dataset.md
       - how-to/score-on-a-cluster.md
