@@ -143,7 +143,14 @@ class ModelBackend(ABC):
 def make_trusted_source(path: Path, signature: Signature) -> ModelSource:
     """Return the source of a local file, with permission to run its code if it is a program."""
     name = signature.class_name
-    return ModelSource(uri=path.absolute().as_uri(), format=signature.format, class_name=name, allow_code=bool(name))
+    return ModelSource(
+        uri=path.absolute().as_uri(),
+        format=signature.format,
+        class_name=name,
+        allow_code=bool(name),
+        allow_pickle=bool(signature.modules),
+        modules=signature.modules or None,
+    )
 
 
 def signature_specs(signature: Signature) -> tuple[tuple[TensorSpec, ...], tuple[TensorSpec, ...]]:

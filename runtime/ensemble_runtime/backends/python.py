@@ -22,25 +22,32 @@ from types import ModuleType
 from typing import Any
 
 import numpy as np
+from pydantic import ValidationError
 
 from ensemble_runtime.backends.base import (
     Array,
     Model,
     ModelBackend,
+    UncheckedModel,
     cast_output,
-    is_same_shape_squeezed,
+    default_cpu_device,
+    make_trusted_source,
     match_tensors,
-    reshape_unit_axes,
     signature_specs,
 )
 from ensemble_runtime.backends.checks import classify_error, summarize_error
-from ensemble_runtime.config import Device, DeviceKind, Member, ModelSource, TensorSpec
-from ensemble_runtime.config.model_description import Signature, TensorSignature
+from ensemble_runtime.backends.python_inputs import InputReader, make_input_reader
+from ensemble_runtime.backends.tables import SAMPLE_TABLE, make_example_inputs, map_row_groups, name_columns
+from ensemble_runtime.config import ColumnType, Datatype, Device, DeviceKind, Member, ModelSource, TensorSpec
+from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, Signature, TensorSignature
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.errors import ModelInvalidError
 
 ENTRY_FILE = "model.py"
 """The file of an archive that defines the class."""
+ANY_COLUMNS = "DataFrame"
+"""The `inputs` of a class that takes all columns of the manifest."""
+_MAX_NAME_LENGTH = 256
 _MAX_SOURCE_BYTES = 2**22
 _MAX_ARCHIVE_FILES = 100_000
 _METHODS = {"load", "predict"}
@@ -100,7 +107,10 @@ class PythonBackend(ModelBackend):
 
     def _parse(self, path: Path, class_name: str | None) -> Signature:
         name, attributes = _find_class(_read_source(path), class_name)
-        inputs, outputs = (_parse_tensors(name, field, attributes.get(field)) for field in ("inputs", "outputs"))
+        inputs = _parse_table(name, attributes.get("inputs")) or _parse_tensors(
+            name, "inputs", attributes.get("inputs")
+        )
+        outputs = _parse_tensors(name, "outputs", attributes.get("outputs"))
         return Signature(format=self.name, inputs=inputs, outputs=outputs, class_name=name)
 
     def load(
@@ -115,51 +125,57 @@ class PythonBackend(ModelBackend):
         if not member.model.allow_code:
             raise ModelInvalidError("loading this file runs its code; if you trust it, set `allowCode: true`")
         signature = self.read_source_signature(path, member.model)
-        own_inputs, own_outputs = signature_specs(signature)
-        taken = [own_inputs[i] for i in match_tensors("inputs", [x.name for x in own_inputs], inputs, member.inputs)]
+        _, own_outputs = signature_specs(signature)
+        reader = make_input_reader(signature, member, inputs)
         given = match_tensors("outputs", [x.name for x in own_outputs], outputs, member.outputs)
-        for own, spec in zip(taken, inputs, strict=True):
-            _check_input(own, spec)
         instance = _create_instance(path, str(signature.class_name), device, member.precision.value)
-        return PythonModel(instance, taken, [(own_outputs[i], spec) for i, spec in zip(given, outputs, strict=True)])
+        return PythonModel(instance, reader, [(own_outputs[i], spec) for i, spec in zip(given, outputs, strict=True)])
+
+    def open_unchecked(self, path: Path, signature: Signature) -> UncheckedModel:
+        """See `ModelBackend.open_unchecked`. A table's batch is synthetic numbers, or else its cells as BYTES."""
+        table = signature.inputs[0]
+        if not table.takes_frame:
+            return super().open_unchecked(path, signature)
+        columns = list(table.features)
+        specs, _ = make_example_inputs(columns, np.zeros((1, len(columns))))
+        _, outputs = signature_specs(signature)
+        source = make_trusted_source(path, signature)
+        member = Member.model_construct(name="model", model=source, columns=name_columns(columns))
+        model = self.load(member, path, tuple(specs), outputs, default_cpu_device())
+
+        def run(batch: Sequence[Array]) -> list[tuple[str | None, Any]]:
+            filled = columns
+            numbers = batch[0]
+            if batch[0].dtype.kind == "S":
+                cells = np.char.decode(batch[0]).T.tolist()
+                filled = [x.model_copy(update={"examples": tuple(own)}) for x, own in zip(columns, cells, strict=True)]
+                numbers = np.zeros(batch[0].shape)
+            results = model.predict(make_example_inputs(filled, numbers)[1])
+            return [(spec.name, values) for spec, values in zip(outputs, results, strict=True)]
+
+        return run
 
 
 class PythonModel:
-    """Adapts a user's object, which takes and returns arrays by name, to the `Model` protocol."""
+    """Adapts a user's object, which takes a DataFrame or arrays by name, to the `Model` protocol."""
 
-    def __init__(
-        self, instance: Any, inputs: Sequence[TensorSpec], outputs: Sequence[tuple[TensorSpec, TensorSpec]]
-    ) -> None:
-        """`inputs` are the class's, in the manifest's order. `outputs` pairs the class's with the manifest's."""
-        self._instance, self._inputs, self._outputs = instance, inputs, outputs
+    def __init__(self, instance: Any, reader: InputReader, outputs: Sequence[tuple[TensorSpec, TensorSpec]]) -> None:
+        """`outputs` pairs the class's outputs with the manifest's."""
+        self._instance = instance
+        self._reader = reader
+        self._outputs = outputs
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        batch = {own.name: _copy_input(values, own) for own, values in zip(self._inputs, inputs, strict=True)}
+        return map_row_groups(self._predict_group, self._reader.varying, inputs)
+
+    def _predict_group(self, inputs: Sequence[Array]) -> list[Array]:
         with contextlib.redirect_stdout(sys.stderr):
-            results = self._instance.predict(batch)
+            results = self._instance.predict(self._reader.read(inputs))
         if not isinstance(results, Mapping):
             raise ModelInvalidError(f"`predict` returned {type(results).__name__}, expected a dict of arrays by name")
         if missing := [own.name for own, _ in self._outputs if own.name not in results]:
             raise ModelInvalidError(f"`predict` returned no '{missing[0]}', which the class declares in `outputs`")
         return [cast_output(np.asarray(results[own.name]), spec) for own, spec in self._outputs]
-
-
-def _copy_input(values: Array, own: TensorSpec) -> Array:
-    """Return an input as the class declares it. It is a copy, because other members read the same shared memory."""
-    if values.ndim != len(own.shape) + 1:
-        values = reshape_unit_axes(values, own.shape)
-    return np.char.decode(values, "utf-8").astype(object) if own.text else values.astype(own.numpy)
-
-
-def _check_input(own: TensorSpec, spec: TensorSpec) -> None:
-    fits = len(own.shape) == len(spec.shape) and all(a in (b, -1) for a, b in zip(own.shape, spec.shape, strict=True))
-    fits = fits or (len(own.shape) != len(spec.shape) and is_same_shape_squeezed(spec.shape, own.shape))
-    is_float = own.datatype.fractions
-    if not fits or own.text != spec.text or not (own.text or is_float or np.can_cast(spec.numpy, own.numpy)):
-        raise ModelInvalidError(
-            f"input '{spec.name}': got {spec.datatype} {list(spec.shape)}, but the class declares "
-            f"{own.datatype} {list(own.shape)}; change one of them"
-        )
 
 
 def _find_entry(archive: zipfile.ZipFile) -> str | None:
@@ -214,15 +230,72 @@ def _find_class(source: bytes, name: str | None) -> tuple[str, _Attributes]:
     return models[0], classes[models[0]]
 
 
-def _parse_tensors(class_name: str, field: str, node: ast.expr | None) -> tuple[TensorSignature, ...]:
-    with contextlib.suppress(ValueError, TypeError, AttributeError):
-        declared = ast.literal_eval(node).items() if node else ()
-        if specs := [TensorSpec(name=name, datatype=datatype, shape=shape) for name, (datatype, shape) in declared]:
-            return tuple(TensorSignature(name=x.name, datatype=x.datatype, shape=(-1, *x.shape)) for x in specs)
-    raise ModelInvalidError(
-        f"{class_name}.{field}: expected a literal class attribute that maps each name to a datatype and a shape "
-        f'without the batch axis, e.g. {field} = {{"x": ("FP32", [4])}}'
+def _evaluate_literal(node: ast.expr | None) -> object:
+    """Return the value of a literal, or None for any other expression."""
+    try:
+        return None if node is None else ast.literal_eval(node)
+    except (ValueError, TypeError):
+        return None
+
+
+def _parse_table(class_name: str, node: ast.expr | None) -> tuple[TensorSignature, ...]:
+    """Return the signature of a class that takes a DataFrame, or nothing if it takes tensors."""
+    declared = _evaluate_literal(node)
+    takes_any_columns = declared == ANY_COLUMNS
+    if takes_any_columns:
+        types = {column.name: column.type for column in SAMPLE_TABLE.get()}
+    elif isinstance(declared, dict) and declared and all(isinstance(value, str) for value in declared.values()):
+        types = {str(name): _parse_column_type(class_name, name, text) for name, text in declared.items()}
+    else:
+        return ()
+    features = tuple(
+        ColumnSignature(
+            name=name, use=FeatureUse.UNKNOWN, type=own, is_text=own.needs_text or own is ColumnType.CATEGORY
+        )
+        for name, own in types.items()
     )
+    table = TensorSignature(
+        name="input",
+        datatype=Datatype.FP64,
+        shape=(-1, len(features)),
+        features=features,
+        takes_frame=True,
+        takes_any_columns=takes_any_columns,
+    )
+    return (table,)
+
+
+def _parse_column_type(class_name: str, column: object, text: str) -> ColumnType:
+    try:
+        return ColumnType(text)
+    except ValueError:
+        raise ModelInvalidError(
+            f"{class_name}.inputs['{column}']: got '{text}', expected one of {', '.join(ColumnType)}, or a datatype "
+            'with a shape, e.g. ("FP32", [1])'
+        ) from None
+
+
+def _parse_tensors(class_name: str, field: str, node: ast.expr | None) -> tuple[TensorSignature, ...]:
+    declared = _evaluate_literal(node)
+    if not isinstance(declared, dict) or not declared:
+        raise ModelInvalidError(
+            f"{class_name}.{field}: expected a literal class attribute that maps each name to a datatype and a shape "
+            f'without the batch axis, e.g. {field} = {{"x": ("FP32", [4])}}'
+        )
+    return tuple(_parse_tensor(f"{class_name}.{field}[{name!r}]", name, entry) for name, entry in declared.items())
+
+
+def _parse_tensor(place: str, name: object, entry: object) -> TensorSignature:
+    if not isinstance(name, str) or not 0 < len(name) <= _MAX_NAME_LENGTH:
+        raise ModelInvalidError(f"{place}: expected a name of 1 to {_MAX_NAME_LENGTH} characters")
+    if not isinstance(entry, tuple | list) or len(entry) != 2:
+        raise ModelInvalidError(f'{place}: got {entry!r}, expected a datatype and a shape, e.g. ("FP32", [4])')
+    try:
+        # The class may use any name; `init` derives one that is valid on the wire.
+        spec = TensorSpec(name="tensor", datatype=entry[0], shape=entry[1])
+    except ValidationError as error:
+        raise ModelInvalidError(f"{place}: got {entry!r}; {error.errors()[0]['msg']}") from error
+    return TensorSignature(name=name, datatype=spec.datatype, shape=(-1, *spec.shape))
 
 
 def _create_instance(path: Path, class_name: str, device: Device, precision: str) -> Any:

@@ -6,13 +6,62 @@ from enum import StrEnum
 
 from pydantic import Field
 
-from ensemble_runtime.config.base import Datatype, Schema, TruncationSide
+from ensemble_runtime.config.base import ColumnType, Datatype, Schema, TruncationSide
 from ensemble_runtime.config.formats import FormatName
 
 EXPORT_SOURCE_KEY = "exported_from"
 """The key under which `ensemblectl export` records a model's source in ``config.json``, for `ensemblectl verify`."""
 METADATA_FILES = ("config.json", "preprocessor_config.json", "tokenizer.json", "tokenizer_config.json")
 """Files beside a model that `init` reads."""
+
+
+class FeatureUse(StrEnum):
+    """What a model does with a column."""
+
+    NUMBER = "Number"
+    """It computes with the value, which may be a float, an integer or a Boolean."""
+    CODE = "Code"
+    """It takes a pandas `category`, and splits on the codes."""
+    ENCODED = "Encoded"
+    """An encoder looks the value up among its categories."""
+    HASHED = "Hashed"
+    """It hashes the value as a string, which may spell an integer or a Boolean."""
+    TEXT = "Text"
+    """It splits the value into words."""
+    UNKNOWN = "Unknown"
+    """It passes the value to the user's own code."""
+    UNUSED = "Unused"
+
+
+class ColumnSignature(Schema):
+    """A column of the table that a model takes. Values are spelled as in a BYTES input, but Booleans as 0 and 1."""
+
+    name: str = Field("", description="Empty if the model was trained without names.")
+    use: FeatureUse = FeatureUse.NUMBER
+    type: ColumnType | None = Field(None, description="The type that the model needs; None if several would do.")
+    is_text: bool = Field(False, description="Whether the model needs the column in a BYTES input.")
+    is_guess: bool = Field(False, description="Whether only a trial run supports the type.")
+    categories: tuple[str, ...] = Field((), description="The values of training, in the order of their codes.")
+    is_damaged: bool = Field(False, description="Whether the file has lost the end of the last `categories`.")
+    examples: tuple[str, ...] = Field((), description="Valid values; empty if any value of the type is valid.")
+
+
+class SampleColumn(Schema):
+    """A column of `ensemblectl init --data`. Values are spelled as in `ColumnSignature`."""
+
+    name: str
+    type: ColumnType
+    values: tuple[str, ...] = Field((), description="The first rows; null is the empty string.")
+    largest: int = Field(
+        0, description="The largest magnitude of an integer, or the size of the longest text in bytes."
+    )
+    distinct: frozenset[str] = Field(frozenset(), exclude=True, description="The strings of all rows.")
+    stray_cell: str = Field("", exclude=True, description="For numbers with some text, a message that names it.")
+
+    @property
+    def is_numeric(self) -> bool:
+        """Whether the values are numbers or Booleans."""
+        return not self.type.needs_text
 
 
 class TensorSignature(Schema):
@@ -30,11 +79,14 @@ class TensorSignature(Schema):
         (), description="For an output, the class names along its last dimension, if the file has them."
     )
 
-    examples: tuple[str, ...] = Field((), description="For a categorical text input, valid values.")
-    text_columns: dict[int, str] = Field(
-        {},
-        description="For a table, the columns that are text, by position, each with a known value. The value is empty "
-        "if the model hashes its categories, so that they may be integers too.",
+    examples: tuple[str, ...] = Field((), description="For an input, valid values in row-major order.")
+    features: tuple[ColumnSignature, ...] = Field(
+        (), description="For a table, its columns, if the backend reads them by name and by type from any input."
+    )
+    takes_frame: bool = Field(False, description="For a table, whether the model sees the dtype of each column.")
+    takes_any_columns: bool = Field(False, description="Whether `features` are only those of the user's rows.")
+    threshold: float | None = Field(
+        None, description="For a binary output, the tuned probability above which the label is the second class."
     )
     threshold: float | None = Field(
         None, description="For a binary output, the tuned probability above which the label is the second class."
@@ -51,6 +103,8 @@ class Signature(Schema):
 
     format: FormatName
     notes: tuple[str, ...] = Field((), description="Facts about the file that `ensemblectl init` reports.")
+    guesses: tuple[str, ...] = Field((), description="Doubts about the file that `ensemblectl init` warns about.")
+    modules: tuple[str, ...] = Field((), description="The Python files beside a pickle that it imports.")
     is_pickled: bool = Field(False, description="Loading the file needs `allowPickle`.")
     inputs: tuple[TensorSignature, ...]
     outputs: tuple[TensorSignature, ...] | None = Field(None, description="None if only a run reveals them.")
@@ -177,6 +231,7 @@ class DescriptionRequest(Schema):
     allow_pickle: bool = Field(False, description="Load pickled models, instead of rejecting them.")
     digests: dict[str, str] = Field({}, description="Digests of already fetched files, by URI.")
     resolved: dict[str, ResolvedModel] = Field({}, description="The facts that sources declare, by file.")
+    table: tuple[SampleColumn, ...] = Field((), description="The user's rows, on which the models are run.")
     allow_code: bool = Field(False, description="Run files that are programs, instead of rejecting them.")
     tokenizers: bool = Field(False, description="Search for a tokenizer next to every model, and read its settings.")
     shapes: dict[str, tuple[int, ...]] = Field(

@@ -6,6 +6,7 @@ length, and whether outputs are probabilities.
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 from collections.abc import Iterator, Sequence
@@ -18,6 +19,7 @@ import numpy as np
 from ensemble_runtime.backends.base import Array, UncheckedModel, make_trusted_source
 from ensemble_runtime.backends.checks import classify_errors, make_plausible, summarize_error
 from ensemble_runtime.backends.registry import architecture_hash, detect_format, get_backend, read_signature
+from ensemble_runtime.backends.tables import SAMPLE_TABLE
 from ensemble_runtime.backends.trees.backend import ALLOW_PICKLE
 from ensemble_runtime.config import ModelSource
 from ensemble_runtime.config.base import Datatype, ModelFormat
@@ -29,6 +31,7 @@ from ensemble_runtime.config.model_description import (
     ModelEvidence,
     ResolvedModel,
     Sample,
+    SampleColumn,
     SampleOutput,
     Signature,
     TensorSignature,
@@ -40,6 +43,7 @@ from ensemble_runtime.tools.hub_metadata import (
     with_audio_length,
     with_classes,
 )
+from ensemble_runtime.tools.sample_rows import keep_first_rows, make_rows, with_sample_rows
 from ensemble_runtime.tools.sibling_files import SiblingFiles
 from ensemble_runtime.tools.tokenizer_files import find_tokenizer
 from ensemble_runtime.util.synthetic_texts import synthetic_texts
@@ -51,6 +55,7 @@ _PROBE_LENGTHS = (1024, 512, 256, 128, 64, 32, 16, 8)
 _MAX_MULTI_AXIS_LENGTH = 256
 """The limit for rows with several variable dimensions, such as images, which would otherwise take minutes."""
 _PROBE_ROWS = (3, 2)
+_EXAMPLE_ROWS = 3
 _SMALL_ROWS, _MAX_SMALL_ROW = 61, 1024
 """Small inputs get more rows, because three logits may lie between 0 and 1 by chance."""
 
@@ -61,6 +66,7 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
     Input shapes that a file lacks (a scripted torch model has only names) come from the request or the other files.
     """
     ALLOW_PICKLE.set(request.allow_pickle)
+    SAMPLE_TABLE.set(request.table)
     paths = [_local_path(file, request, cache) for file in request.files]
     found = [_try_read_signature(path) for path in paths]
     known = [signature for signature in found if isinstance(signature, Signature)]
@@ -80,8 +86,9 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
             complete = _complete_signature(signature, [declared, *known], request)
             siblings = SiblingFiles(file if file in request.digests else path.as_uri(), cache)
             evidence = _read_evidence(path, signature.format)
-            metadata = read_hub_metadata(siblings, resolved.metadata | evidence.metadata)
-            observed = with_audio_length(sample_model(path, complete), complete, metadata.sampling_rate)
+            metadata = read_hub_metadata(siblings, resolved.metadata | evidence.metadata | _name_features(signature))
+            complete, observed = _run_model(path, complete, request.table)
+            observed = with_audio_length(observed, complete, metadata.sampling_rate)
             observed = _with_operators(observed, evidence)
             if any(x.datatype is Datatype.FP64 for x in observed.outputs):
                 complete = _with_float64_inputs(complete, signature)
@@ -102,6 +109,28 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
             )
         except EnsembleError as error:
             yield DescribedModel(file=file, refused=str(error))
+
+
+def _name_features(signature: Signature) -> dict[str, str]:
+    """Return the metadata entry with the names of a table's columns."""
+    names = [feature.name for tensor in signature.inputs for feature in tensor.features]
+    return {"feature_names": json.dumps(names, ensure_ascii=False)} if names else {}
+
+
+def _run_model(path: Path, signature: Signature, table: Sequence[SampleColumn]) -> tuple[Signature, Sample]:
+    """Run a model on synthetic inputs. The user's code gets the user's rows, of which some become its examples."""
+    if signature.inputs and signature.inputs[0].takes_any_columns and not table:
+        raise ModelInvalidError("takes a DataFrame with any columns; pass --data SAMPLE.csv to name them")
+    if not table or not format_info(signature.format).runs_code:
+        return signature, sample_model(path, signature)
+    run = _open_model(path, signature)
+    signature = with_sample_rows(run, signature, table)
+    return keep_first_rows(signature, _EXAMPLE_ROWS), _probe(run, signature.inputs)
+
+
+def _open_model(path: Path, signature: Signature) -> UncheckedModel:
+    with classify_errors("cannot be loaded", ModelInvalidError):
+        return get_backend(signature.format).open_unchecked(path, signature)
 
 
 def _read_evidence(path: Path, model_format: str) -> ModelEvidence:
@@ -188,8 +217,7 @@ def sample_model(path: Path, signature: Signature) -> Sample:
         ModelInvalidError: The model cannot be loaded, or rejects all inputs that were tried.
         OutOfMemoryError: The model does not fit in memory.
     """
-    with classify_errors("cannot be loaded", ModelInvalidError):
-        run = get_backend(signature.format).open_unchecked(path, signature)
+    run = _open_model(path, signature)
     named = {tensor.name: tensor.classes for tensor in signature.outputs or () if tensor.classes}
     if named:
         found = _probe(run, signature.inputs)
@@ -272,6 +300,8 @@ def _synthetic_input(tensor: TensorSignature, rows: int, length: int, random: np
     assert tensor.shape is not None and tensor.datatype is not None
     shape = (tensor.fixed_batch or rows, *(length if size == -1 else size for size in tensor.shape[1:]))
     dtype = np.dtype(tensor.datatype.numpy)
+    if tensor.examples and tensor.datatype is not Datatype.BYTES:
+        return make_rows(tensor, tensor.examples, shape[0])
     if tensor.datatype is Datatype.BYTES:
         return synthetic_texts(shape, TEXT_BYTES, random, tensor.examples)
     if dtype.kind == "f":

@@ -163,7 +163,7 @@ def test_no_code_runs_without_opt_in(traced, loaded, core, spec, tmp_path):
         ("class Scale:", "class Scale", "invalid Python in line 2"),
         ("class Scale:", "class Other:", "`className`: got Scale, but the file defines Other"),
         ('{"x": ("FP32", [4])}', "dict(x=1)", "Scale.inputs: expected a literal"),
-        ('{"y": ("FP32", [4])}', '{"y": ("float", [4])}', "Scale.outputs: expected a literal"),
+        ('{"y": ("FP32", [4])}', '{"y": ("float", [4])}', r"Scale.outputs\['y'\]: got .*FP32"),
         ('{"x": ("FP32", [4])}', '{"x": ("FP32", [5])}', r"input 'x': got FP32 \[4\], but the class declares"),
         ('{"x": ("FP32", [4])}', '{"x": ("INT64", [4])}', "declares INT64"),
         ("self.factor = 2", "1 / 0", "failed to load in line 7: ZeroDivisionError"),

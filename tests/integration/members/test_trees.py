@@ -28,6 +28,7 @@ from ensemble_runtime.engines.registry import load_engine
 from ensemble_runtime.engines.trees.nodes import ThresholdBenchmark
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.util.unknown_categories import collect_unknown_categories
 from support.trees import make_table, make_target, predict, save, train
 
 LIBRARIES = ["XGBoost", "LightGBM", "CatBoost", "SKLearn"]
@@ -125,7 +126,7 @@ def test_sklearn_estimators_equal_their_predictions(model, table, classes, engin
 
 
 @pytest.mark.parametrize("library", ["XGBoost", "LightGBM"])
-def test_missing_and_unknown_categories_count_as_missing(library, tmp_path, caplog):
+def test_missing_and_unknown_categories_count_as_missing(library, tmp_path):
     table = TABLE.copy()
     table.loc[::5, ["city", "zone"]] = np.nan
     model = train(library, table)
@@ -133,9 +134,12 @@ def test_missing_and_unknown_categories_count_as_missing(library, tmp_path, capl
     specs, (numbers, cities) = make_inputs(table)
     cities[::10], numbers[::10, 0] = b"Atlantis", 15
     cities[cities == b" Rome"] = b"Rome"  # as the CSV reader strips it
-    found = open_target(path, specs, 2).model.predict([numbers, cities])[0]
+    target = open_target(path, specs, 2)
+    with collect_unknown_categories() as reports:
+        found = target.model.predict([numbers, cities])[0]
     np.testing.assert_allclose(found, predict(model, table), atol=1e-6)
-    assert caplog.text.count("column 'city' has an unknown category") == 1
+    for column in ("city", "zone"):
+        assert np.flatnonzero(reports["m", column][0]).tolist() == list(range(0, len(table), 10))
 
 
 @pytest.mark.parametrize(("options", "engines"), [({"multi_strategy": "multi_output_tree"}, ()), ({}, ENGINES)])
@@ -156,7 +160,7 @@ def test_xgboost_stops_at_its_best_iteration(tmp_path):
 def test_xgboost_reports_categories_that_its_file_garbles(tmp_path):
     table = TABLE.assign(city=TABLE["city"].cat.rename_categories({"Bern": "Zürich"}))
     signature = read_signature(save(train("XGBoost", table), tmp_path), "XGBoost")
-    assert not signature.inputs[0].text_columns and "categories of city; send their codes" in signature.notes[0]
+    assert [feature.name for feature in signature.inputs[0].features if feature.is_damaged] == ["city"]
 
 
 def test_lightgbm_finds_the_column_of_an_ordered_category_or_rejects_the_file(tmp_path):

@@ -24,6 +24,7 @@ from ensemble_operator.cli.init.evidence import Hints, InspectedModel, require_r
 from ensemble_operator.cli.init.image_graph import ImageGraph, graph_digest, is_image_graph, write_graphs
 from ensemble_operator.cli.init.images import infer_image_signature
 from ensemble_operator.cli.init.manifest import MemberEntry, render_manifest
+from ensemble_operator.cli.init.sample_table import describe_column
 from ensemble_operator.cli.init.signature import infer_signature
 from ensemble_operator.cli.init.tasks import parse_task
 from ensemble_operator.cli.init.text import infer_text_signature
@@ -39,11 +40,12 @@ from ensemble_runtime.config.model_description import (
     DescribedModel,
     DescriptionRequest,
     ResolvedModel,
+    SampleColumn,
     TokenizerInfo,
 )
 from ensemble_runtime.config.rules import installed_rules, rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.util.columns import is_text_column, match_columns
+from ensemble_runtime.util.columns import match_columns
 from ensemble_runtime.util.model_files import identify_unsupported
 from ensemble_runtime.util.tables import DataError
 
@@ -358,6 +360,7 @@ def write_manifest(
             model.signature.class_name,
             model.signature.is_pickled,
             truncation,
+            model.signature.modules,
         )
         for model, file, own, prepare, truncation in zip_longest(
             inspected, files, signature.overrides, preprocessors, truncations
@@ -395,17 +398,18 @@ def _find_possible_versions(paths: Sequence[Path]) -> list[Path]:
     return [path for path in numbered if counts[path.parent.parent] > 1 and not (path.parent.parent / "0").exists()]
 
 
-def read_sample_table(file: Path, text_format: TextFormat, labels: str | None) -> dict[str, bool]:
-    """Return the column names of a table except `labels`, and whether each column is numeric.
+def read_sample_table(file: Path, text_format: TextFormat, labels: str | None) -> dict[str, SampleColumn]:
+    """Return the columns of a table except `labels`, with their types.
 
     Raises:
         DataError: The file is unreadable or is not a table, or it has no column `labels`.
     """
     parsed = read_rows(file, text_format)
-    if isinstance(parsed, ImageFolder) or "" in parsed or any(array.ndim != 1 for array in parsed.values()):
+    if isinstance(parsed, ImageFolder) or "" in parsed or all(array.ndim != 1 for array in parsed.values()):
         raise DataError(f"--data: {file} has no named columns; expected a table such as CSV, Parquet or JSON records")
     excluded = match_columns([labels], parsed) if labels else []
-    return {name: not is_text_column(name, array) for name, array in parsed.items() if name not in excluded}
+    columns = {name: array for name, array in parsed.items() if array.ndim == 1 and name not in excluded}
+    return {name: describe_column(name, array) for name, array in columns.items()}
 
 
 def _tokenizer_source(tokenizer: TokenizerInfo, folder: Path) -> tuple[str, str, ModelFormat]:
@@ -459,6 +463,7 @@ def _inspect_models(
         tokenizers=text,
         allow_code=hints.allow_code,
         allow_pickle=hints.allow_pickle,
+        table=tuple(hints.table.values()),
     )
     with progress() as bar:
         task = bar.add_task("inspecting", total=len(files), detail="")

@@ -9,7 +9,7 @@ from pathlib import PurePath
 from typing import TypeVar
 
 from ensemble_operator.cli.init.tasks import TaskOptions
-from ensemble_runtime.config.model_description import DescribedModel, Sample, Signature, TensorSignature
+from ensemble_runtime.config.model_description import DescribedModel, Sample, SampleColumn, Signature, TensorSignature
 from ensemble_runtime.config.rules import DEFAULT_RULE
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 
@@ -71,8 +71,8 @@ class Hints:
     """`--classes` by member."""
     columns: Mapping[str, Names] = field(default_factory=dict)
     """`--columns` by member."""
-    table: Mapping[str, bool] = field(default_factory=dict)
-    """The columns of `--data` in order, and whether each is numeric."""
+    table: Mapping[str, SampleColumn] = field(default_factory=dict)
+    """The columns of `--data` in order."""
     allow_code: bool = False
     allow_pickle: bool = False
 

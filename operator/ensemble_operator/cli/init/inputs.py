@@ -2,37 +2,39 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from ensemble_operator.cli.init.decisions import Decisions
-from ensemble_operator.cli.init.evidence import (
-    Hints,
-    InspectedModel,
-    Names,
-    most_common,
-    require_equal,
-    select_by_member,
+from ensemble_operator.cli.init.column_names import (
+    ColumnNames,
+    count_columns,
+    list_features,
+    may_take_text,
+    name_columns,
 )
+from ensemble_operator.cli.init.decisions import Decisions
+from ensemble_operator.cli.init.evidence import Hints, InspectedModel, Names, most_common, require_equal
+from ensemble_operator.cli.init.table_inputs import as_table_model, build_table_inputs, list_unnamed_examples
 from ensemble_operator.cli.init.tensors import EnsembleTensor, map_names, merge_tensors, with_fields
 from ensemble_operator.cli.output import format_names
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.model_description import FeatureUse
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.util.columns import find_columns, match_columns
 
-_NOT_A_FEATURE = re.compile(r"id|index|row_?id|unnamed: 0|column 1|y|target|labels?|class", re.IGNORECASE)
-_TEXT_INPUT, _CATEGORY_BYTES = "categories", 256
+_MAX_INPUTS = 64
+"""The limit of a manifest."""
 
 
 @dataclass(frozen=True)
 class InferredInputs:
-    """The ensemble's inputs, and for each member its `inputs` and `columns`."""
+    """The ensemble's inputs, and for each member its `inputs`, `columns` and `categories`."""
 
     tensors: tuple[EnsembleTensor, ...]
     names: list[dict[str, str]]
     columns: list[Names]
+    categories: Sequence[dict[str, Names]] = ()
+    """Empty if no member lists any."""
 
 
 def infer_inputs(models: Sequence[InspectedModel], hints: Hints, decisions: Decisions) -> InferredInputs:
@@ -41,22 +43,50 @@ def infer_inputs(models: Sequence[InspectedModel], hints: Hints, decisions: Deci
     Raises:
         EnsembleError: The models are incompatible, or the column names do not fit them.
     """
-    for model in models:
-        for note in model.signature.notes:
-            decisions.add(f"{model.file}: {note}")
+    _report_files(models, decisions)
     if any(tensor.name == "input_ids" for model in models for tensor in model.inputs):
         _require_shared_vocabulary(models)
-    if all(len(model.inputs) == 1 and _count_columns(model) > 0 for model in models):
+    models = [as_table_model(model) if _needs_table(model, models, hints) else model for model in models]
+    if all(len(model.inputs) == 1 and count_columns(model) > 0 for model in models):
         return _infer_table(models, hints, decisions)
-    has_column_inputs = all((x.shape or (0, 0))[1:] in ((), (1,)) for model in models for x in model.inputs)
+    has_column_inputs = all(map(_has_column_inputs, models))
     if hints.columns or (hints.table and not has_column_inputs):
-        option, shapes = "--columns" if hints.columns else "--data", format_names(str(x.name) for x in models[0].inputs)
+        option = "--columns" if hints.columns else "--data"
+        names = format_names(str(x.name) for x in models[0].inputs)
         raise ManifestError(
-            f"{option}: expected models with one input of shape [N], but {models[0].file} takes {shapes}"
+            f"{option}: expected models with one input of shape [N], but {models[0].file} takes {names}"
         )
     if has_column_inputs and any(len(model.inputs) > 1 for model in models):
         return _infer_column_inputs(models, hints, decisions)
     return _match_inputs(models, decisions)
+
+
+def _report_files(models: Sequence[InspectedModel], decisions: Decisions) -> None:
+    for model in models:
+        for note in model.signature.notes:
+            decisions.add(f"{model.file}: {note}")
+        for guess in model.signature.guesses:
+            decisions.add(f"{model.file}: {guess}", is_guess=True)
+        if model.signature.modules:
+            modules = format_names(model.signature.modules)
+            decisions.add(f"{model.file} imports {modules}, which must stay beside it; its `sha256` covers them")
+
+
+def _has_column_inputs(model: InspectedModel) -> bool:
+    return all((x.shape or (0, 0))[1:] in ((), (1,)) for x in model.inputs)
+
+
+def _needs_table(model: InspectedModel, models: Sequence[InspectedModel], hints: Hints) -> bool:
+    """Return whether a Python member with one input for each column must read them from a table."""
+    is_python = model.signature.class_name is not None
+    if not is_python or not _has_column_inputs(model) or model.inputs[0].features:
+        return False
+    names = [str(x.name) for x in model.inputs]
+    if len(names) == 1:  # the name shows whether the input is a column, or the whole table
+        known = [*hints.table, *(name for other in models for name in other.columns)]
+        return len(known) > 1 and bool(find_columns(names, known))
+    all_names = {x.name for other in models for x in other.inputs}
+    return len(all_names) > _MAX_INPUTS or any(other.inputs[0].features for other in models)
 
 
 def _match_inputs(models: Sequence[InspectedModel], decisions: Decisions) -> InferredInputs:
@@ -118,165 +148,75 @@ def _infer_column_inputs(models: Sequence[InspectedModel], hints: Hints, decisio
     return InferredInputs(tuple(tensors.values()), maps, subsets)
 
 
-def _count_columns(model: InspectedModel) -> int:
-    """Return the width of a model's first input if its rows are vectors of a fixed size, else -1."""
-    shape = model.inputs[0].shape or ()
-    return shape[1] if len(shape) == 2 else -1
-
-
 def _infer_table(models: Sequence[InspectedModel], hints: Hints, decisions: Decisions) -> InferredInputs:
-    """Infer the input of tabular models, with the columns that any of them takes, and a second one for text columns."""
-    given = select_by_member("--columns", hints.columns, models)
-    found = [_find_column_names(model, own, hints) for model, own in zip(models, given, strict=True)]
-    per_model = [names for names, _ in found]
-    if not any(per_model) and not hints.table:
-        for model in models:
-            if positions := ", ".join(map(str, model.inputs[0].text_columns)):
-                decisions.add(
-                    f"{model.file} has no column names, and receives its categorical features ({positions}) as "
-                    "integers; to send text, pass --data SAMPLE.csv or --columns A,B,...",
-                    is_guess=True,
-                )
-        inferred = _match_inputs(models, decisions)
-        (tensor,) = inferred.tensors
-        if tensor.shape != (1,) and tensor.datatype.fractions:
+    """Infer the inputs of tabular models, with the columns that any of them takes."""
+    names = name_columns(models, hints, decisions) or _number_columns(models, decisions)
+    if names is None:
+        return _infer_unnamed_table(models, decisions)
+    if not any(model.inputs[0].features for model in models):
+        return _infer_plain_table(models, names, decisions)
+    table = build_table_inputs(models, names, hints, decisions)
+    _report_subsets(models, table.columns, decisions)
+    return InferredInputs(table.tensors, [{} for _ in models], table.columns, table.categories)
+
+
+def _number_columns(models: Sequence[InspectedModel], decisions: Decisions) -> ColumnNames | None:
+    """Make up names if a pipeline without any takes strings among its columns, which needs two inputs."""
+    for model in models:
+        tensor = model.inputs[0]
+        if tensor.takes_frame and tensor.datatype is not Datatype.BYTES and any(x.is_text for x in tensor.features):
+            require_equal(models, list(map(count_columns, models)), lambda count: f"takes {count} columns")
+            names = tuple(f"column_{i}" for i in range(count_columns(model)))
             decisions.add(
-                f"input '{tensor.name}': no column names, so table columns are taken by position; to match them by "
-                "name, pass --data SAMPLE.csv or --columns A,B,..."
-            )
-        return inferred
-    if hints.table:
-        per_model = [tuple(match_columns(names, hints.table)) for names in per_model]
-    spelling: Names = ()
-    for i, names in enumerate(per_model):  # LightGBM writes `fare_paid` for `fare paid`
-        known = find_columns(names, spelling)
-        per_model[i] = tuple(known.get(name, name) for name in names)
-        spelling += tuple(name for name in names if name not in known)
-    numeric = [
-        tuple(name for i, name in enumerate(names) if i not in model.inputs[0].text_columns)
-        for model, names in zip(models, per_model, strict=True)
-    ]
-    per_model = [
-        names or _assume_columns(model, [*per_model, *numeric], hints, decisions)
-        for model, names in zip(models, per_model, strict=True)
-    ]
-    columns = tuple(dict.fromkeys(name for names in (max(per_model, key=len), *per_model) for name in names))
-    texts = _find_text_columns(models, per_model, hints, decisions)
-    numbers = tuple(name for name in columns if name not in texts)
-    inferred = _match_inputs([m.with_sample(inputs=((-1, len(numbers or columns)),)) for m in models], decisions)
-    tensors = [with_fields(inferred.tensors[0], columns=numbers)] if numbers else []
-    sources = (source or ("the header of --data" if hints.table else "") for _, source in found)
-    evidence = " and ".join(dict.fromkeys(filter(None, sources)))
-    for tensor in tensors:
-        decisions.add(
-            f"input '{tensor.name}': columns {format_names(numbers)}; evidence: {evidence}; override: --columns A,B,..."
-        )
-    if texts:
-        examples = tuple(example or "unknown" for example in texts.values())
-        tensor = EnsembleTensor(_TEXT_INPUT, Datatype.BYTES, (len(texts),), examples=examples)
-        tensors.append(with_fields(tensor, maxBytes=_CATEGORY_BYTES, columns=tuple(texts)))
-        decisions.add(f"input '{_TEXT_INPUT}': text columns {format_names(texts)}; evidence: categorical features")
-    subsets = [
-        () if names == (*numbers, *texts) or (len(names) == len(columns) and _matches_by_name(model, names)) else names
-        for model, names in zip(models, per_model, strict=True)
-    ]
-    _report_subsets(models, subsets, decisions)
-    return InferredInputs(tuple(tensors), inferred.names, subsets)
-
-
-def _matches_by_name(model: InspectedModel, names: Names) -> bool:
-    """Return whether a model's backend finds these columns in any order, so that the member needs no `columns`."""
-    return format_info(model.signature.format).is_tabular and len(find_columns(model.columns, names)) == len(names)
-
-
-def _find_text_columns(
-    models: Sequence[InspectedModel], per_model: Sequence[Names], hints: Hints, decisions: Decisions
-) -> dict[str, str]:
-    """Return the categorical columns that no model takes as numbers, each with a known value if there is one.
-
-    Raises:
-        ModelInvalidError: One model takes a column as text, and another as numbers.
-    """
-    takers: dict[str, str] = {}
-    categorical: list[tuple[InspectedModel, str, str]] = []
-    for model, names in zip(models, per_model, strict=True):
-        if _matches_by_name(model, names):  # `--columns` may list them in another order
-            names = tuple(match_columns(model.columns, names))
-        own = model.inputs[0].text_columns
-        categorical += [(model, names[i], example) for i, example in own.items()]
-        takers |= {name: model.file for i, name in enumerate(names) if i not in own}
-    texts: dict[str, str] = {}
-    for model, name, example in categorical:
-        if name not in takers:
-            texts[name] = texts.get(name) or example
-        elif example or not hints.table.get(name, True):
-            raise ModelInvalidError(
-                f"incompatible models: {model.file} takes the column '{name}' as text, but {takers[name]} takes "
-                "numbers; train both on the same encoding, or give the encoded column another name with --columns "
-                "MEMBER=A,B,..."
-            )
-        elif not hints.table:
-            decisions.add(
-                f"{model.file} receives the categorical column '{name}' as integers, as {takers[name]} does; that is "
-                "wrong if it was trained on strings; confirm: --data SAMPLE.csv",
+                f"{model.file} has no column names, so they are numbered; override: --data SAMPLE.csv or --columns "
+                "A,B,...",
                 is_guess=True,
             )
-    return texts
+            return ColumnNames([names] * len(models), "their positions")
+    return None
 
 
-def _find_column_names(model: InspectedModel, given: Names, hints: Hints) -> tuple[Names, str]:
-    """Return a model's column names from `--columns` or its metadata, and their source.
-
-    Raises:
-        ManifestError: `--columns` has the wrong number of names.
-    """
-    width, shared = _count_columns(model), hints.columns.get("", ())
-    if not given and len(model.columns) == width and (not shared or set(model.columns) < set(shared)):
-        return model.columns, "the models' metadata"
-    names = given or shared
-    if names and len(names) != width:
-        raise ManifestError(
-            f"--columns: got {len(names)} names, expected {width} for {model.file}; name one member's columns with "
-            f"--columns {model.name or 'MEMBER'}=A,B,..."
-        )
-    return names, "--columns" if names else ""
-
-
-def _assume_columns(model: InspectedModel, others: Sequence[Names], hints: Hints, decisions: Decisions) -> Names:
-    """Return the columns of a model that names none: those of another model, or of the sample table.
-
-    Raises:
-        ManifestError: Neither has as many columns as the model takes.
-    """
-    width, remedy = _count_columns(model), f"--columns {model.name or 'MEMBER'}=A,B,..."
-    is_text = model.inputs[0].datatype is Datatype.BYTES
-    takes_both = bool(model.inputs[0].text_columns)
-    usable = tuple(name for name, is_numeric in hints.table.items() if takes_both or is_numeric is not is_text)
-    features = tuple(name for name in usable if not _NOT_A_FEATURE.fullmatch(name))
-    if fitting := [names for names in others if len(names) == width]:
-        names = most_common(fitting)
-        decisions.add(
-            f"{model.file} has no column names, and takes those of the others, in their order: {format_names(names)}; "
-            f"override: {remedy}",
-            is_guess=True,
-        )
-        return names
-    if len(features) == width:
-        if len(features) < len(hints.table):
-            ignored = format_names(name for name in hints.table if name not in features)
+def _infer_unnamed_table(models: Sequence[InspectedModel], decisions: Decisions) -> InferredInputs:
+    inferred = _match_inputs(models, decisions)
+    (tensor,) = inferred.tensors
+    if tensor.datatype is Datatype.BYTES:
+        return inferred
+    for model in models:
+        features = list_features(model)
+        coded = [
+            str(i) for i, x in enumerate(features) if may_take_text(x) or (x.use is FeatureUse.CODE and not x.type)
+        ]
+        if coded:
             decisions.add(
-                f"--data: these columns are not features: {ignored}; override: --columns A,B,...", is_guess=True
+                f"{model.file} has no column names, and receives its categorical features ({', '.join(coded)}) as "
+                "integers; to send text, pass --data SAMPLE.csv or --columns A,B,...",
+                is_guess=True,
             )
-        return features
-    if len(usable) == width:
-        doubtful = format_names(name for name in usable if name not in features)
-        decisions.add(f"--data: these columns are features too: {doubtful}; override: --columns A,B,...", is_guess=True)
-        return usable
-    found = f"--data has {len(usable)} ({format_names(usable)})" if hints.table else "its file does not name them"
-    raise ManifestError(
-        f"{model.file} takes {width} columns, but {found}; list them in the model's order with --columns A,B,... or "
-        f"{remedy}"
+        tensor = replace(tensor, examples=tensor.examples or list_unnamed_examples(features))
+    if tensor.shape != (1,) and tensor.datatype.fractions:
+        decisions.add(
+            f"input '{tensor.name}': no column names, so table columns are taken by position; to match them by "
+            "name, pass --data SAMPLE.csv or --columns A,B,..."
+        )
+    return replace(inferred, tensors=(tensor,))
+
+
+def _infer_plain_table(models: Sequence[InspectedModel], names: ColumnNames, decisions: Decisions) -> InferredInputs:
+    """Name the columns of models that each take one tensor, whose datatype is the type of all its columns."""
+    per_model = names.per_model
+    columns = tuple(dict.fromkeys(name for own in (max(per_model, key=len), *per_model) for name in own))
+    inferred = _match_inputs([model.with_sample(inputs=((-1, len(columns)),)) for model in models], decisions)
+    tensor = with_fields(inferred.tensors[0], columns=columns)
+    decisions.add(
+        f"input '{tensor.name}': columns {format_names(columns)}; evidence: {names.evidence}; override: --columns "
+        "A,B,..."
     )
+    subsets = [() if own == columns else own for own in per_model]
+    _report_subsets(models, subsets, decisions)
+    if tensor.datatype is not Datatype.BYTES:  # one model's rows fit only its own columns
+        fitting = [model.inputs[0].examples for model, own in zip(models, subsets, strict=True) if not own]
+        tensor = replace(tensor, examples=next(filter(None, fitting), ()))
+    return InferredInputs((tensor,), inferred.names, subsets)
 
 
 def _report_subsets(models: Sequence[InspectedModel], subsets: Sequence[Names], decisions: Decisions) -> None:

@@ -37,6 +37,7 @@ class MemberEntry:
     class_name: str | None = None
     is_pickled: bool = False
     truncation: Truncation | None = None
+    modules: tuple[str, ...] = ()
 
 
 def render_manifest(
@@ -95,6 +96,8 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
     yield f"        sha256: {_format_digest(member.sha256)}"
     if member.is_pickled:
         yield "        allowPickle: true"
+    if member.modules:
+        yield f"        modules: {_format_list(member.modules)}"
     if format_info(member.format).is_tabular:
         yield "      deviceKinds: [CPU]"
         yield "      batchSizes: [1, 16, 64, 256]"
@@ -113,7 +116,7 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
     overrides = member.overrides
     if overrides.precision is not Precision.FP32:
         yield f"      precision: {overrides.precision.value}"
-    for key in ("inputs", "outputs", "classes", "predictions", "columns", "detection"):
+    for key in ("inputs", "outputs", "classes", "predictions", "columns", "categories", "detection"):
         if value := getattr(overrides, key):
             yield f"      {key}: {_format_value(value)}"
 

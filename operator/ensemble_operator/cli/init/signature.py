@@ -31,6 +31,7 @@ class MemberOverrides:
     precision: Precision = Precision.FP32
     classes: Names = ()
     columns: Names = ()
+    categories: Mapping[str, Names] = field(default_factory=dict)
     detection: Mapping[str, object] = field(default_factory=dict)
 
 
@@ -56,6 +57,7 @@ def infer_signature(models: Sequence[InspectedModel], hints: Hints = NO_HINTS) -
     inputs = infer_inputs(models, hints, decisions)
     evidence = Evidence(models, hints, parse_task_options(hints.tasks), inputs.tensors[0].shape)
     outputs = _infer_outputs(evidence, decisions)
+    listed = inputs.categories or [{} for _ in models]
     overrides = tuple(
         MemberOverrides(
             inputs=names,
@@ -64,9 +66,12 @@ def infer_signature(models: Sequence[InspectedModel], hints: Hints = NO_HINTS) -
             precision=infer_precision(model),
             classes=member.classes,
             columns=columns,
+            categories=categories,
             detection=member.detection,
         )
-        for model, names, columns, member in zip(models, inputs.names, inputs.columns, outputs.members, strict=True)
+        for model, names, columns, categories, member in zip(
+            models, inputs.names, inputs.columns, listed, outputs.members, strict=True
+        )
     )
     return EnsembleSignature(inputs.tensors, outputs.tensors, outputs.predictions, overrides, decisions)
 

@@ -2,28 +2,40 @@
 
 from __future__ import annotations
 
-import json
 import mmap
 import os
 import re
 import resource
 from abc import abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model, ModelBackend, UncheckedModel
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.backends.tables import SAMPLE_TABLE
+from ensemble_runtime.backends.trees.features import is_exact_in_float32
 from ensemble_runtime.backends.trees.model import Estimator, TabularModel
+from ensemble_runtime.backends.trees.modules import import_from
+from ensemble_runtime.backends.trees.probing import describe_columns, probe_columns, run_columns
 from ensemble_runtime.config import Datatype, Device, Member, ModelSource, TensorSpec
 from ensemble_runtime.config.formats import format_info, has_magic
-from ensemble_runtime.config.model_description import LastOperator, ModelEvidence, Signature, TensorSignature
+from ensemble_runtime.config.model_description import (
+    FeatureUse,
+    LastOperator,
+    ModelEvidence,
+    Signature,
+    TensorSignature,
+)
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.storage.external_data import external_data_folder
 from ensemble_runtime.util.process import describe_exit
 
 ALLOW_PICKLE = ContextVar("ALLOW_PICKLE", default=False)
@@ -40,7 +52,7 @@ class TabularBackend(ModelBackend):
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
-        self._tried: set[tuple[Path, int, int]] = set()
+        self._tried: set[tuple[object, ...]] = set()
 
     @abstractmethod
     def parse(self, path: Path, threads: int) -> Estimator:
@@ -54,32 +66,37 @@ class TabularBackend(ModelBackend):
         return has_magic(path, self.name) or super().detect(path)
 
     def read_signature(self, path: Path) -> Signature:
-        """See `ModelBackend.read_signature`. The only input has all features, with codes for text categories."""
+        """See `ModelBackend.read_signature`. The only input stands for the whole table, and lists its `features`."""
         return self.read_source_signature(path, None)
 
     def read_source_signature(self, path: Path, source: ModelSource | None) -> Signature:
-        estimator = self._open(path, source)
-        features, is_wide = estimator.features, estimator.needs_float64
-        if is_wide is None:
-            is_wide = estimator.read_forest is not None and estimator.read_forest().has_float64_thresholds()
+        estimator, modules = self._open(path, source)
+        columns = probe_columns(estimator, SAMPLE_TABLE.get())
+        takes_only_text = len(columns) == 1 and columns[0].use is FeatureUse.TEXT and not columns[0].name
+        datatype = Datatype.FP64 if _needs_float64(estimator) else Datatype.FP32
         table = TensorSignature(
-            name="input",
-            datatype=Datatype.FP64 if is_wide else Datatype.FP32,
-            shape=(-1, len(features)),
-            text_columns={
-                i: next((text for text in feature.categories if isinstance(text, str) and text.strip()), "")
-                for i, feature in enumerate(features)
-                if feature.takes_text or feature.has_text_categories
-            },
+            name="text" if takes_only_text else "input",
+            datatype=Datatype.BYTES if takes_only_text else datatype,
+            shape=(-1, len(columns)),
+            features=tuple(columns),
+            takes_frame=estimator.takes_frame,
+            takes_any_columns=not estimator.features,
         )
-        width = self._predict(path, estimator, np.zeros((1, len(features)))).shape[1]
-        classes = tuple(map(_format_class, estimator.classes)) if len(estimator.classes) == width else ()
-        output = TensorSignature(name=estimator.output, datatype=Datatype.FP32, shape=(-1, width), classes=classes)
+        width = run_columns(estimator, columns, np.ones((1, len(columns)))).shape[1]
+        output = TensorSignature(
+            name=estimator.output,
+            datatype=Datatype.FP32,
+            shape=(-1, width),
+            classes=tuple(map(_format_class, estimator.classes)) if len(estimator.classes) == width else (),
+            threshold=estimator.threshold,
+        )
         return Signature(
             format=self.name,
             inputs=(table,),
             outputs=(output,),
             notes=tuple(estimator.notes),
+            guesses=tuple(estimator.guesses),
+            modules=modules,
             is_pickled=self.is_pickled(path),
         )
 
@@ -91,62 +108,84 @@ class TabularBackend(ModelBackend):
         outputs: tuple[TensorSpec, ...],
         device: Device,
     ) -> Model:
-        return TabularModel(self._open(path, member.model, thread_count(device)), member, inputs, outputs)
+        estimator, _ = self._open(path, member.model, thread_count(device))
+        return TabularModel(estimator, member, inputs, outputs)
 
     def open_unchecked(self, path: Path, signature: Signature) -> UncheckedModel:
-        estimator = self._open(path)
-        return lambda batch: [(estimator.output, self._predict(path, estimator, batch[0]))]
+        estimator, _ = self._open(path)
+        columns = list(signature.inputs[0].features)
+
+        def run(batch: Sequence[Array]) -> list[tuple[str | None, Any]]:
+            numbers = batch[0] if batch[0].dtype.kind == "f" else np.zeros(batch[0].shape)
+            return [(estimator.output, run_columns(estimator, columns, numbers))]
+
+        return run
 
     def read_evidence(self, path: Path) -> ModelEvidence:
-        estimator = self._open(path)
-        names = json.dumps([feature.name for feature in estimator.features], ensure_ascii=False)
+        estimator, _ = self._open(path)
         # XGBoost's objective for two independent labels is also the one for two classes.
         objective = "" if estimator.operator is LastOperator.SIGMOID else estimator.objective
-        metadata = {"objective": objective, "feature_names": names}
-        return ModelEvidence(operators=(estimator.operator,), metadata=metadata)
+        return ModelEvidence(operators=(estimator.operator,), metadata={"objective": objective})
 
     def architecture_parts(self, path: Path) -> Iterable[bytes]:
         """Return a constant: any models of one library can run in turn in one process, which saves handovers."""
         return [b"tabular"]
 
-    def _predict(self, path: Path, estimator: Estimator, rows: Array) -> Array:
-        """Run a model without a manifest, with valid values in its categorical features."""
-        member = Member(name="model", model=ModelSource(uri=path.absolute().as_uri(), format=self.name))
-        table = TensorSpec(name="input", datatype=Datatype.FP64, shape=rows.shape[1:])
-        output = TensorSpec(name=estimator.output, datatype=Datatype.FP32, shape=(-1,))
-        return TabularModel(estimator, member, [table], [output]).predict([estimator.example_rows(rows)])[0]
-
-    def _open(self, path: Path, source: ModelSource | None = None, threads: int = 1) -> Estimator:
+    def _open(
+        self, path: Path, source: ModelSource | None = None, threads: int = 1
+    ) -> tuple[Estimator, tuple[str, ...]]:
         """Load a file that a child process has loaded and run first.
+
+        Returns:
+            The model, and the Python files beside it that it has imported. With a source, only its `modules` can be.
 
         Raises:
             ModelInvalidError: The file is not a valid model, or needs an opt-in.
             ImportError: The library is not installed.
         """
-        if self.is_pickled(path) and not (source.allow_pickle if source else ALLOW_PICKLE.get()):
+        is_pickled = self.is_pickled(path)
+        if is_pickled and not (source.allow_pickle if source else ALLOW_PICKLE.get()):
             raise ModelInvalidError(
                 "not a skops file, and a pickled model can run code when it is loaded; save it with `skops.io.dump`, "
                 f"or if you trust it, {'set `model.allowPickle: true`' if source else 'pass --allow-pickle'}"
             )
+        for module in format_info(self.name).preload:
+            try:
+                import_module(module)
+            except OSError as error:
+                raise ModelInvalidError(f"{module} cannot be imported: {error}; install libgomp1") from error
+        allowed = None if is_pickled and source is None else (source and source.modules) or ()
         status = path.stat()
-        if (key := (path, status.st_size, status.st_mtime_ns)) not in self._tried:
-            for module in format_info(self.name).preload:
-                try:
-                    import_module(module)
-                except OSError as error:
-                    raise ModelInvalidError(f"{module} cannot be imported: {error}; install libgomp1") from error
-            _try_in_child(self.name, lambda: self._try(path))
-            self._tried.add(key)
-        return self.parse(path, threads)
+        key = (path, status.st_size, status.st_mtime_ns, allowed)
+        with import_from(external_data_folder(path), allowed) as finder:
+            if key not in self._tried:
+                _try_in_child(self.name, lambda: self._try(path))
+                self._tried.add(key)
+            estimator = self.parse(path, threads)
+        return estimator, tuple(sorted(filter(None, finder.files.values())))
 
     def _try(self, path: Path) -> None:
         _limit_memory(_TRIAL_BYTES + _THREAD_BYTES * (os.cpu_count() or 1) + _MAX_EXPANSION * path.stat().st_size)
         estimator = self.parse(path, 1)
-        if not 0 < len(estimator.features) <= MAX_FEATURES:
-            raise ModelInvalidError(f"got {len(estimator.features)} features, expected 1 to {MAX_FEATURES}")
+        count = len(estimator.features)
+        if count > MAX_FEATURES or not (count or estimator.takes_frame):
+            raise ModelInvalidError(f"got {count} features, expected 1 to {MAX_FEATURES}")
         if estimator.read_forest is not None:
             estimator.read_forest()  # checks the trees
-        self._predict(path, estimator, np.random.default_rng(0).random((8, len(estimator.features))))
+        columns = describe_columns(estimator)
+        # A pipeline may reject these rows for good reasons. Only a crash shows that its file is corrupt.
+        with suppress(Exception) if estimator.takes_frame else nullcontext():
+            run_columns(estimator, columns, np.random.default_rng(0).random((8, len(columns))))
+
+
+def _needs_float64(estimator: Estimator) -> bool:
+    """Return whether rounding the numeric columns to FP32 could change a prediction."""
+    numeric = [feature.categories for feature in estimator.features if not feature.has_text_categories]
+    if not all(map(is_exact_in_float32, numeric)):
+        return True
+    if estimator.needs_float64 is None:
+        return estimator.read_forest is not None and estimator.read_forest().has_float64_thresholds()
+    return estimator.needs_float64
 
 
 def classify_objective(*, is_classifier: bool, has_independent_labels: bool) -> LastOperator:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective
-from ensemble_runtime.backends.trees.model import Estimator, Feature
-from ensemble_runtime.config.model_description import LastOperator
+from ensemble_runtime.backends.trees.features import Feature
+from ensemble_runtime.backends.trees.model import Estimator
+from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.errors import ModelInvalidError
 
 _ONE_LABEL = ("Logloss", "CrossEntropy", "Focal", "MultiClass")
@@ -21,6 +25,11 @@ _PREDICTION_TYPES = {
     _UNCERTAINTY: _UNCERTAINTY,
 }
 """The results of `CatBoostClassifier.predict_proba` and `CatBoostRegressor.predict`, unless they are raw scores."""
+_BOOLEAN_SPELLINGS = (("True", "False"), ("true", "false"), ("TRUE", "FALSE"), ("1", "0"))
+"""How a Boolean may have reached CatBoost. It converts a `bool` to the last pair."""
+_NULL_SPELLINGS = ("", "nan")
+"""CatBoost rejects a missing category. These are the results of `fillna("")` and `astype(str)`."""
+_UNSEEN = "a category that no model has seen"
 
 
 class CatBoostBackend(TabularBackend):
@@ -45,8 +54,6 @@ def wrap_model(model: Any, threads: int) -> Estimator:
     parameters = json.loads(dict(model.get_metadata()).get("params") or "{}")
     loss = parameters.get("loss_function", {}).get("type", "")
     kind = _PREDICTION_TYPES.get(loss, "RawFormulaVal")
-    names, texts = model.feature_names_, {*model.get_cat_feature_indices(), *model.get_text_feature_indices()}
-    has_names = names != [str(i) for i in range(len(names))]
 
     def predict(matrix: Array) -> Array:
         # CatBoost makes its argument read-only, so it gets a view.
@@ -56,10 +63,61 @@ def wrap_model(model: Any, threads: int) -> Estimator:
     operator = classify_objective(is_classifier=loss in _ONE_LABEL, has_independent_labels=loss in _INDEPENDENT_LABELS)
     is_raw = not loss or loss.startswith("Python")  # a sum of models, or a custom loss
     return Estimator(
-        [Feature(name if has_names else "", takes_text=i in texts) for i, name in enumerate(names)],
+        _read_features(model),
         predict,
         None if loss == _UNCERTAINTY else LastOperator.LINEAR if is_raw else operator,
         loss,
         classes=list(model.classes_) if kind == "Probability" else (),
         output_name="mean_variance" if loss == _UNCERTAINTY else "",
     )
+
+
+def _read_features(model: Any) -> list[Feature]:
+    names = model.feature_names_
+    if names == [str(i) for i in range(len(names))]:
+        names = [""] * len(names)
+    features = [Feature(name) for name in names]
+    for i in model.get_text_feature_indices():
+        features[i] = Feature(names[i], FeatureUse.TEXT)
+    for i, known in _find_known_spellings(model).items():
+        features[i] = Feature(names[i], FeatureUse.HASHED, spellings=_choose_spellings(known))
+    return features
+
+
+def _find_known_spellings(model: Any) -> dict[int, set[str]]:
+    """Return for each categorical feature the spellings of Booleans and null that the model has learned.
+
+    The file holds only hashes. A value is known if it leads to other leaves than an unseen one.
+    """
+    import catboost
+
+    categorical = model.get_cat_feature_indices()
+    if not categorical:
+        return {}
+    texts = model.get_text_feature_indices()
+    candidates = [*_NULL_SPELLINGS, *(text for pair in _BOOLEAN_SPELLINGS for text in pair)]
+    rows = np.zeros((len(categorical), 1 + len(candidates), len(model.feature_names_)), object)
+    rows[:, :, [*categorical, *texts]] = _UNSEEN
+    for block, feature in zip(rows, categorical, strict=True):
+        block[1:, feature] = candidates
+    matrix = rows.reshape(-1, rows.shape[2])
+    if texts:  # leaf indices are not available with text features
+        results = catboost.CatBoost.predict(model, matrix, "RawFormulaVal", thread_count=1)
+    else:
+        results = model.calc_leaf_indexes(matrix, thread_count=1)
+    results = results.reshape(*rows.shape[:2], -1)
+    differs = (results[:, 1:] != results[:, :1]).any(axis=2)
+    return {feature: set(compress(candidates, own)) for feature, own in zip(categorical, differs, strict=True)}
+
+
+def _choose_spellings(known: set[str]) -> dict[str, str]:
+    """Map the other spellings of Booleans and null to those that the model knows."""
+    spellings = {}
+    learned = next((pair for pair in _BOOLEAN_SPELLINGS if known.intersection(pair)), None)
+    if learned is not None:
+        for pair in _BOOLEAN_SPELLINGS[:-1]:
+            if not known.intersection(pair):
+                spellings.update(zip(pair, learned, strict=True))
+    if "nan" in known and "" not in known:
+        spellings[""] = "nan"
+    return spellings

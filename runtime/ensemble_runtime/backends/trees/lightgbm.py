@@ -12,9 +12,9 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective
+from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.model import (
     Estimator,
-    Feature,
     Forest,
     Transform,
     Tree,
@@ -22,7 +22,7 @@ from ensemble_runtime.backends.trees.model import (
     sigmoid,
     softmax,
 )
-from ensemble_runtime.config.model_description import LastOperator
+from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.errors import ModelInvalidError
 
 _ZERO = float(np.float32(1e-35))
@@ -59,11 +59,16 @@ def parse_text(text: str, threads: int) -> Estimator:
     operator = classify_objective(
         is_classifier=name in ("binary", "multiclass", "cross_entropy"), has_independent_labels=name == "multiclassova"
     )
+    features = [Feature(own if has_names else "") for own in names]
+    for i, values in categories.items():
+        features[i] = Feature(features[i].name, FeatureUse.CODE, values)
+    predict = partial(booster.predict, num_threads=threads)
     return Estimator(
-        [Feature(own if has_names else "", categories.get(i, ())) for i, own in enumerate(names)],
-        partial(booster.predict, num_threads=threads),
+        features,
+        predict,
         LastOperator.LINEAR if name == "custom" else operator,
         objective,
+        predict_frame=predict if categories else None,
         read_forest=partial(_read_forest, text),
         needs_float64=None,
     )

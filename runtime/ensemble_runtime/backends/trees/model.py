@@ -1,25 +1,18 @@
-"""Tabular models: their trees in a library-independent form, and the mapping of columns to their features."""
+"""Tabular models, and their trees in a library-independent form."""
 
 from __future__ import annotations
 
-import logging
-import math
-import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, cast_output, match_tensors
-from ensemble_runtime.config import Datatype, Member, TensorSpec
-from ensemble_runtime.config.model_description import LastOperator
-from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.util.columns import find_columns
-from ensemble_runtime.util.tables import MISSING_VALUES, parse_number
-
-logger = logging.getLogger(__name__)
+from ensemble_runtime.backends.trees.features import Feature, FeatureTable
+from ensemble_runtime.config import Member, TensorSpec
+from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 
 Transform = Callable[[Array], Array]
 """Maps a matrix to another with as many rows."""
@@ -80,6 +73,8 @@ class Forest:
         A threshold is the midpoint of two training values, so those of FP32 values end in many zero bits. LightGBM adds
         1 to the last bit, and writes 1e300 for infinity.
         """
+        if any(max(codes, default=0) > 2**24 for tree in self.trees for codes in tree.categories.values()):
+            return True
         thresholds = np.concatenate([np.zeros(0), *(tree.threshold[tree.left >= 0] for tree in self.trees)])
         thresholds = np.abs(thresholds[np.abs(thresholds) < np.finfo(np.float32).max])
         return bool((((thresholds.view(np.int64) + 1) & 0xFFF) > 2).any() or (thresholds > 2**24).any())
@@ -99,67 +94,46 @@ def softmax(scores: Array) -> Array:
 
 
 @dataclass(frozen=True)
-class Feature:
-    """One column of a model's input."""
-
-    name: str
-    """Empty if the model was trained without names."""
-    categories: Sequence[Any] = ()
-    """The known values of a categorical feature, all strings or all numbers. A value's position is its code."""
-    takes_text: bool = False
-    """The library takes strings. Otherwise it takes a number, or the code of a category."""
-
-    @property
-    def has_text_categories(self) -> bool:
-        """Whether the categories are known, and are strings."""
-        return any(isinstance(value, str) for value in self.categories)
-
-
-@dataclass(frozen=True)
 class Estimator:
     """A model as its library has loaded it."""
 
     features: Sequence[Feature]
+    """Empty if the model records neither their names nor their number."""
     predict: Transform
     """Maps the result of `transform` to the predictions. A binary classifier may return one column."""
     operator: LastOperator | None
     """The meaning of the predictions; LINEAR stands for raw scores."""
     objective: str = ""
     classes: Sequence[Any] = ()
-    transform: Transform = identity
-    """Preprocesses the feature matrix, which has the dtype `object` if a feature takes text."""
+    transform: Callable[[Any], Array] = identity
+    """Maps the features to the matrix that the trees read."""
+    takes_frame: bool = False
+    """Whether `transform` takes a DataFrame. Otherwise it takes the result of `FeatureTable.to_matrix`."""
+    predict_frame: Callable[[Any], Array] | None = None
+    """The library's own prediction from a DataFrame. None if the library takes the matrix without any encoding."""
     read_forest: Callable[[], Forest] | None = None
     """Returns the trees behind `predict`."""
     needs_float64: bool | None = False
-    """Whether rounding the inputs to FP32 changes predictions; None if the forest's thresholds decide."""
+    """Whether rounding the numbers to FP32 changes predictions; None if the forest's thresholds decide."""
+    threshold: float | None = None
+    """The tuned probability of the second class above which the model predicts that class."""
     notes: Sequence[str] = ()
     """Facts that `ensemblectl init` reports."""
+    guesses: Sequence[str] = ()
     output_name: str = ""
+    alternative: Estimator | None = None
+    """The same model with another output, which a manifest selects by that output's name."""
+    ignore_unknown_numbers: Callable[[], None] | None = None
+    """Makes the encoders accept unknown numbers, for manifests of earlier releases; see `TabularModel`."""
 
     @property
     def output(self) -> str:
         names = {LastOperator.CLASSIFIER: "probabilities", LastOperator.SIGMOID: "probabilities"}
         return self.output_name or (self.operator and names.get(self.operator)) or "prediction"
 
-    def example_rows(self, values: Array) -> Array:
-        """Return numeric rows in which each categorical feature has a valid value."""
-        rows = values.copy()
-        for i, feature in enumerate(self.features):
-            if count := len(feature.categories):
-                codes = np.arange(len(rows)) % count
-                rows[:, i] = codes if feature.has_text_categories else np.array(feature.categories, float)[codes]
-        return rows
-
-
-class _Column(NamedTuple):
-    name: str
-    input: int
-    position: int
-    is_text: bool
-
 
 class TabularModel:
-    """Gathers a model's features from the manifest's inputs, and runs a predictor on them."""
+    """Runs a library on the manifest's inputs. An engine replaces its predictor, and skips the DataFrame if it can."""
 
     framework = "trees"
 
@@ -171,41 +145,40 @@ class TabularModel:
         Raises:
             ModelInvalidError: The manifest does not fit the model.
         """
+        requested = member.outputs.get(outputs[0].name, outputs[0].name)
+        if estimator.alternative is not None and requested == estimator.alternative.output:
+            estimator = estimator.alternative
         match_tensors("outputs", [estimator.output], outputs, member.outputs)
-        self.estimator, self.predictor, self._output = estimator, estimator.predict, outputs[0]
+        self.estimator = estimator
+        self.predictor = estimator.predict
         self.is_classifier = estimator.operator is LastOperator.CLASSIFIER
-        features, columns = estimator.features, _match_features(estimator.features, member, inputs)
-        numeric = np.float64 if any(x.datatype.itemsize > 4 or "INT" in x.datatype for x in inputs) else np.float32
-        self._dtype = np.dtype(object if any(feature.takes_text for feature in features) else numeric)
-        self._encoders = [
-            (i, column, encoder)
-            for i, (feature, column) in enumerate(zip(features, columns, strict=True))
-            if (encoder := _make_encoder(member.name, feature, column))
-        ]
-        encoded = {i for i, _, _ in self._encoders}
-        self._copies = [
-            (index, np.array(own), np.array([columns[i].position for i in own]))
-            for index in range(len(inputs))
-            if (own := [i for i, column in enumerate(columns) if column.input == index and i not in encoded])
-        ]
-        is_in_order = [column.position for column in columns] == list(range(math.prod(inputs[0].shape)))
-        self._is_passed_through = len(inputs) == 1 and is_in_order and not encoded
+        self.table = FeatureTable(estimator.features, member, inputs)
+        self._output = outputs[0]
+        self._predict_frame = estimator.predict_frame
+        # Manifests of earlier releases have neither types nor numeric examples, so their synthetic rows are random.
+        has_random_rows = any(not x.text and x.column_types is None and not x.examples for x in inputs)
+        if has_random_rows and estimator.ignore_unknown_numbers is not None:
+            estimator.ignore_unknown_numbers()
+        if not estimator.takes_frame:
+            self.table.require_numbers()
+            # XGBoost takes the codes of unnamed categories only in a matrix.
+            if any(x.feature.use is FeatureUse.CODE and not x.categories for x in self.table.readers):
+                self._predict_frame = None
 
     def encode(self, inputs: Sequence[Array]) -> Array:
         """Return the matrix that the predictor takes."""
-        tables = [values.reshape(len(values), -1) for values in inputs]
-        if self._is_passed_through:
-            return self.estimator.transform(np.ascontiguousarray(tables[0], self._dtype))
-        matrix = np.empty((len(tables[0]), len(self.estimator.features)), self._dtype)
-        for index, features, positions in self._copies:
-            matrix[:, features] = tables[index].take(positions, axis=1)
-        for i, column, encoder in self._encoders:
-            matrix[:, i] = encoder(tables[column.input][:, column.position].tolist())
-        return self.estimator.transform(matrix)
+        if self.estimator.takes_frame:
+            return self.table.map_frames(self.estimator.transform, inputs)
+        return self.estimator.transform(self.table.to_matrix(inputs))
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        matrix = self.encode(inputs)
-        values = self.predictor(matrix).reshape(len(matrix), -1)
+        if self._predict_frame is None:
+            values = self.predictor(self.encode(inputs))
+        else:
+            values = self.table.map_frames(self._predict_frame, inputs)
+        if len(values) != len(inputs[0]):
+            raise ValueError(f"the model returned {len(values)} predictions for {len(inputs[0])} rows")
+        values = values.reshape(len(values), -1)
         if self.is_classifier and values.shape[1] <= 2:
             if self._output.shape in ((), (1,)):
                 values = values[:, -1:]
@@ -214,83 +187,8 @@ class TabularModel:
         return [cast_output(values, self._output)]
 
     def with_predictor(self, predictor: Transform) -> Self:
-        """Return a copy that runs an engine's predictor on the same matrix."""
+        """Return a copy that runs an engine's predictor on the result of `encode`."""
         model = copy(self)
         model.predictor = predictor
+        model._predict_frame = None
         return model
-
-
-def _match_features(features: Sequence[Feature], member: Member, inputs: Sequence[TensorSpec]) -> list[_Column]:
-    """Return the column of each feature: by name, or by position if no name contradicts that.
-
-    Raises:
-        ModelInvalidError: Columns are missing, or their order is ambiguous.
-    """
-    columns = []
-    for index, spec in enumerate(inputs):
-        if not spec.fixed:
-            raise ModelInvalidError(f"input '{spec.name}': got shape {list(spec.shape)}, expected a number of columns")
-        size = math.prod(spec.shape)
-        names = spec.columns if spec.columns and len(spec.columns) == size else [spec.name if size == 1 else ""] * size
-        columns += [_Column(name, index, i, spec.datatype is Datatype.BYTES) for i, name in enumerate(names)]
-    by_name = {column.name: column for column in columns if column.name}
-    if member.columns and set(member.columns) == by_name.keys() and len(by_name) == len(columns):
-        columns = [by_name[name] for name in member.columns]
-    matches = find_columns([feature.name for feature in features if feature.name], by_name)
-    if len(matches) == len(features):
-        return [by_name[matches[feature.name]] for feature in features]
-    if len(columns) == len(features) and all(
-        matches.get(feature.name, column.name) == column.name for feature, column in zip(features, columns, strict=True)
-    ):
-        return columns
-    missing = [feature.name for feature in features if feature.name and feature.name not in matches]
-    raise ModelInvalidError(
-        f"the model has {len(features)} features, and the inputs have {len(columns)} columns"
-        + (f" without {', '.join(missing[:8])}{' and others' * (len(missing) > 8)}" if by_name and missing else "")
-        + "; list the features in the `columns` of the inputs, or select them with the member's `columns`"
-    )
-
-
-def _make_encoder(member: str, feature: Feature, column: _Column) -> Callable[[list[Any]], list[Any]] | None:
-    """Return the function that converts a column's values for the library, or None if they need no conversion.
-
-    Raises:
-        ModelInvalidError: The column is text, but the feature is numeric.
-    """
-    name = column.name or feature.name or str(column.position)
-    if not feature.categories:
-        if feature.takes_text:
-            return lambda values: [x.decode() if column.is_text else f"{x:.0f}" for x in values]
-        if column.is_text:
-            raise ModelInvalidError(f"column '{name}': got text, expected numbers; move it to a numeric input")
-        return None
-    results = feature.categories if feature.takes_text else range(len(feature.categories))
-    if feature.has_text_categories and not column.is_text:
-        if column.name:
-            logger.warning("member '%s': column '%s' is numeric, so its values are category codes", member, name)
-        by_code = dict(enumerate(results))
-        return lambda values: [by_code.get(int(x), np.nan) if math.isfinite(x) else np.nan for x in values]
-    table: dict[Any, Any] = dict(zip(feature.categories, results, strict=True))
-    for category, result in list(table.items()):
-        if isinstance(category, str):  # CSV cells are stripped and normalized
-            table.setdefault(unicodedata.normalize("NFC", category.strip()), result)
-        elif category != int(category):  # a fraction may arrive as FP32
-            table.setdefault(float(np.float32(category)), result)
-    has_text, has_warned = feature.has_text_categories, False
-
-    def encode_unknown(text: str) -> Any:
-        nonlocal has_warned
-        if text.lower() in MISSING_VALUES:
-            return np.nan
-        if feature.takes_text:
-            return text
-        if not has_text and (number := parse_number(text, ".")) in table:
-            return table[number]
-        if not has_warned:
-            has_warned = True
-            logger.warning("member '%s': column '%s' has an unknown category, which counts as missing", member, name)
-        return np.nan
-
-    if column.is_text:
-        return lambda values: [table[x] if x in table else encode_unknown(x) for x in map(bytes.decode, values)]
-    return lambda values: [table.get(x, np.nan) for x in values]

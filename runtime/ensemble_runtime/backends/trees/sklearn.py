@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import zipfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -14,9 +15,13 @@ import numpy as np
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees import catboost, lightgbm, xgboost
 from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective
-from ensemble_runtime.backends.trees.model import Estimator, Feature, Forest, Tree, identity, sigmoid, softmax
-from ensemble_runtime.config.model_description import LastOperator
+from ensemble_runtime.backends.trees.features import Feature
+from ensemble_runtime.backends.trees.lineage import find_feature_names, is_from_library, trace_features
+from ensemble_runtime.backends.trees.model import Estimator, Forest, Tree, identity, sigmoid, softmax
+from ensemble_runtime.config import ColumnType
+from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.util.synthetic_tables import DEFAULT_EXAMPLES
 
 _TREE = "sklearn.tree._tree.Tree"
 _HISTOGRAM_TREE = "sklearn.ensemble._hist_gradient_boosting.predictor.TreePredictor"
@@ -34,14 +39,18 @@ _TRUSTED = (
     "sklearn.utils.validation.check_array",
 )
 """Types in common estimators that skops does not trust by default. The indices in trees are checked after loading."""
+_HEADER_BYTES = 256
+_FIRST_MODULE = re.compile(rb"(?s)\x80(?:[\x02\x03]c|[\x04\x05]\x95.{8}\x8c.)(\w+)")
+"""The start of a pickled instance, up to the package of its class."""
 _AVERAGED = ("DecisionTree", "ExtraTree", "RandomForest", "ExtraTrees")
+_THRESHOLD_CLASSIFIERS = ("FixedThresholdClassifier", "TunedThresholdClassifierCV")
 
 
 class SKLearnBackend(TabularBackend):
     """Serves `predict_proba` of a classifier, its `decision_function` if it has no probabilities, or else `predict`."""
 
     def detect(self, path: Path) -> bool:
-        return super().detect(path) or _is_skops(path) or _is_compressed_pickle(path)
+        return super().detect(path) or _is_skops(path) or _is_pickle(path)
 
     def is_pickled(self, path: Path) -> bool:
         return not _is_zip(path)
@@ -57,9 +66,19 @@ def _is_zip(path: Path) -> bool:
         return file.read(2) == b"PK"
 
 
-def _is_compressed_pickle(path: Path) -> bool:
+def _is_pickle(path: Path) -> bool:
+    """Return whether a file is a pickle that joblib has compressed, or one of a class beside it."""
+    if path.suffix not in (".pkl", ".pickle"):
+        return False
     with path.open("rb") as file:
-        return path.suffix in (".pkl", ".pickle") and file.read(1) in (b"x", b"\x1f")  # zlib and gzip, by joblib
+        start = file.read(_HEADER_BYTES)
+    if start[:1] in (b"x", b"\x1f"):  # zlib and gzip
+        return True
+    module = _FIRST_MODULE.match(start)
+    if module is None:
+        return False
+    package = module[1].decode()
+    return path.with_name(f"{package}.py").is_file() or path.with_name(package).is_dir()
 
 
 def _is_skops(path: Path) -> bool:
@@ -76,9 +95,14 @@ def _load(path: Path) -> Any:
         try:
             return joblib.load(path)
         except (ImportError, AttributeError) as error:
-            raise ModelInvalidError(
-                f"the pickle needs code that is not installed: {error}; install the packages and versions of training"
-            ) from error
+            remedy = (
+                "install the packages and versions of training, or put your own module beside the pickle, where "
+                "`ensemblectl init` finds it and lists it in `model.modules`"
+            )
+            if "'__main__'" in str(error):
+                remedy = "move the definition from the training script to a module beside the pickle, and save again"
+            cause = str(error).partition(" from '")[0]
+            raise ModelInvalidError(f"the pickle needs code that is not installed: {cause}; {remedy}") from error
     import skops.io
 
     untrusted = skops.io.get_untrusted_types(file=path)
@@ -110,76 +134,210 @@ def _wrap_booster(model: Any, threads: int) -> Estimator | None:
 
 
 def _wrap_estimator(model: Any, threads: int) -> Estimator:
-    import pandas
-    from sklearn.base import is_classifier
+    """Describe any other estimator. It gets a DataFrame, and does all its encoding itself."""
     from sklearn.pipeline import Pipeline
 
-    if not hasattr(model, "predict") or not hasattr(model, "n_features_in_"):
+    if not hasattr(model, "predict") or not _is_fitted(model):
         raise ModelInvalidError(f"got {_type_name(model)}, expected a fitted estimator that takes a table of features")
     parts = list(_walk(model, set()))
+    _check_trees(parts)
+    _limit_threads(parts, threads)
+    is_chain = isinstance(model, Pipeline) and len(model) > 1
+    last = model[-1] if isinstance(model, Pipeline) else model
+    method = _choose_method(model, last)
+    names = find_feature_names(model)
+    features = trace_features(model, names, partial(_read_booster_features, threads=threads))
+    convert = partial(_convert_frame, features=features)
+    if not names and _takes_texts(getattr(model, method)):
+        features = [Feature("", FeatureUse.TEXT)]
+        convert = _to_texts
+
+    def bind(name: str) -> Callable[[Any], Array]:
+        return lambda frame: _to_array(getattr(model, name)(convert(frame)))
+
+    # What a pipeline computes from a rounded value cannot be foreseen.
+    estimator = Estimator(
+        features, bind(method), None, takes_frame=True, predict_frame=bind(method), needs_float64=True
+    )
+    estimator = replace(estimator, ignore_unknown_numbers=partial(_ignore_unknown_numbers, parts))
+    estimator = _describe_output(estimator, model, last, method)
+    if _is_outlier_detector(last) and method != "predict":
+        # Earlier releases served the labels under this name.
+        labels = replace(estimator, predict=bind("predict"), predict_frame=bind("predict"), output_name="prediction")
+        return replace(estimator, alternative=labels)
+    if not _is_forest(last):
+        return estimator
+    return _expose_forest(estimator, model[:-1] if is_chain else None, last, method, convert)
+
+
+def _is_fitted(model: Any) -> bool:
+    from sklearn.exceptions import NotFittedError
+    from sklearn.utils.validation import check_is_fitted
+
+    last = model.steps[-1][1] if hasattr(model, "steps") else model
+    if not is_from_library(last, "sklearn"):  # other classes need not follow the conventions
+        return True
+    try:
+        check_is_fitted(last)
+    except NotFittedError:
+        return False
+    return True
+
+
+def _check_trees(parts: Sequence[Any]) -> None:
+    """Check the indices in all trees, which a damaged or malicious skops file could make point anywhere."""
+    widest = max(getattr(part, "n_features_in_", 0) or 0 for part in parts)
     for part in parts:
         if _type_name(part) == _TREE:
             _read_tree(part, 1).check(part.n_features)
         elif _type_name(part) == _HISTOGRAM_TREE:
-            _read_histogram_tree(part, 0).check(max(getattr(x, "n_features_in_", 0) for x in parts))
-        elif "n_jobs" in getattr(part, "__dict__", ()):
-            part.n_jobs = threads if _type_name(part).startswith(("lightgbm.", "xgboost.")) else None
-    features, numeric = _find_features(model, parts)
-    head, last = (model[:-1], model[-1]) if isinstance(model, Pipeline) and len(model) > 1 else (None, model)
-    is_forest = _is_forest(last)
-    final = last if is_forest else model
-    method = next(filter(partial(hasattr, final), ("predict_proba", "decision_function")), "predict")
-    method = method if is_classifier(model) else "predict"
-    if is_classifier(model) and method == "predict":
-        raise ModelInvalidError(f"{type(last).__name__} returns only labels; use a classifier with `predict_proba`")
-    numbers = {feature.name or i: float for i, feature in enumerate(features) if not feature.takes_text}
+            _read_histogram_tree(part, 0).check(widest)
 
-    def name_columns(estimator: Any, matrix: Array) -> Any:
-        names = getattr(estimator, "feature_names_in_", None)
-        if matrix.dtype != object:
-            return matrix if names is None else pandas.DataFrame(matrix, columns=names)
-        return matrix if names is None else pandas.DataFrame(matrix, columns=names, dtype=object).astype(numbers)
 
-    def transform(matrix: Array) -> Array:
-        if head is not None:
-            result = head.transform(name_columns(head, matrix))
-            matrix = result.toarray() if hasattr(result, "toarray") else result
-        matrix = np.ascontiguousarray(matrix, np.float64 if hasattr(last, "_predictors") else np.float32)
+def _limit_threads(parts: Sequence[Any], threads: int) -> None:
+    """Keep the estimators on the cores of the plan. This changes no prediction."""
+    for part in parts:
+        if "n_jobs" in getattr(part, "__dict__", ()):
+            part.n_jobs = threads if is_from_library(part, "lightgbm", "xgboost") else None
+
+
+def _ignore_unknown_numbers(parts: Sequence[Any]) -> None:
+    for part in parts:
+        if getattr(part, "handle_unknown", None) != "error":
+            continue
+        columns = [values.tolist() for values in getattr(part, "categories_", ())]
+        if any(not any(isinstance(value, str) for value in values) for values in columns):
+            part.handle_unknown = "use_encoded_value" if hasattr(part, "unknown_value") else "ignore"
+            part.unknown_value = -1
+
+
+def _read_booster_features(step: Any, threads: int) -> Sequence[Feature] | None:
+    if not hasattr(step, "predict"):
+        return None
+    try:
+        booster = _wrap_booster(step, threads)
+    except ModelInvalidError:  # the library may still know how to read its columns
+        return []
+    return None if booster is None else booster.features
+
+
+def _is_classifier(model: Any) -> bool:
+    from sklearn.base import is_classifier
+
+    return hasattr(model, "predict_proba") if not hasattr(model, "get_params") else bool(is_classifier(model))
+
+
+def _is_outlier_detector(model: Any) -> bool:
+    from sklearn.base import OutlierMixin
+
+    return isinstance(model, OutlierMixin)
+
+
+def _choose_method(model: Any, last: Any) -> str:
+    """Return the name of the method that is served."""
+    if _is_outlier_detector(last) and hasattr(model, "decision_function"):
+        return "decision_function"
+    if not _is_classifier(model):
+        return "predict"
+    for method in ("predict_proba", "decision_function"):
+        if hasattr(model, method):
+            return method
+    raise ModelInvalidError(f"{type(last).__name__} returns only labels; use a classifier with `predict_proba`")
+
+
+def _takes_texts(predict: Callable[[Any], Any]) -> bool:
+    """Return whether a model predicts from a list of texts. Such a model records no features."""
+    import pandas
+
+    texts = pandas.Series(DEFAULT_EXAMPLES[ColumnType.STRING])
+    try:
+        return len(_to_array(predict(texts))) == len(texts)
+    except Exception:  # the user's code may raise anything
+        return False
+
+
+def _to_texts(frame: Any) -> Any:
+    return frame.iloc[:, 0]
+
+
+def _convert_frame(frame: Any, features: Sequence[Feature]) -> Any:
+    """Return an array for a model that was trained without names, unless it needs the dtype `category`."""
+    if not features or features[0].name or any(feature.use is FeatureUse.CODE for feature in features):
+        return frame
+    return frame.to_numpy()
+
+
+def _to_array(values: Any) -> Array:
+    # A multi-label classifier returns both probabilities of each label.
+    is_multi_label = isinstance(values, list) and np.ndim(values[0]) == 2
+    return np.stack([x[:, -1] for x in values], axis=1) if is_multi_label else np.asarray(values)
+
+
+def _describe_output(estimator: Estimator, model: Any, last: Any, method: str) -> Estimator:
+    """Add the meaning of the predictions."""
+    if _is_outlier_detector(last) and method != "predict":
+        note = "an outlier detector; its `scores` are those of `decision_function`, which are negative for anomalies"
+        return replace(estimator, operator=LastOperator.REGRESSOR, output_name="scores", notes=[note])
+    classes = getattr(model, "classes_", ())
+    has_several_targets = isinstance(classes, list) and any(np.ndim(own) for own in classes)
+    if has_several_targets and any(len(own) != 2 for own in classes):
+        raise ModelInvalidError("predicts several multi-class targets; save one estimator for each")
+    has_labels = (
+        has_several_targets
+        or getattr(last, "multilabel_", False)
+        or (getattr(last, "out_activation_", "") == "logistic" and last.n_outputs_ > 1)
+    )
+    estimator = replace(estimator, classes=() if has_labels else list(classes))
+    if type(last).__name__ in _THRESHOLD_CLASSIFIERS:
+        estimator = _add_threshold(estimator, last, method)
+    if method == "decision_function":
+        return replace(estimator, operator=LastOperator.LINEAR, output_name="logits")
+    operator = classify_objective(is_classifier=_is_classifier(model), has_independent_labels=has_labels)
+    return replace(estimator, operator=operator)
+
+
+def _add_threshold(estimator: Estimator, model: Any, method: str) -> Estimator:
+    """Add the threshold of a classifier that has its own, in the form that a manifest's label takes."""
+    cutoff = model.best_threshold_ if hasattr(model, "best_threshold_") else model.threshold
+    if cutoff == "auto":
+        return estimator
+    if model.response_method not in ("auto", method):
+        guess = f"its threshold of {cutoff:g} applies to `{model.response_method}`, so the labels do not use it"
+        return replace(estimator, guesses=[f"{guess}; tune it on `{method}`"])
+    probability = float(sigmoid(np.array(cutoff, float))) if method == "decision_function" else float(cutoff)
+    scorer = getattr(model, "_curve_scorer", None)
+    positive = getattr(model, "pos_label", None) if scorer is None else scorer._get_pos_label()
+    if positive is not None and positive == model.classes_[0]:
+        threshold = np.float32(1 - probability)
+    else:
+        # scikit-learn tests `>=`, and a label tests `>`. The votes of a forest often equal the threshold.
+        threshold = np.nextafter(np.float32(probability), np.float32(0))
+    limits = np.finfo(np.float32)
+    return replace(estimator, threshold=float(str(np.clip(threshold, limits.tiny, 1 - limits.epsneg))))
+
+
+def _expose_forest(estimator: Estimator, head: Any, last: Any, method: str, convert: Callable[[Any], Any]) -> Estimator:
+    """Split a model into the steps before its trees and the trees, which an engine can replace."""
+    import pandas
+
+    names = getattr(last, "feature_names_in_", None)
+    is_float64 = hasattr(last, "_predictors")  # the other forests convert to FP32 themselves
+
+    def transform(features: Any) -> Array:
+        matrix = features if head is None else head.transform(convert(features))
+        matrix = matrix.toarray() if hasattr(matrix, "toarray") else matrix
+        matrix = np.ascontiguousarray(matrix, np.float64 if is_float64 else np.float32)
         if hasattr(last, "init_") and np.isnan(matrix).any():  # an engine would accept them
             raise ValueError(f"{type(last).__name__} does not accept missing values; fill them in")
         return matrix
 
     def predict(matrix: Array) -> Array:
-        values = getattr(final, method)(name_columns(final, matrix))
-        # A multi-label classifier returns both probabilities of each label.
-        return np.stack([x[:, -1] for x in values], axis=1) if isinstance(values, list) else np.asarray(values)
+        return _to_array(getattr(last, method)(matrix if names is None else pandas.DataFrame(matrix, columns=names)))
 
-    classes = getattr(model, "classes_", ())
-    has_labels = (
-        isinstance(classes, list)
-        or getattr(last, "multilabel_", False)
-        or (getattr(last, "out_activation_", "") == "logistic" and last.n_outputs_ > 1)
-    )
-    if isinstance(classes, list) and any(len(own) != 2 for own in classes):
-        raise ModelInvalidError("predicts several multi-class targets; save one estimator for each")
-    operator = classify_objective(is_classifier=is_classifier(model), has_independent_labels=has_labels)
-    is_rounded = any(float(np.float32(value)) != value for value in numeric if value == value)
-    return Estimator(
-        features,
-        predict,
-        LastOperator.LINEAR if method == "decision_function" else operator,
-        classes=() if has_labels else list(classes),
-        transform=transform if is_forest else identity,
-        read_forest=partial(_read_forest, last) if is_forest else None,
-        # Only a bare forest shows whether FP32 suffices. Trees after a transformer split between FP64 values.
-        needs_float64=is_rounded or (None if is_forest and head is None else any(map(_is_tree, parts))),
-        notes=["unknown values of numeric categories are ignored, not rejected"] if numeric else (),
-        output_name="logits" if method == "decision_function" else "",
-    )
-
-
-def _is_tree(value: object) -> bool:
-    return _type_name(value) in (_TREE, _HISTOGRAM_TREE) or _type_name(value).startswith(("lightgbm.", "xgboost."))
+    estimator = replace(estimator, predict=predict, transform=transform, read_forest=partial(_read_forest, last))
+    if head is not None:
+        return estimator
+    return replace(estimator, takes_frame=False, predict_frame=None, needs_float64=None)
 
 
 def _walk(value: Any, seen: set[int]) -> Iterator[Any]:
@@ -197,34 +355,6 @@ def _walk(value: Any, seen: set[int]) -> Iterator[Any]:
         children += [value.estimator] if _type_name(value).endswith("._CalibratedClassifier") else []
     for child in children:
         yield from _walk(child, seen)
-
-
-def _find_features(model: Any, parts: Sequence[Any]) -> tuple[list[Feature], list[float]]:
-    """Return the features, which are text if an encoder has string categories for them, and the numeric categories.
-
-    Encoders of numeric categories are set to accept unknown values, since they would reject all synthetic inputs.
-    """
-    names = list(getattr(model, "feature_names_in_", [""] * model.n_features_in_))
-    features, numeric = [Feature(name) for name in names], []
-    readers: list[tuple[Any, Sequence[int]]] = []
-    for part in parts:
-        if hasattr(part, "_transformer_to_input_indices"):  # a ColumnTransformer
-            own = list(getattr(part, "feature_names_in_", [""] * part.n_features_in_))
-            for name, step, _ in part.transformers_ if own == names else ():
-                readers.append((step, part._transformer_to_input_indices[name]))
-    for step, columns in readers or [(model, range(len(names)))]:
-        for part in _walk(step, set()):
-            if hasattr(part, "vocabulary_") and len(columns) == 1:
-                features[columns[0]] = Feature(names[columns[0]], takes_text=True)
-            elif len(getattr(part, "categories_", ())) == len(columns) > 0:
-                for i, values in zip(columns, part.categories_, strict=True):
-                    if texts := [value for value in values.tolist() if isinstance(value, str)]:
-                        features[i] = Feature(names[i], texts, takes_text=True)
-                    elif getattr(part, "handle_unknown", "") == "error":
-                        numeric += values.tolist()
-                        is_ordinal = hasattr(part, "unknown_value")
-                        part.handle_unknown, part.unknown_value = "use_encoded_value" if is_ordinal else "ignore", -1
-    return features, numeric
 
 
 def _is_forest(model: Any) -> bool:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from itertools import pairwise
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +11,9 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees.backend import MAX_FEATURES, TabularBackend, classify_objective
+from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.model import (
     Estimator,
-    Feature,
     Forest,
     Transform,
     Tree,
@@ -23,7 +21,8 @@ from ensemble_runtime.backends.trees.model import (
     sigmoid,
     softmax,
 )
-from ensemble_runtime.config.model_description import LastOperator
+from ensemble_runtime.config.model_description import FeatureUse, LastOperator
+from ensemble_runtime.util.xgboost_categories import read_stand_ins
 
 _LINKS: dict[str, Transform | None] = {
     **dict.fromkeys(("binary:logistic", "reg:logistic"), sigmoid),
@@ -32,6 +31,8 @@ _LINKS: dict[str, Transform | None] = {
     "binary:hinge": None,
 }
 """The link function of each objective whose link is not the identity."""
+_CATEGORY_DTYPES = {9: "i1", 10: "u1", 11: "i2", 12: "u2", 13: "i4", 14: "u4", 15: "i8", 16: "u8"}
+"""The dtype of integer categories, by its number in the file."""
 
 
 class XGBoostBackend(TabularBackend):
@@ -56,17 +57,7 @@ def wrap_booster(booster: Any, threads: int, missing: float = np.nan) -> Estimat
     rounds = 0 if best is None else int(best) + 1
     if 0 < rounds < booster.num_boosted_rounds():
         notes.append(f"uses {rounds} of {booster.num_boosted_rounds()} rounds, up to its best iteration")
-    names = booster.feature_names or [""] * min(booster.num_features(), MAX_FEATURES + 1)
-    features = [Feature(name) for name in names]
-    if categorical := [i for i, kind in enumerate(booster.feature_types or ()) if kind == "c"]:
-        encodings = _read_model(booster)[1].get("cats", {}).get("enc", ())
-        for i in categorical:
-            features[i] = replace(features[i], categories=_read_categories(encodings[i]) if encodings else ())
-        if coded := [features[i].name or str(i) for i in categorical if not features[i].categories]:
-            notes.append(
-                f"WARNING: the file does not name the categories of {', '.join(coded)}; send their codes from training "
-                "(`.cat.codes`), not their values"
-            )
+    features = _read_features(booster)
     wants_margin = objective == "multi:softmax"  # its predictions are labels
 
     def predict(matrix: Array) -> Array:
@@ -78,6 +69,13 @@ def wrap_booster(booster: Any, threads: int, missing: float = np.nan) -> Estimat
             values = booster.inplace_predict(
                 matrix, iteration_range=(0, rounds), predict_type=kind, validate_features=False
             )
+        return softmax(values) if wants_margin else values
+
+    def predict_frame(frame: Any) -> Array:
+        rows = xgboost.DMatrix(frame, missing=missing, enable_categorical=True, nthread=threads)
+        values: Array = booster.predict(
+            rows, output_margin=wants_margin, iteration_range=(0, rounds), validate_features=False
+        )
         return softmax(values) if wants_margin else values
 
     def transform(matrix: Array) -> Array:
@@ -95,6 +93,7 @@ def wrap_booster(booster: Any, threads: int, missing: float = np.nan) -> Estimat
         LastOperator.LINEAR if objective == "binary:logitraw" else operator,
         objective,
         transform=transform,
+        predict_frame=predict_frame if any(feature.use is FeatureUse.CODE for feature in features) else None,
         read_forest=None if is_linear else lambda: _read_forest(booster, rounds),
         notes=notes,
     )
@@ -107,17 +106,26 @@ def _read_model(booster: Any) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
     return learner, outer.get("gbtree", outer)["model"]
 
 
-def _read_categories(encoding: Mapping[str, Any]) -> Sequence[Any]:
-    """Return a feature's categories, which XGBoost stores since 3.1.
+def _read_features(booster: Any) -> list[Feature]:
+    names = booster.feature_names or [""] * min(booster.num_features(), MAX_FEATURES + 1)
+    features = [Feature(name) for name in names]
+    categorical = [i for i, kind in enumerate(booster.feature_types or ()) if kind == "c"]
+    # XGBoost stores the categories since 3.1.
+    encodings = _read_model(booster)[1].get("cats", {}).get("enc", ()) if categorical else ()
+    for i in categorical:
+        features[i] = _read_categorical(names[i], encodings[i] if encodings else {"values": []})
+    return features
 
-    Names beyond ASCII are unusable, because XGBoost cuts their bytes at the offsets of their characters.
-    """
+
+def _read_categorical(name: str, encoding: Mapping[str, Any]) -> Feature:
     values: list[int] = encoding["values"]
     if "offsets" not in encoding:
-        return values
-    if not all(0 <= value < 128 for value in values):
-        return ()
-    return [bytes(values[start:end]).decode() for start, end in pairwise(encoding["offsets"])]
+        return Feature(name, FeatureUse.CODE, values, _CATEGORY_DTYPES.get(encoding.get("type", 0)))
+    content = bytes(value % 256 for value in values)
+    names = read_stand_ins(content, encoding["offsets"])
+    if content.isascii():
+        return Feature(name, FeatureUse.CODE, names)
+    return Feature(name, FeatureUse.CODE, damaged_categories=names)
 
 
 def _read_forest(booster: Any, rounds: int) -> Forest:

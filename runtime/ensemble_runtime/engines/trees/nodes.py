@@ -14,6 +14,7 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import max_magnitude, random_rows
+from ensemble_runtime.backends.tables import flatten_inputs
 from ensemble_runtime.backends.trees.model import Forest, TabularModel, Transform
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.autotune import Benchmark, Policy, are_outputs_close, autotune, time_calls
@@ -109,7 +110,7 @@ def flatten_forest(target: ModelTarget) -> Nodes | None:
 
 
 class TreeEngine(Engine[ModelTarget, Model]):
-    """Replaces the library's evaluation of the trees. Column mapping and preprocessing stay as they are."""
+    """Replaces the library's evaluation of the trees. A pipeline's preprocessing stays as it is."""
 
     max_time_ratio = 0.95
 
@@ -204,7 +205,30 @@ class ThresholdBenchmark(Benchmark[Model]):
             floor = np.full_like(expected[:1], max_magnitude(self._cases[0][2]))  # one row cannot set the scale
             if not are_outputs_close([np.vstack((expected, floor))], [np.vstack((actual, floor))], _TOLERANCE):
                 return f"outputs differ from the library's by more than {_TOLERANCE:g} {description}"
+        if self._table_case is not None:
+            inputs, expected_outputs = self._table_case
+            if not are_outputs_close(expected_outputs, result.predict(inputs), _TOLERANCE):
+                return f"outputs differ from the library's by more than {_TOLERANCE:g} for a DataFrame of categories"
         return None
+
+    @cached_property
+    def _table_case(self) -> tuple[list[Array], list[Array]] | None:
+        """Inputs with the model's categories and the library's predictions, if an engine encodes them on its own."""
+        model = self._target.model
+        assert isinstance(model, TabularModel)
+        if model.estimator.takes_frame or not any(reader.categories for reader in model.table.readers):
+            return None
+        rows = self.ordinary_rows
+        inputs = [random_rows(spec, len(rows), 1, self._random) for spec in self._target.inputs]
+        tables = flatten_inputs(inputs)
+        for reader, numbers in zip(model.table.readers, rows.T, strict=True):
+            elements = reader.column.select(tables)
+            if reader.categories:
+                shuffled = self._random.permutation(np.array(reader.list_elements()))
+                elements[:] = self._random.permutation(np.resize(shuffled, len(rows)))
+            elif reader.is_plain_number:
+                elements[:] = numbers
+        return inputs, model.predict(inputs)
 
     def time(self, best: Model, challenger: Model, size: int) -> Sequence[float]:
         """See `Benchmark.time`. Batches vary, because the CPU would learn the branches of a repeated one."""

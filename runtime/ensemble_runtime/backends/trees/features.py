@@ -1,0 +1,377 @@
+"""A model's features, and how they are read from the columns of the inputs: as a DataFrame or as a matrix."""
+
+from __future__ import annotations
+
+import logging
+import math
+import unicodedata
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.tables import (
+    Column,
+    decode_elements,
+    flatten_inputs,
+    list_columns,
+    map_row_groups,
+    parse_value,
+    to_pandas,
+)
+from ensemble_runtime.config import ColumnType, Datatype, Member, TensorSpec
+from ensemble_runtime.config.model_description import FeatureUse
+from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.util.columns import find_columns
+from ensemble_runtime.util.tables import MISSING_VALUES
+from ensemble_runtime.util.unknown_categories import report_unknown_categories
+from ensemble_runtime.util.xgboost_categories import list_stored_names
+
+logger = logging.getLogger(__name__)
+
+_NULL = -1
+"""The code of a null, as in pandas."""
+_UNKNOWN = -2
+"""The code of a value that is not a category."""
+_MAX_LISTED = 8
+
+
+@dataclass(frozen=True)
+class Feature:
+    """One column of a model's input, and what the model's file records about it."""
+
+    name: str
+    """Empty if the model was trained without names."""
+    use: FeatureUse = FeatureUse.NUMBER
+    categories: Sequence[Any] = ()
+    """The known values, all strings or all numbers. A value's position is its code."""
+    category_dtype: str | None = None
+    """The dtype of integer categories, where the library insists on it."""
+    damaged_categories: Sequence[str] = ()
+    """Stand-ins for the categories of a file that has lost some of their characters; see `read_stand_ins`."""
+    null: Any = np.nan
+    """What stood for a missing string in training."""
+    spellings: Mapping[str, str] = field(default_factory=dict)
+    """For hashed categories, how the model knows the Booleans and null."""
+    hint: Feature | None = None
+    """How a column of this name is used after the user's own code, which may have changed it."""
+
+    @property
+    def has_text_categories(self) -> bool:
+        """Whether the categories are known, and are strings."""
+        return any(isinstance(value, str) for value in self.categories)
+
+    def can_have_categories(self, categories: Sequence[Any]) -> bool:
+        """Return whether a list agrees with what the file records about the codes."""
+        if self.use is FeatureUse.CODE and self.categories:
+            return list(categories) == list(self.categories)
+        if not self.damaged_categories:
+            return True
+        return list_stored_names(list(map(str, categories))) == list_stored_names(self.damaged_categories)
+
+
+def is_exact_in_float32(values: Sequence[Any]) -> bool:
+    """Return whether FP32 holds each of these numbers."""
+    with np.errstate(over="ignore"):
+        return np.array(values, np.float32).tolist() == list(values)
+
+
+class _CategoryIndex:
+    """Finds the code of each element of a column."""
+
+    def __init__(self, categories: Sequence[Any], column: Column, null: Any) -> None:
+        self._column = column
+        self._has_text = any(isinstance(value, str) for value in categories)
+        self._is_rounded = False
+        self._numbers = {} if self._has_text else {value: code for code, value in enumerate(categories)}
+        self._codes: dict[Any, int]
+        if column.is_text:
+            self._codes = self._index_spellings(categories)
+            # An empty category is the model's own placeholder.
+            if b"" not in self._codes or not isinstance(null, str):
+                self._codes[b""] = _NULL
+        elif self._has_text:
+            self._codes = {code: code for code in range(len(categories))}
+        else:
+            has_fractions = any(value != int(value) for value in categories)
+            was_float32 = has_fractions and is_exact_in_float32(categories)
+            self._is_rounded = was_float32 or column.datatype is Datatype.FP32
+            keys = np.array(categories, np.float32).tolist() if self._is_rounded else categories
+            self._codes = {key: code for code, key in enumerate(keys)}
+        self.is_ambiguous = len(self._codes) < len(categories)
+        """Whether the column's datatype rounds several categories to one value."""
+
+    def _index_spellings(self, categories: Sequence[Any]) -> dict[bytes, int]:
+        codes = {str(value).encode(): code for code, value in enumerate(categories)}
+        for code, value in enumerate(categories):
+            if isinstance(value, str):  # CSV cells are stripped and normalized
+                codes.setdefault(unicodedata.normalize("NFC", value.strip()).encode(), code)
+            elif isinstance(value, bool):
+                codes.setdefault(str(value).lower().encode(), code)
+        return codes
+
+    def find_codes(self, elements: Array) -> Array:
+        """Return the position of each element among the categories, or else `_NULL` or `_UNKNOWN`."""
+        known = self._codes
+        if self._column.is_text:
+            return np.array([known[x] if x in known else self._find_other(x) for x in elements.tolist()])
+        if self._is_rounded:
+            elements = elements.astype(np.float32, copy=False)
+        return np.array([known.get(x, _UNKNOWN if x == x else _NULL) for x in elements.tolist()])
+
+    def _find_other(self, element: bytes) -> int:
+        text = element.decode()
+        if self._column.type is None and text.lower() in MISSING_VALUES:
+            return _NULL
+        try:
+            return self._numbers.get(float(text), _UNKNOWN) if "." in text else _UNKNOWN
+        except ValueError:
+            return _UNKNOWN
+
+
+class FeatureReader:
+    """Converts the elements of one column into the values of one feature."""
+
+    def __init__(self, member: Member, feature: Feature, column: Column) -> None:
+        # Earlier releases put a column into a BYTES input if any encoder had strings for it, and wrote no types.
+        if column.type is None and column.is_text and feature.hint and feature.hint.use is FeatureUse.ENCODED:
+            feature = replace(feature.hint, name=feature.name)
+        self.feature = feature
+        self.column = column
+        self._member = member.name
+        self.label = column.name or feature.name or str(column.position)
+        listed = (member.categories or {}).get(column.name)
+        self.categories = feature.categories if listed is None else self._parse_categories(listed)
+        if listed is not None and not feature.can_have_categories(self.categories):
+            raise ModelInvalidError(
+                f"`categories`: those of '{self.label}' differ from the model's; run `ensemblectl init` again"
+            )
+        self._is_coded = bool(self.categories) and (listed is not None or feature.use is FeatureUse.CODE)
+        self._index = _CategoryIndex(self.categories, column, feature.null) if self.categories else None
+        if self._index is not None and self._index.is_ambiguous:
+            message = "member '%s': %s cannot distinguish the categories of column '%s'; run `ensemblectl init` again"
+            logger.warning(message, member.name, column.datatype, self.label)
+        if feature.has_text_categories and not column.is_text and column.name:
+            message = "member '%s': column '%s' is numeric, so its values are category codes"
+            logger.warning(message, member.name, self.label)
+
+    def _parse_categories(self, listed: Sequence[str]) -> list[Any]:
+        if self.column.holds_strings:
+            return list(listed)
+        try:
+            if self.column.type in (ColumnType.BOOLEAN, ColumnType.FLOAT):
+                return [parse_value(text, self.column.type) for text in listed]
+            return [int(text) if text.lstrip("-").isdecimal() else float(text) for text in listed]
+        except ValueError as error:
+            raise ModelInvalidError(f"`categories`: expected numbers for column '{self.label}': {error}") from error
+
+    @property
+    def is_plain_number(self) -> bool:
+        """Whether the model takes the elements as they are."""
+        is_number = self.feature.use in (FeatureUse.NUMBER, FeatureUse.CODE) and not self.categories
+        return is_number and not self.column.is_text
+
+    @property
+    def depends_on_dtype(self) -> bool:
+        """Whether the column's dtype varies between batches, and the model may notice that."""
+        is_read_alike = self._is_coded or self.is_plain_number or self.feature.use is FeatureUse.UNUSED
+        return self.column.has_varying_dtype and not is_read_alike
+
+    def list_elements(self) -> list[Any]:
+        """Return the element of each category, then a null, and then one that is probably unknown."""
+        if self.column.is_text:
+            return [*(str(value).encode() for value in self.categories), b"", b"-77"]
+        known = range(len(self.categories)) if any(isinstance(x, str) for x in self.categories) else self.categories
+        return [*known, np.nan if self.column.datatype.fractions else -77, -77]
+
+    def report_unknown(self, elements: Array) -> None:
+        """Report which rows have an unknown category."""
+        if self._index is not None:
+            report_unknown_categories(self._member, self.label, self._index.find_codes(elements) == _UNKNOWN)
+
+    def read_for_matrix(self, elements: Array) -> Array:
+        """Return numbers, the codes of categories with NaN for unknown ones, or the strings that CatBoost takes."""
+        if self._index is not None and self.feature.use is not FeatureUse.HASHED:
+            codes = self._index.find_codes(elements)
+            report_unknown_categories(self._member, self.label, codes == _UNKNOWN)
+            return np.where(codes < 0, np.nan, codes)
+        if self.feature.use in (FeatureUse.HASHED, FeatureUse.TEXT):
+            return self._spell(elements)
+        return decode_elements(self.column, elements)
+
+    def read_for_frame(self, elements: Array) -> Any:
+        """Return the column with the dtype of training."""
+        import pandas
+
+        use = self.feature.use
+        if self._is_coded:
+            assert self._index is not None
+            codes = np.maximum(self._index.find_codes(elements), _NULL)
+            return pandas.Categorical.from_codes(codes, dtype=self._dtype)
+        if use is FeatureUse.HASHED:
+            return self._spell(elements)
+        if use is FeatureUse.NUMBER and not self.column.holds_strings:  # as floats, nulls fit in
+            return decode_elements(self.column, elements).astype(np.float64) if self.column.is_text else elements
+        if self._index is not None:
+            return self._read_categories(self._index.find_codes(elements), elements)
+        if use is FeatureUse.TEXT:
+            return self._spell(elements)
+        return self._restore_nulls(to_pandas(self.column, elements))
+
+    @cached_property
+    def _dtype(self) -> Any:
+        import pandas
+
+        return pandas.CategoricalDtype(pandas.Index(self.categories, dtype=self.feature.category_dtype))
+
+    @cached_property
+    def _category_values(self) -> Array:
+        return np.array(self.categories, object)
+
+    def _read_categories(self, codes: Array, elements: Array) -> Any:
+        """Return the values for an encoder. Known ones are the encoder's own, which undoes rounding and stripping."""
+        is_known = codes >= 0
+        if self.feature.has_text_categories:
+            values = self._spell(elements)
+            values[is_known] = self._category_values[codes[is_known]]
+            values[codes == _NULL] = np.nan
+            return self._restore_nulls(values)
+        column = self.column
+        if column.holds_strings:
+            values = np.full(len(codes), np.nan)
+            values[codes == _UNKNOWN] = elements[codes == _UNKNOWN].astype(np.float64)
+        elif column.is_text:
+            return to_pandas(column, elements)
+        else:
+            values = elements.astype(np.float64)
+        values[is_known] = self._category_values[codes[is_known]]
+        return to_pandas(replace(column, datatype=Datatype.FP64), values)
+
+    def _restore_nulls(self, values: Any) -> Any:
+        """Replace NaN among strings with what stood for null in training: encoders tell None, NaN and "" apart."""
+        import pandas
+
+        null = (self.feature.hint or self.feature).null
+        is_nan = isinstance(null, float)
+        if is_nan or values.dtype != object:
+            return values
+        return pandas.Series(np.where(pandas.isna(values), null, values), dtype=object)
+
+    def _spell(self, elements: Array) -> Array:
+        """Return the values as strings, in the spelling that the model knows."""
+        if self.column.is_text:
+            texts = [element.decode() for element in elements.tolist()]
+        else:
+            texts = [_spell_number(number, self.column.type) for number in elements.tolist()]
+        spellings = self.feature.spellings
+        return np.array([spellings.get(text, text) for text in texts] if spellings else texts, object)
+
+
+def _spell_number(number: float, column_type: ColumnType | None) -> str:
+    if math.isnan(number):
+        return ""
+    if column_type is ColumnType.BOOLEAN:
+        return "true" if number else "false"
+    return str(int(number)) if float(number).is_integer() else repr(number)
+
+
+class FeatureTable:
+    """Gathers a model's features from the manifest's inputs."""
+
+    def __init__(self, features: Sequence[Feature], member: Member, inputs: Sequence[TensorSpec]) -> None:
+        """Match the features to the columns. A model that records no features takes all columns.
+
+        Raises:
+            ModelInvalidError: The manifest does not fit the model.
+        """
+        pairs = _match_features(features, member, inputs)
+        self.readers = [FeatureReader(member, feature, column) for feature, column in pairs]
+        has_strings = any(feature.use in (FeatureUse.HASHED, FeatureUse.TEXT) for feature in features)
+        is_wide = any(x.datatype.itemsize > 4 or "INT" in x.datatype for x in inputs)
+        self._dtype = np.dtype(object if has_strings else np.float64 if is_wide else np.float32)
+        self._converted = [(i, reader) for i, reader in enumerate(self.readers) if not reader.is_plain_number]
+        self._varying = [reader.column for reader in self.readers if reader.depends_on_dtype]
+        self._copies = []
+        for index in range(len(inputs)):
+            own = [i for i, x in enumerate(self.readers) if x.is_plain_number and x.column.input == index]
+            if own:
+                self._copies.append((index, np.array(own), np.array([self.readers[i].column.position for i in own])))
+        is_in_order = [column.position for _, column in pairs] == list(range(math.prod(inputs[0].shape)))
+        self._is_passed_through = len(inputs) == 1 and is_in_order and not self._converted
+        self._names = [feature.name or i for i, (feature, _) in enumerate(pairs)]
+
+    def require_numbers(self) -> None:
+        """Check that no feature of a matrix would get strings instead of numbers.
+
+        Raises:
+            ModelInvalidError: One would.
+        """
+        for reader in self.readers:
+            takes_numbers = reader.feature.use in (FeatureUse.NUMBER, FeatureUse.CODE) and not reader.categories
+            if takes_numbers and reader.column.holds_strings:
+                message = f"column '{reader.label}': got text, expected numbers; move it to a numeric input"
+                if reader.feature.use is FeatureUse.CODE:
+                    message += ", or list its values in the member's `categories`"
+                raise ModelInvalidError(message)
+
+    def to_matrix(self, inputs: Sequence[Array]) -> Array:
+        """Return the features as one array of shape (rows, features); see `FeatureReader.read_for_matrix`."""
+        tables = flatten_inputs(inputs)
+        if self._is_passed_through:
+            return np.ascontiguousarray(tables[0], self._dtype)
+        matrix = np.empty((len(tables[0]), len(self.readers)), self._dtype)
+        for index, features, positions in self._copies:
+            matrix[:, features] = tables[index].take(positions, axis=1)
+        for i, reader in self._converted:
+            matrix[:, i] = reader.read_for_matrix(reader.column.select(tables))
+        return matrix
+
+    def map_frames(self, function: Callable[[Any], Array], inputs: Sequence[Array]) -> Array:
+        """Apply a function to the features as a DataFrame, whose columns are numbered if the model has no names."""
+        import pandas
+
+        if not self._converted:  # one block is much faster to build and to read
+            return function(pandas.DataFrame(self.to_matrix(inputs), columns=self._names))
+
+        def apply(tables: Sequence[Array]) -> list[Array]:
+            columns = [reader.read_for_frame(reader.column.select(tables)) for reader in self.readers]
+            return [function(pandas.DataFrame(dict(zip(self._names, columns, strict=True))))]
+
+        tables = flatten_inputs(inputs)
+        for _, reader in self._converted:
+            reader.report_unknown(reader.column.select(tables))
+        return map_row_groups(apply, self._varying, tables)[0]
+
+
+def _match_features(
+    features: Sequence[Feature], member: Member, inputs: Sequence[TensorSpec]
+) -> list[tuple[Feature, Column]]:
+    """Return each feature with its column: by name, or by position if no name contradicts that.
+
+    A feature that the model drops needs no column.
+
+    Raises:
+        ModelInvalidError: Columns are missing, or their order is ambiguous.
+    """
+    columns = list_columns(inputs)
+    by_name = {column.name: column for column in columns if column.name}
+    if member.columns and set(member.columns) == by_name.keys() and len(by_name) == len(columns):
+        columns = [by_name[name] for name in member.columns]
+    if not features:
+        return [(Feature(column.name, FeatureUse.UNKNOWN), column) for column in columns]
+    matches = find_columns([feature.name for feature in features if feature.name], by_name)
+    missing = [x.name for x in features if x.name not in matches and x.use is not FeatureUse.UNUSED]
+    if not missing:
+        return [(feature, by_name[matches[feature.name]]) for feature in features if feature.name in matches]
+    if len(columns) == len(features):
+        pairs = list(zip(features, columns, strict=True))
+        if all(matches.get(feature.name, column.name) == column.name for feature, column in pairs):
+            return pairs
+    message = f"the model has {len(features)} features, and the inputs have {len(columns)} columns"
+    if by_name and all(missing):
+        message += f" without {', '.join(missing[:_MAX_LISTED])}{' and others' * (len(missing) > _MAX_LISTED)}"
+    remedy = "list the features in the `columns` of the inputs, or select them with the member's `columns`"
+    raise ModelInvalidError(f"{message}; {remedy}")

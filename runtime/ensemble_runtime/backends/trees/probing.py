@@ -1,0 +1,253 @@
+"""Decides the types of a model's columns for `ensemblectl init`: from the file, from `--data`, and by trial runs."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import combinations, islice, product
+
+import numpy as np
+
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.backends.tables import make_example_inputs, name_columns
+from ensemble_runtime.backends.trees.features import Feature
+from ensemble_runtime.backends.trees.model import Estimator, TabularModel
+from ensemble_runtime.config import ColumnType, Datatype, Member, TensorSpec
+from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, SampleColumn
+from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.util.columns import find_columns
+from ensemble_runtime.util.synthetic_tables import DEFAULT_EXAMPLES
+
+Columns = list[ColumnSignature]
+
+_ROWS = 3
+_MAX_TRIALS = 200
+_DATES = (ColumnType.DATE, ColumnType.TIMESTAMP)
+_TEXT = (ColumnType.STRING, DEFAULT_EXAMPLES[ColumnType.STRING])
+_DATE_AS_TEXT = (ColumnType.STRING, DEFAULT_EXAMPLES[ColumnType.DATE])
+_TIMESTAMP = (ColumnType.TIMESTAMP, DEFAULT_EXAMPLES[ColumnType.TIMESTAMP])
+_ALTERNATIVES = (
+    _TEXT,
+    _TIMESTAMP,
+    _DATE_AS_TEXT,
+    (ColumnType.FLOAT, DEFAULT_EXAMPLES[ColumnType.FLOAT]),
+    (ColumnType.INTEGER, DEFAULT_EXAMPLES[ColumnType.INTEGER]),
+    (ColumnType.BOOLEAN, ("1", "0", "1")),
+    (ColumnType.CATEGORY, DEFAULT_EXAMPLES[ColumnType.CATEGORY]),
+)
+"""The types and values to try for a column that the user's own code reads, most common first."""
+_SYNTHETIC_NUMBERS = ("0", "1", "-0.7")
+"""Stand for the numbers of warm-up and profiling, if an input has no `examples`."""
+
+
+def describe_columns(estimator: Estimator, sample: Sequence[SampleColumn] = ()) -> Columns:
+    """Return the columns as the file and the user's rows show them, with valid values. Nothing is run."""
+    features = estimator.features or [Feature(column.name, FeatureUse.UNKNOWN) for column in sample]
+    by_name = {column.name: column for column in sample}
+    matches = find_columns([feature.name for feature in features if feature.name], by_name)
+    columns = []
+    for feature in features:
+        data = by_name[matches[feature.name]] if feature.name in matches else None
+        if feature.use is not FeatureUse.UNUSED or data is not None:
+            columns.append(_describe_column(feature, data, estimator.takes_frame))
+    return columns
+
+
+def _describe_column(feature: Feature, data: SampleColumn | None, takes_frame: bool) -> ColumnSignature:
+    column = ColumnSignature(name=feature.name, use=feature.use)
+    if feature.categories or feature.damaged_categories:
+        return _with_categories(column, feature).model_copy(update={"is_damaged": not feature.categories})
+    if feature.use is FeatureUse.TEXT:
+        return _with_type(column, ColumnType.STRING, _list_values(data))
+    if not takes_frame or feature.use in (FeatureUse.HASHED, FeatureUse.UNUSED):
+        return column
+    if feature.use is FeatureUse.NUMBER:
+        if data is not None and data.type in _DATES:  # scikit-learn converts them to numbers
+            return _with_type(column, data.type, _list_values(data))
+        return column.model_copy(update={"examples": _list_values(data) if data and data.is_numeric else ()})
+    return _describe_unknown_column(column, feature.hint or feature, data)
+
+
+def _describe_unknown_column(column: ColumnSignature, hint: Feature, data: SampleColumn | None) -> ColumnSignature:
+    """Describe a column that the user's own code reads. `hint` is what a later step records about its name."""
+    has_categories = bool(hint.categories or hint.damaged_categories)
+    if data is not None:
+        column = _with_type(column, data.type, _list_values(data))
+    elif has_categories:
+        column = _with_categories(column, hint).model_copy(update={"categories": (), "is_guess": True})
+    elif hint.use in (FeatureUse.TEXT, FeatureUse.HASHED):
+        column = _with_type(column, ColumnType.STRING).model_copy(update={"is_guess": True})
+    else:
+        column = column.model_copy(update={"is_guess": True})
+    if hint.use is FeatureUse.CODE and column.type not in (*_DATES, ColumnType.BOOLEAN):
+        hint_is_text = hint.has_text_categories or bool(hint.damaged_categories)
+        if column.is_text == hint_is_text:  # otherwise the user's code computes the categories
+            return column.model_copy(update={"type": ColumnType.CATEGORY})
+    return column
+
+
+def _with_type(column: ColumnSignature, column_type: ColumnType, examples: Sequence[str] = ()) -> ColumnSignature:
+    is_text = column_type.needs_text or column_type is ColumnType.CATEGORY
+    return column.model_copy(update={"type": column_type, "is_text": is_text, "examples": tuple(examples)})
+
+
+def _with_categories(column: ColumnSignature, feature: Feature) -> ColumnSignature:
+    values = feature.categories or feature.damaged_categories
+    column_type = None
+    if any(isinstance(value, str) for value in values):
+        column_type = ColumnType.STRING
+    elif all(isinstance(value, bool) for value in values):
+        column_type = ColumnType.BOOLEAN
+    elif all(isinstance(value, int) for value in values):
+        column_type = ColumnType.INTEGER
+    elif any(value != int(value) for value in values):
+        column_type = ColumnType.FLOAT
+    spelled = tuple(str(int(value)) if isinstance(value, bool) else str(value) for value in values)
+    examples = tuple(islice((text for text in spelled if text.strip()), _ROWS))
+    fields = {"type": column_type, "is_text": column_type is ColumnType.STRING, "categories": spelled}
+    return column.model_copy(update={**fields, "examples": examples})
+
+
+def _list_values(data: SampleColumn | None) -> tuple[str, ...]:
+    return () if data is None else tuple(islice(filter(None, data.values), _ROWS))
+
+
+def run_columns(estimator: Estimator, columns: Columns, numbers: Array) -> Array:
+    """Run a model without a manifest, on the examples of its columns.
+
+    Args:
+        numbers: The values of the numeric columns that have no examples, of shape (rows, columns).
+
+    Returns:
+        The predictions, of shape (rows, outputs).
+    """
+    specs, arrays = make_example_inputs(columns, numbers)
+    names = name_columns(columns)
+    categories = {name: column.categories for name, column in zip(names, columns, strict=True) if column.is_damaged}
+    member = Member.model_construct(name="model", columns=names, categories=categories)
+    output = TensorSpec(name=estimator.output, datatype=Datatype.FP32, shape=(-1,))
+    return TabularModel(estimator, member, specs, [output]).predict(arrays)[0]
+
+
+def probe_columns(estimator: Estimator, sample: Sequence[SampleColumn] = ()) -> Columns:
+    """Return columns with types and examples on which the model runs.
+
+    Raises:
+        ModelInvalidError: None were found.
+    """
+    columns = describe_columns(estimator, sample)
+    if not estimator.takes_frame:
+        return columns
+    if not columns:
+        raise ModelInvalidError("the model does not record its columns; pass --data SAMPLE.csv with only its features")
+    trials = _Trials(estimator)
+    for candidate in islice(_list_candidates(estimator, columns), _MAX_TRIALS):
+        working = trials.keep_valid_rows(candidate)
+        if working is not None:
+            return _drop_needless_examples(trials, _recognize_dates(trials, working))
+    rows = "the rows of --data" if sample else "synthetic rows"
+    remedy = "compare them with the rows of training" if sample else "pass --data SAMPLE.csv with rows of training"
+    raise ModelInvalidError(f"the model fails on {rows}: {trials.first_error}; {remedy}")
+
+
+class _Trials:
+    """Runs a model on single rows, so that one bad row does not hide the good ones."""
+
+    def __init__(self, estimator: Estimator) -> None:
+        self._estimator = estimator
+        self.first_error = ""
+
+    def can_run(self, columns: Columns, row: int = 0) -> bool:
+        """Return whether the model returns finite predictions for one row of examples."""
+        numbers = np.full((1, len(columns)), float(DEFAULT_EXAMPLES[ColumnType.FLOAT][row]))
+        try:
+            with warnings.catch_warnings(action="ignore"), np.errstate(all="ignore"):
+                predictions = run_columns(self._estimator, _select_rows(columns, [row]), numbers)
+        except MemoryError:
+            raise
+        except Exception as error:  # the user's code may raise anything
+            self.first_error = self.first_error or summarize_error(error)[:300]
+            return False
+        is_finite = bool(np.isfinite(predictions).all())
+        if not is_finite:
+            self.first_error = self.first_error or "it predicts NaN or infinity"
+        return is_finite
+
+    def keep_valid_rows(self, columns: Columns) -> Columns | None:
+        """Return the columns with only the examples on which the model runs, or None if there are none."""
+        rows = [row for row in range(_ROWS) if self.can_run(columns, row)]
+        return _select_rows(columns, rows) if rows else None
+
+
+def _select_rows(columns: Columns, rows: Sequence[int]) -> Columns:
+    selected = []
+    for column in columns:
+        examples = tuple(column.examples[row % len(column.examples)] for row in rows) if column.examples else ()
+        selected.append(column.model_copy(update={"examples": examples}))
+    return selected
+
+
+def _list_candidates(estimator: Estimator, columns: Columns) -> Iterator[Columns]:
+    """Yield the columns, and then with other types for more and more of those that the user's own code reads."""
+    yield columns
+    present = {column.name for column in columns}
+    dropped = [x.name for x in estimator.features if x.use is FeatureUse.UNUSED and x.name not in present]
+    if dropped:  # an earlier step may check that they exist
+        by_name = {name: ColumnSignature(name=name, use=FeatureUse.UNKNOWN, is_guess=True) for name in dropped}
+        by_name = {name: _with_type(column, *_TEXT) for name, column in by_name.items()}
+        by_name |= {column.name: column for column in columns}
+        yield [by_name[feature.name] for feature in estimator.features]
+    doubtful = [i for i, column in enumerate(columns) if column.use in (FeatureUse.UNKNOWN, FeatureUse.CODE)]
+    doubtful = [i for i in doubtful if not columns[i].categories]
+    # A file of rows does not show whether dates and digits were strings in training, or strings a `category`.
+    from_data = [i for i in doubtful if not columns[i].is_guess]
+    for old_types, new_type in ((_DATES, ColumnType.STRING), ((ColumnType.STRING,), ColumnType.CATEGORY)):
+        changed = [i for i in from_data if columns[i].type in old_types]
+        for group in (changed, *([i] for i in changed)) if changed else ():
+            yield _change_types(columns, {i: (new_type, columns[i].examples) for i in group})
+    for i in from_data:
+        if not columns[i].is_text:
+            yield _change_types(columns, {i: (ColumnType.STRING, columns[i].examples)})
+    guessed = [i for i in doubtful if columns[i].is_guess]
+    for alternative in _ALTERNATIVES:
+        for i in guessed:
+            yield _change_types(columns, {i: alternative})
+    for count in range(2, len(guessed) + 1):
+        for group in combinations(guessed, count):
+            for alternatives in product((_TEXT, _TIMESTAMP), repeat=count):
+                yield _change_types(columns, dict(zip(group, alternatives, strict=True)))
+
+
+def _change_types(columns: Columns, changes: Mapping[int, tuple[ColumnType, Sequence[str]]]) -> Columns:
+    return [_with_type(column, *changes[i]) if i in changes else column for i, column in enumerate(columns)]
+
+
+def _recognize_dates(trials: _Trials, columns: Columns) -> Columns:
+    """Find the guessed numbers that are dates: `to_datetime` accepts numbers and dates, but no other text."""
+    guessed = [i for i, column in enumerate(columns) if column.is_guess and column.type is None]
+    for i in guessed[:_MAX_TRIALS]:
+        if not trials.can_run(_change_types(columns, {i: _DATE_AS_TEXT})):
+            continue
+        if not trials.can_run(_change_types(columns, {i: _TEXT})):
+            as_timestamp = _change_types(columns, {i: _TIMESTAMP})
+            columns = as_timestamp if trials.can_run(as_timestamp) else _change_types(columns, {i: _DATE_AS_TEXT})
+    return columns
+
+
+def _drop_needless_examples(trials: _Trials, columns: Columns) -> Columns:
+    """Keep the user's values out of the manifest, if the model also runs on synthetic ones."""
+    synthetic = []
+    without = []
+    for column in columns:
+        is_kept = bool(column.categories) or column.type in (*_DATES, ColumnType.CATEGORY)
+        examples = _SYNTHETIC_NUMBERS if column.type in (None, ColumnType.FLOAT) else ("0", "1")
+        if column.is_text:
+            examples = DEFAULT_EXAMPLES[ColumnType.STRING]
+        synthetic.append(column if is_kept else column.model_copy(update={"examples": examples}))
+        without.append(column if is_kept else column.model_copy(update={"examples": ()}))
+    if all(trials.can_run(synthetic, row) for row in range(_ROWS)):
+        return without
+    positive = {"examples": DEFAULT_EXAMPLES[ColumnType.FLOAT]}
+    is_open = [x.type is None and not x.examples and x.use in (FeatureUse.NUMBER, FeatureUse.UNKNOWN) for x in columns]
+    return [x.model_copy(update=positive) if fills else x for x, fills in zip(columns, is_open, strict=True)]
