@@ -58,7 +58,7 @@ CLASSIFYING_KINDS = (OutputKind.MULTI_CLASS, OutputKind.BINARY, OutputKind.MULTI
 
 
 class Truncation(Schema):
-    """How a tokenizer shortens long texts."""
+    """The length to which a tokenizer shortens long texts, and the side."""
 
     max_length: int | None = optional(
         "The most tokens of a row, including special tokens: `model_max_length` in transformers. The input's "
@@ -474,12 +474,16 @@ class Member(Schema):
         if self.model.sha256 is None or (not (self.prepare or self.engines or others) and independent_rows):
             return self.model.sha256
         parts = [*(source.sha256 for source in reversed(self.sources)), *([] if independent_rows else ["rowsInteract"])]
-        truncation = self.prepare and self.prepare.truncation
-        if truncation and truncation.max_length:
-            parts += ["truncation", str(truncation.max_length)]
+        parts += self._list_truncation_parts()
         if self.engines is not None:
             parts += ["pin", *sorted(self.engines.pin or ()), "disable", *sorted(self.engines.disable or ())]
         return hashlib.sha256(" ".join(map(str, [*parts, *others])).encode()).hexdigest()
+
+    def _list_truncation_parts(self) -> list[str]:
+        truncation = self.prepare.truncation if self.prepare else None
+        if truncation is None or truncation.max_length is None:
+            return []
+        return ["truncation", str(truncation.max_length)]
 
     @model_validator(mode="after")
     def _check_prepare(self) -> Self:

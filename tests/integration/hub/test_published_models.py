@@ -29,6 +29,16 @@ ENSEMBLECTL = str(Path(sys.executable).parent / "ensemblectl")
 TEXTS = ["A wonderful film, I loved it!", "two hours wasted", "x", "naïve café — “quotes” 🙂", "longer than most " * 20]
 
 
+def test_init_pins_a_hub_file_to_its_commit() -> None:
+    from huggingface_hub import model_info
+
+    repository = "Xenova/all-MiniLM-L6-v2"
+    command = [ENSEMBLECTL, "init", f"hf://{repository}/onnx/model_quantized.onnx"]
+    manifest = yaml.safe_load(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+    pinned = f"hf://{repository}@{model_info(repository).sha}/onnx/model_quantized.onnx"
+    assert manifest["spec"]["members"][0]["model"]["uri"] == pinned
+
+
 def manifest_of(folder: Path, repositories: Sequence[str], *how: str) -> Path:
     """Export models, and write the manifest of their ensemble."""
     subprocess.run([ENSEMBLECTL, "export", *repositories, "--to", "models"], cwd=folder, check=True)
