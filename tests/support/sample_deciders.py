@@ -3,13 +3,18 @@
 import os
 import time
 
-from ensemble_operator.controller.decision import ClusterOverview, Decision, Decisions
+from ensemble_operator.controller.decision import (
+    ClusterOverview,
+    Decision,
+    Decisions,
+    Shortage,
+)
 
 
 def echo_failures():
     """Return each profiling failure of the input, doubled, as the waiting reason of a decision."""
     return lambda state, deadline: Decisions(
-        {key: Decision(waiting=2 * error) for key, error in state.profiling_failures.items()}
+        {key: Decision(shortage=Shortage(2 * error)) for key, error in state.profiling_failures.items()}
     )
 
 

@@ -32,7 +32,7 @@ class ConditionType(StrEnum):
     DEGRADED = "Degraded"
     SUSPENDED = "Suspended"
     UP_TO_DATE = "UpToDate"
-    """The observed state matches the spec."""
+    """The replicas serve the current spec, and no old pods remain. It does not wait for devices to scale up."""
     RECONCILING = "Reconciling"
     """A change is in progress. Present only while True, as kstatus expects."""
     STALLED = "Stalled"
@@ -41,6 +41,8 @@ class ConditionType(StrEnum):
     """Another operator also manages the ensemble. Present only while True."""
     DRIFTED = "Drifted"
     """The cascade's agreement with the full ensemble is below the target. Present only while True."""
+    CAPACITY_LIMITED = "CapacityLimited"
+    """The ensemble serves, and further replicas wait for devices. Present only while True."""
     SCALING_ACTIVE = "ScalingActive"
     """The built-in autoscaler can follow the load. Present only with `spec.autoscaling`."""
 

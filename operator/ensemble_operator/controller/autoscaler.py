@@ -25,7 +25,7 @@ from ensemble_operator.api.autoscaling import Autoscaling
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.status import MAX_SCALING_DECISIONS
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.decision import Decision, ObjectKey
+from ensemble_operator.controller.decision import Decision, ObjectKey, Outcome
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.records import EnsembleRecord, HpaRecord, ManagedPod
 from ensemble_operator.controller.kube.resources import HPAS
@@ -228,7 +228,7 @@ class Autoscaler:
         hpas: Mapping[ObjectKey, HpaRecord],
     ) -> Event | None:
         """Add the polled counters to an ensemble's history, and update its report."""
-        now, settings, options = self._clock(), spec.autoscaling or _SHARING_SETTINGS, decision.scaling
+        now, settings, options = self._clock(), spec.autoscaling or _SHARING_SETTINGS, decision.scaling.options
         if record.uid not in self._states:
             self._states[record.uid] = _EnsembleState(LoadHistory.start(now, settings))
         state = self._states[record.uid]
@@ -253,7 +253,8 @@ class Autoscaler:
             state.report = ScalingReport(rate=state.report.rate)
             return None
         if options is None:
-            if decision.replicas is not None and not (decision.is_sizing or decision.frozen or decision.waiting):
+            is_running = decision.outcome is not Outcome.FREEZE and decision.shortage.message is None
+            if decision.scaling.is_target_unreachable and is_running:
                 message = "no replica on the available devices meets spec.objective.p99Ms, so the scale stays as it is"
                 state.report = replace(state.report, reason="TargetUnreachable", message=message)
             return None
@@ -328,7 +329,9 @@ class Autoscaler:
 
     def _check_usage(self, record: EnsembleRecord, decision: Decision) -> Event | None:
         """Return an Event if an ensemble of fixed size has stayed far below its capacity, and could free GPUs."""
-        rate, plans, now = self._reconciler.get_observed_rate(record.uid), list(decision.plans.values()), self._clock()
+        rate = self._reconciler.get_observed_rate(record.uid)
+        plans = list(decision.placement.plans.values())
+        now = self._clock()
         since, peak = self._usage.pop(record.uid, (now, 0.0))
         capacity = sum(plan.goodput or plan.rate for plan in plans)
         if rate is None or not rate < _LOW_UTILIZATION * capacity:

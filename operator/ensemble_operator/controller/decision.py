@@ -6,6 +6,7 @@ import math
 from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from enum import Enum, StrEnum, auto
 from typing import TypeVar
 
 from pydantic import ValidationError
@@ -22,7 +23,7 @@ from ensemble_operator.inventory.static import StaticInventory, parse_static_inv
 from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
 from ensemble_operator.manifests.profiling import RowSize
 from ensemble_operator.manifests.resource_limits import ResourceLimits
-from ensemble_operator.manifests.revision import RolloutState
+from ensemble_operator.manifests.revision import PodRevision, RolloutFailure, RolloutState, SpecRevision, VersionId
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.scaling import Scale, ScalingOptions
 from ensemble_operator.profiles.profile import Point, Profile
@@ -162,20 +163,26 @@ class DeviceSupply:
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """A rollback: the current spec did not become ready in time, so an earlier one is served."""
+    """The desired spec has failed, was rejected by its analysis or was aborted, so an earlier one is served."""
 
-    spec_revision: str
+    spec_revision: SpecRevision
     """The spec revision that failed."""
-    message: str
+    failure: RolloutFailure
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
-    """A desired spec that no client sees yet. The last good spec serves until it is promoted."""
+class PendingSpec:
+    """A desired spec that no client sees yet, because the last good spec serves in its place."""
 
     spec: EnsembleSpec
     digests: Mapping[str, str]
     state: RolloutState
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate(PendingSpec):
+    """A pending spec that is offered to the running pods, and waits to be promoted."""
+
     analysis: Analysis | None
     """The analysis that it needs because a member changed."""
     obstacle: str | None
@@ -208,57 +215,99 @@ class Nomination:
     victims: tuple[Victim, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Decision:
-    """The scheduler's result for one ensemble."""
+class Outcome(Enum):
+    """The effect of a decision on an ensemble's pods."""
 
-    spec_error: str | None = None
-    """The validation error of the spec. Running pods keep serving."""
-    spec_error_reason: str = "Invalid"
-    """The reason of the Accepted condition if there is a `spec_error`."""
-    suspended: bool = False
-    plan_only: bool = False
-    """Whether the plans are only reported, not applied."""
+    SERVE = auto()
+    """They follow the plans for the selected version."""
+    FALL_BACK = auto()
+    """The desired spec is blocked. Serving pods stay, and lost ones are replaced with the last good version."""
+    FREEZE = auto()
+    """The desired spec is blocked, and no earlier one can be planned. No pod is created or deleted."""
+    SUSPEND = auto()
+    """They are deleted, and the Service stays."""
+    PLAN_ONLY = auto()
+    """There are none, and the plans are only reported."""
+
+
+class BlockReason(StrEnum):
+    """Why a desired spec cannot be planned. The values are reasons of conditions."""
+
+    INVALID = "Invalid"
+    CUSTOM_CODE = "CustomCodeNotAllowed"
+    WAITING = "Waiting"
+    """It waits for profiles, a model digest, its replica sizes or a valid static inventory."""
+    NO_CAPACITY = "UpgradeBlocked"
+
+
+@dataclass(frozen=True, slots=True)
+class Blocker:
+    """The reason why the desired spec cannot be planned."""
+
+    reason: BlockReason
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class RolloutDecision:
+    """The spec that the pods are to serve, which is called the effective spec."""
+
     digests: Mapping[str, str] = field(default_factory=dict)
     """Model digest by member, if known."""
-    rows: RowSize | None = None
-    """The row size that its models are profiled with."""
-    revision: str | None = None
-    version: str = ""
-    """The ID of the version that the pods of `revision` are to serve."""
+    pod_revision: PodRevision | None = None
+    """None until all digests are known."""
+    version: VersionId | None = None
+    """The version that the pods of `pod_revision` are to serve."""
     state: RolloutState = field(default_factory=RolloutState)
-    """The rollout state of the effective spec."""
-    candidate: Candidate | None = None
-    """Set while a change is undecided. Plans and digests then belong to the last good spec revision."""
-    estimated: tuple[str, ...] = ()
-    """The members for which the profile of their previous model stands in."""
+    effective_spec: str | None = None
+    """The spec as canonical JSON, if it differs from the desired one."""
+    pending: PendingSpec | None = None
+    """The desired spec, while it is valid and waits."""
+    rollback: Rollback | None = None
+
+    @property
+    def candidate(self) -> Candidate | None:
+        """The desired spec, while it waits to be promoted."""
+        return self.pending if isinstance(self.pending, Candidate) else None
+
+
+@dataclass(frozen=True, slots=True)
+class ProfilingDecision:
+    """The profiles to measure. With `Outcome.FALL_BACK`, they are those of the desired spec."""
+
+    rows: RowSize | None = None
+    """The row size that the models are profiled with."""
     missing: tuple[MissingProfile, ...] = ()
     background: tuple[MissingProfile, ...] = ()
     """Profiles that planning does not wait for: those of the candidate, or else estimated ones and fusion costs."""
-    plans: Mapping[int, Plan] = field(default_factory=dict)
-    """Plan by replica index."""
-    replicas: int | None = None
-    """With autoscaling, the number that replaces `spec.replicas`. It includes replicas that are about to retire."""
-    scaling: ScalingOptions | None = None
-    """With autoscaling, the current scale and its alternatives."""
-    is_sizing: bool = False
-    """Whether the replica sizes are still being solved, which needs another cycle."""
-    frozen: bool = False
-    """Whether running pods must stay unchanged because nothing can replace them yet."""
-    waiting: str | None = None
-    """The reason why some replicas have no plan."""
-    accelerated: Mapping[int, frozenset[str]] = field(default_factory=dict)
-    """By replica, the members that last ran on GPUs and must not fall back to CPU."""
+    estimated: tuple[str, ...] = ()
+    """The members for which the profile of their previous model stands in."""
+
+
+@dataclass(frozen=True, slots=True)
+class Shortage:
+    """Why some replicas have no plan, and what becomes of their pods."""
+
+    message: str | None = None
+    """None if all replicas have a plan."""
+    supply: DeviceSupply = DeviceSupply()
+    """Set only while waiting: it changes with every other ensemble and would trigger needless reconciles."""
     preempted_by: str | None = None
     nomination: Nomination | None = None
     stranded: frozenset[int] = frozenset()
-    """Replicas that lost devices and have no plan. Their remaining pods are kept."""
+    """Replicas without a plan whose remaining pods are kept."""
     taken: frozenset[tuple[str, str]] = frozenset()
     """Node and name of the devices that stranded replicas must release: reassigned, or not the planned type."""
-    supply: DeviceSupply = DeviceSupply()
-    """Set only while waiting: it changes with every other ensemble and would trigger needless reconciles."""
-    effective_spec: str | None = None
-    """The spec to apply, as canonical JSON, if it differs from the desired one."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlacementDecision:
+    """The devices of the replicas."""
+
+    plans: Mapping[int, Plan] = field(default_factory=dict)
+    """Plan by replica index."""
+    gpu_members: Mapping[int, frozenset[str]] = field(default_factory=dict)
+    """By replica, the members that last ran on GPUs and must not fall back to CPU."""
     unavailable_nodes: frozenset[str] = frozenset()
     """Nodes of its pods that are deleted or NotReady."""
     draining_nodes: frozenset[str] = frozenset()
@@ -267,8 +316,49 @@ class Decision:
     """Whether it has a single replica, and another node has a spare device that could replace it."""
     sharing_note: str | None = None
     """The reason why a replica that may share a GPU has its own devices, or stays on an overloaded GPU."""
-    rollback: Rollback | None = None
-    """Set if the rollout failed. Plans and digests then belong to the last good spec revision."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScalingDecision:
+    """The scale of an autoscaled ensemble."""
+
+    replicas: int | None = None
+    """The number that replaces `spec.replicas`. It includes replicas that are about to retire."""
+    options: ScalingOptions | None = None
+    """The current scale and its alternatives."""
+    is_sizing: bool = False
+    """Whether the replica sizes are still being solved, which needs another cycle."""
+    is_target_unreachable: bool = False
+    """Whether no replica size meets the latency target of the desired spec."""
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """The scheduler's result for one ensemble."""
+
+    outcome: Outcome = Outcome.SERVE
+    blocker: Blocker | None = None
+    """Always set with FALL_BACK and FREEZE, and possibly with PLAN_ONLY."""
+    rollout: RolloutDecision = field(default_factory=RolloutDecision)
+    profiling: ProfilingDecision = ProfilingDecision()
+    placement: PlacementDecision = field(default_factory=PlacementDecision)
+    shortage: Shortage = Shortage()
+    scaling: ScalingDecision = ScalingDecision()
+
+    @property
+    def is_accepted(self) -> bool:
+        """Whether the desired spec is valid and allowed."""
+        return self.blocker is None or self.blocker.reason not in (BlockReason.INVALID, BlockReason.CUSTOM_CODE)
+
+    @property
+    def has_effective_spec(self) -> bool:
+        """Whether there is a valid spec to apply: the desired one, or an earlier one in its place."""
+        return self.is_accepted or self.outcome is Outcome.FALL_BACK
+
+    @property
+    def wants_pods(self) -> bool:
+        """Whether the ensemble should serve."""
+        return self.outcome not in (Outcome.SUSPEND, Outcome.PLAN_ONLY)
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,18 +381,26 @@ class Decisions:
     overview: ClusterOverview = field(default_factory=ClusterOverview)
 
 
+@dataclass(frozen=True, slots=True)
+class InvalidSpec:
+    """A spec that fails validation."""
+
+    message: str
+    """Each field with its fault."""
+
+
 class EnsembleParser:
     """Parses and validates ensembles, and caches the result by UID until the spec changes."""
 
     def __init__(self) -> None:
-        self._known: dict[str, tuple[str, InferenceEnsemble | str, tuple[str, ...]]] = {}
+        self._known: dict[str, tuple[str, InferenceEnsemble | InvalidSpec, tuple[str, ...]]] = {}
 
-    def parse(self, record: EnsembleRecord, document: str | None = None) -> InferenceEnsemble | str:
+    def parse(self, record: EnsembleRecord, document: str | None = None) -> InferenceEnsemble | InvalidSpec:
         """Return the ensemble or its validation error. `document` overrides the record's spec."""
         document = record.document if document is None else document
         known = self._known.get(record.uid)
         if known is None or known[0] != document:
-            known = self._known[record.uid] = (document, *_parse_ensemble(replace(record, document=document)))
+            known = self._known[record.uid] = (document, *parse_ensemble(replace(record, document=document)))
         return known[1]
 
     def unknown_fields(self, uid: str) -> tuple[str, ...]:
@@ -315,7 +413,7 @@ class EnsembleParser:
             del self._known[uid]
 
 
-def _parse_ensemble(record: EnsembleRecord) -> tuple[InferenceEnsemble | str, tuple[str, ...]]:
+def parse_ensemble(record: EnsembleRecord) -> tuple[InferenceEnsemble | InvalidSpec, tuple[str, ...]]:
     """Return the ensemble or its validation error, and the paths of unknown fields.
 
     The API server has pruned misspelled fields, so unknown ones come from the CRDs of a later release.
@@ -327,7 +425,7 @@ def _parse_ensemble(record: EnsembleRecord) -> tuple[InferenceEnsemble | str, tu
     try:
         return InferenceEnsemble.model_validate(record.manifest(), extra="ignore"), unknown
     except ValidationError as error:
-        return "; ".join(str(fault) for fault in explain(error, InferenceEnsemble)), unknown
+        return InvalidSpec("; ".join(str(fault) for fault in explain(error, InferenceEnsemble))), unknown
 
 
 def have_ratios_drifted(known: Sequence[float], seen: Sequence[float], rows: float = math.inf) -> bool:

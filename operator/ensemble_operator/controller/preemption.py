@@ -43,14 +43,20 @@ class Preemptor:
         self, uid: str, ensemble: InferenceEnsemble, decision: Decision, settings: PodSettings, budget: DeletionBudget
     ) -> None:
         """Remove the nominated victims if all dry runs succeed, and otherwise start a backoff."""
-        nomination = decision.nomination
+        nomination = decision.shortage.nomination
         if nomination is None or not budget.take(len(nomination.victims)):
             return
         preemptor = f"{ensemble.metadata.namespace}/{ensemble.metadata.name}"
         victim: Victim | None = None
         try:
             objects = build_replica_objects(
-                ensemble, uid, nomination.replica, nomination.plan, decision.digests, settings, decision.revision
+                ensemble,
+                uid,
+                nomination.replica,
+                nomination.plan,
+                decision.rollout.digests,
+                settings,
+                decision.rollout.pod_revision,
             )
             for body in self._list_new_objects(objects, nomination.plan, settings):
                 await self._kube.apply(body, dry_run=True)

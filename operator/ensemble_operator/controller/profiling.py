@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 from ensemble_operator.api.ensemble import MAX_BATCH_SIZES, InferenceEnsemble
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.decision import Decision, MissingProfile, ObjectKey
+from ensemble_operator.controller.decision import Decision, MissingProfile, ObjectKey, Outcome, ProfilingDecision
 from ensemble_operator.controller.kube.cache import ObjectCache, namespace_pod_settings
 from ensemble_operator.controller.kube.client import KubeError
 from ensemble_operator.controller.kube.records import URI, EnsembleRecord, ManagedPod, ProfileRecord
@@ -37,7 +37,26 @@ class ProfilingRequest:
 
     record: EnsembleRecord
     ensemble: InferenceEnsemble
-    decision: Decision
+    digests: Mapping[str, str]
+    profiling: ProfilingDecision
+
+
+def list_profiling_requests(
+    record: EnsembleRecord, ensemble: InferenceEnsemble, decision: Decision
+) -> list[ProfilingRequest]:
+    """Return a request for each spec that lacks profiles. `ensemble` has the effective spec."""
+    profiling = decision.profiling
+    pending = decision.rollout.pending
+    effective = ProfilingRequest(record, ensemble, decision.rollout.digests, profiling)
+    if pending is None:
+        return [effective]
+    desired = ProfilingRequest(record, ensemble.model_copy(update={"spec": pending.spec}), pending.digests, profiling)
+    if decision.rollout.candidate is not None:  # only the background profiles are the candidate's
+        return [
+            replace(effective, profiling=replace(profiling, background=())),
+            replace(desired, profiling=replace(profiling, missing=())),
+        ]
+    return [desired if decision.outcome is Outcome.FALL_BACK else effective]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,10 +97,12 @@ class ProfilingManager:
             error = self.write_backoff.last_error((namespace, missing.pod))
             return missing if error is None else replace(missing, problem=f"ApiError: {error}")
 
-        return {
-            key: replace(one, missing=tuple(annotate(key[0], m) for m in one.missing)) if one.missing else one
-            for key, one in decisions.items()
-        }
+        updated = dict(decisions)
+        for key, decision in decisions.items():
+            if decision.profiling.missing:
+                missing = tuple(annotate(key[0], profile) for profile in decision.profiling.missing)
+                updated[key] = replace(decision, profiling=replace(decision.profiling, missing=missing))
+        return updated
 
     async def execute(self, actions: ProfilingActions, writer: ObjectWriter, budget: DeletionBudget) -> int:
         """Perform the writes that are not in backoff, continue after API errors, and return their number."""
@@ -172,18 +193,18 @@ class ProfilingManager:
         wanted: dict[ObjectKey, tuple[ProfilingRequest, MissingProfile]] = {}
         apply: list[Object] = []
         for one in waiting:
-            for missing in (*one.decision.missing, *one.decision.background):
+            for missing in (*one.profiling.missing, *one.profiling.background):
                 pod_key = (one.record.namespace, missing.pod)
                 if pod_key in wanted or missing.last_error is not None:
                     continue
-                if missing in one.decision.background and self._is_postponed(pod_key, existing.get(pod_key), now):
+                if missing in one.profiling.background and self._is_postponed(pod_key, existing.get(pod_key), now):
                     continue
                 if pod_key in existing:
                     wanted[pod_key] = (one, missing)
                 elif missing.device is not None:
                     wanted[pod_key] = (one, missing)
                     member = next(m for m in one.ensemble.spec.members if m.name == missing.member)
-                    digest = one.decision.digests.get(missing.member)
+                    digest = one.digests.get(missing.member)
                     apply += build_profiling_objects(
                         one.ensemble,
                         one.record.uid,
@@ -230,7 +251,7 @@ class ProfilingManager:
         rows = _annotated_rows(pod, profiles)
         if wanted is not None:
             one, missing = wanted
-            rows = one.decision.rows or rows
+            rows = one.profiling.rows or rows
             member = next(m for m in one.ensemble.spec.members if m.name == missing.member)
             uri = None if member.model.sha256 else member.model.uri
             partition = missing.key[-1]

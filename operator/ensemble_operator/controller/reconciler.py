@@ -19,7 +19,7 @@ from typing import Any
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.controller.applier import ApplyResult, ChangeApplier
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.decision import ClusterState, Decision, EnsembleParser, ObjectKey
+from ensemble_operator.controller.decision import ClusterState, Decision, EnsembleParser, InvalidSpec, ObjectKey
 from ensemble_operator.controller.kube import resources
 from ensemble_operator.controller.kube.cache import ObjectCache, namespace_pod_settings
 from ensemble_operator.controller.kube.client import FORBIDDEN, KubeClient, KubeError, retry_until_available
@@ -30,8 +30,9 @@ from ensemble_operator.controller.kube.writer import ObjectWriter
 from ensemble_operator.controller.metrics import Metrics
 from ensemble_operator.controller.planning_process import DecisionError, PlanningProcess
 from ensemble_operator.controller.preemption import Preemptor
-from ensemble_operator.controller.profiling import ProfilingManager, ProfilingRequest
+from ensemble_operator.controller.profiling import ProfilingManager, ProfilingRequest, list_profiling_requests
 from ensemble_operator.controller.rollout.diff import Changes, ChildKey, ObservedObjects, compute_changes
+from ensemble_operator.controller.rollout.history import RejectedPod
 from ensemble_operator.controller.rollout.in_place import PodReport
 from ensemble_operator.controller.rollout.strategy import DeletionBudget
 from ensemble_operator.controller.scheduler.rejections import NodeRejections
@@ -99,6 +100,8 @@ class _EnsembleState:
     """The UIDs of the pods that are still terminating after their deadline."""
     updating_pods: list[tuple[ManagedPod, float]] = field(default_factory=list)
     """The pods that an in-place update waits for, each with the progress deadline."""
+    rejected_pods: Mapping[str, RejectedPod] = field(default_factory=dict)
+    """See `ObservedObjects.rejected_pods`."""
     stats: RuntimeStats = field(default_factory=RuntimeStats)
 
 
@@ -213,10 +216,9 @@ class Reconciler:
         """Return the valid ensembles of the last cycle that should serve, with their effective specs and decisions."""
         snapshots = (state.snapshot for state in self._states.values() if state.snapshot is not None)
         return [
-            (one.record, ensemble.spec, one.decision)
+            (one.record, self._parse_effective_spec(one.record, one.decision).spec, one.decision)
             for one in snapshots
-            if one.decision.spec_error is None and not (one.decision.suspended or one.decision.plan_only)
-            if not isinstance(ensemble := self._parsed.parse(one.record, one.decision.effective_spec), str)
+            if one.decision.is_accepted and one.decision.wants_pods
         ]
 
     async def run(self) -> None:
@@ -431,7 +433,7 @@ class Reconciler:
         for (namespace, name), pod in (terminating | self._cache.list_managed_pods()).items():
             if pod.labels.get(labels.COMPONENT) == labels.SERVING and pod.owner:
                 pods[namespace, pod.owner][name] = pod
-        nominations = (decision.nomination for decision in decisions.values() if decision.nomination is not None)
+        nominations = filter(None, (decision.shortage.nomination for decision in decisions.values()))
         victims = {victim.ensemble for nomination in nominations for victim in nomination.victims}
         children: dict[str, dict[ChildKey, ChildRecord]] = defaultdict(dict)
         edited: dict[str, set[ChildKey]] = defaultdict(set)
@@ -451,10 +453,13 @@ class Reconciler:
             if (decision := decisions.get(key)) is None or record != state.ensembles.get(key) or record.deleting:
                 continue
             if victims and "/".join(key) in victims:  # a budget that waits for a drain must not block a preemption
-                decision = replace(decision, replaceable=False)
+                decision = replace(decision, placement=replace(decision.placement, replaceable=False))
             uid, own = record.uid, pods[record.namespace, record.uid]
             reports = {name: self._reports[pod.uid] for name, pod in own.items() if pod.uid in self._reports}
-            existing = ObservedObjects(own, children[uid], frozenset(edited[uid]), tuple(history[uid]), reports)
+            rejected = self._states[uid].rejected_pods
+            existing = ObservedObjects(
+                own, children[uid], frozenset(edited[uid]), tuple(history[uid]), reports, rejected
+            )
             stats = self._states[uid].stats
             scaling = self._scaling.get(uid, _NO_SCALING)
             snapshots.append(EnsembleSnapshot(record, decision, existing, stats, contested, scaling))
@@ -494,7 +499,7 @@ class Reconciler:
         """Advance one ensemble by one rollout step, and write its status."""
         record = snapshot.record
         state = self._states[record.uid]
-        ensemble = self._effective_ensemble(record, snapshot.decision) if snapshot.decision.spec_error is None else None
+        ensemble = self._effective_ensemble(record, snapshot.decision) if snapshot.decision.has_effective_spec else None
         settings = namespace_pod_settings(record.namespace, self._pod_settings, self._cache)
         changes = compute_changes(record, ensemble, snapshot.decision, snapshot.existing, settings, datetime.now(UTC))
         progress_due = math.inf if changes.due is None else time.monotonic() + changes.due
@@ -504,6 +509,7 @@ class Reconciler:
 
         deletions = None if self._is_first_cycle else budget
         result = await self._applier.apply(record, snapshot.existing, changes, deletions, _log_fields(snapshot))
+        state.rejected_pods = _find_rejected_pods(changes, result, state.rejected_pods)
         if _is_surge_rejected(changes, result):
             self._rejections.block_surge(record.uid, str(result.creation_error), time.monotonic())
 
@@ -559,7 +565,7 @@ class Reconciler:
         """Remove the nominated victims. This follows the other writes, so that no victim is recreated in this cycle."""
         for snapshot in snapshots:
             record, decision = snapshot.record, snapshot.decision
-            if decision.nomination is not None:
+            if decision.shortage.nomination is not None:
                 ensemble = self._effective_ensemble(record, decision)
                 settings = namespace_pod_settings(record.namespace, self._pod_settings, self._cache)
                 await self._preemptor.preempt(record.uid, ensemble, decision, settings, budget)
@@ -567,17 +573,11 @@ class Reconciler:
 
     async def _run_profiling(self, snapshots: list[EnsembleSnapshot], budget: DeletionBudget) -> None:
         """Start profiling pods, and collect the results of finished ones."""
-        waiting = []
+        waiting: list[ProfilingRequest] = []
         for snapshot in snapshots:
             record, decision = snapshot.record, snapshot.decision
-            if not (decision.missing or decision.background):
-                continue
-            ensemble = self._effective_ensemble(record, decision)
-            if (candidate := decision.candidate) is not None:  # the background profiles are the candidate's
-                waiting.append(ProfilingRequest(record, ensemble, replace(decision, background=())))
-                ensemble = ensemble.model_copy(update={"spec": candidate.spec})
-                decision = replace(decision, digests=candidate.digests, missing=())
-            waiting.append(ProfilingRequest(record, ensemble, decision))
+            if decision.profiling.missing or decision.profiling.background:
+                waiting += list_profiling_requests(record, self._effective_ensemble(record, decision), decision)
         namespaces = {key[0] for resource in (PODS, CONFIG_MAPS, TEMPLATES) for key in self._cache.all(resource)}
         foreign_namespaces, now = {name for name in namespaces if not self.is_managed(name)}, time.monotonic()
         actions = self._profiling.next_actions(waiting, self._cache, self._pod_settings, now, foreign_namespaces)
@@ -585,14 +585,20 @@ class Reconciler:
             self._metrics.errors.labels("profiling").inc(errors)
             self.trigger()  # the status reports a rejected pod only while it is in backoff
 
-    def _effective_ensemble(self, record: EnsembleRecord, decision: Decision) -> InferenceEnsemble:
-        """Return the ensemble to apply: the desired one, or the last good one during a rollback."""
-        ensemble = self._parsed.parse(record, decision.effective_spec)
-        assert not isinstance(ensemble, str), "the scheduler has validated this spec"
-        if ensemble.spec.autoscaling is not None:
-            replicas = ensemble.spec.autoscaling.min_replicas if decision.replicas is None else decision.replicas
-            return ensemble.model_copy(update={"spec": ensemble.spec.model_copy(update={"replicas": replicas})})
+    def _parse_effective_spec(self, record: EnsembleRecord, decision: Decision) -> InferenceEnsemble:
+        ensemble = self._parsed.parse(record, decision.rollout.effective_spec)
+        assert not isinstance(ensemble, InvalidSpec), "the scheduler has validated this spec"
         return ensemble
+
+    def _effective_ensemble(self, record: EnsembleRecord, decision: Decision) -> InferenceEnsemble:
+        """Return the ensemble to apply: the desired one or the last good one, with the autoscaler's replicas."""
+        ensemble = self._parse_effective_spec(record, decision)
+        if ensemble.spec.autoscaling is None:
+            return ensemble
+        replicas = decision.scaling.replicas
+        if replicas is None:
+            replicas = ensemble.spec.autoscaling.min_replicas
+        return ensemble.model_copy(update={"spec": ensemble.spec.model_copy(update={"replicas": replicas})})
 
     def _prune(self) -> None:
         """Drop the state of deleted ensembles."""
@@ -602,6 +608,14 @@ class Reconciler:
         self._parsed.retain(alive)
         self.reporter.retain(alive)
         self._writer.retain({(r, *key) for r in _OWNED_RESOURCES for key in self._cache.all(r)})
+
+
+def _find_rejected_pods(
+    changes: Changes, result: ApplyResult, before: Mapping[str, RejectedPod]
+) -> dict[str, RejectedPod]:
+    """Return the new pods that were not created, each with its first failure."""
+    failure = RejectedPod(datetime.now(UTC), result.problem or "")
+    return {name: before.get(name, failure) for name in changes.steps.create if (PODS, name) in result.unwritten}
 
 
 def _is_surge_rejected(changes: Changes, result: ApplyResult) -> bool:
@@ -615,5 +629,5 @@ def _is_surge_rejected(changes: Changes, result: ApplyResult) -> bool:
 
 def _log_fields(snapshot: EnsembleSnapshot) -> dict[str, str]:
     """Return the structured log fields of an ensemble."""
-    hashes = sorted({plan.digest for plan in snapshot.decision.plans.values()})
+    hashes = sorted({plan.digest for plan in snapshot.decision.placement.plans.values()})
     return {"ensemble": f"{snapshot.record.namespace}/{snapshot.record.name}", "plan": ",".join(hashes)}

@@ -38,8 +38,11 @@ class SharedClaims:
 
     def with_errors(self, decisions: Mapping[ObjectKey, Decision]) -> dict[ObjectKey, Decision]:
         """Return the decisions, in which ensembles whose claim was rejected wait with that error."""
-        failed = self._errors.keys() & decisions.keys()
-        return {**decisions, **{key: replace(decisions[key], waiting=self._errors[key]) for key in failed}}
+        updated = dict(decisions)
+        for key in self._errors.keys() & decisions.keys():
+            shortage = replace(decisions[key].shortage, message=self._errors[key])
+            updated[key] = replace(decisions[key], shortage=shortage)
+        return updated
 
     async def sync(self, is_managed: Callable[[str], bool]) -> bool:
         """Give every pod with a share its claim, and return whether a cached claim or the errors changed."""

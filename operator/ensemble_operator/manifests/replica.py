@@ -42,9 +42,11 @@ from ensemble_operator.manifests.resources import (
 )
 from ensemble_operator.manifests.revision import (
     SPEC_REVISION_LABEL,
-    hash_pod_revision,
+    PodRevision,
+    VersionId,
     hash_replica,
     hash_spec_revision,
+    hash_version,
 )
 from ensemble_operator.manifests.runtime_config import PORT, build_head_config, build_shard_config, to_runtime_member
 from ensemble_operator.manifests.settings import PodSettings
@@ -67,19 +69,21 @@ def build_replica_objects(
     plan: Plan,
     digests: Mapping[str, str],
     settings: PodSettings,
-    revision: str | None = None,
-    version: str = "",
+    pod_revision: PodRevision | None = None,
+    version: VersionId | None = None,
 ) -> list[Object]:
     """Build the ConfigMap, the pod and, if GPUs are claimed by UUID, the claim template for each node of a replica.
 
-    `revision` and `version` default to the spec's hash, from which they differ after an in-place update.
+    `pod_revision` and `version` default to the spec's hash, from which they differ after an in-place update.
     """
-    owner, spec_hash = Owner.of(ensemble, uid), hash_pod_revision(ensemble.spec, digests)
-    revision, placement = revision or spec_hash, ensemble.spec.placement
+    owner = Owner.of(ensemble, uid)
+    spec_version = hash_version(ensemble.spec, digests)
+    pod_revision = pod_revision or PodRevision(spec_version)
+    placement = ensemble.spec.placement
     common_labels = labels.build_common_labels(owner.name)
 
     def name_pod(part: PodPlan) -> str:
-        return make_pod_name(owner.name, hash_replica(plan, revision), copy, part.index)
+        return make_pod_name(owner.name, hash_replica(plan, pod_revision), copy, part.index)
 
     objects = []
     for part, config in build_pod_configs(ensemble, plan, digests, name_pod):
@@ -124,7 +128,7 @@ def build_replica_objects(
             **placement.labels,
             **common_labels,
             labels.PLAN: plan.digest,
-            labels.REVISION: revision,
+            labels.REVISION: pod_revision,
             SPEC_REVISION_LABEL: hash_spec_revision(ensemble.spec, digests),
             labels.COPY: str(copy),
             labels.SHARD: str(part.index),
@@ -142,7 +146,7 @@ def build_replica_objects(
             **labels.annotate_devices(part.devices, part.cells),
             **labels.annotate_stage_ratios(cascade.reached if cascade else ()),
             labels.MODEL_BYTES: str(max(0, limit - resources.memory_bytes + model_bytes + SLACK_BYTES)),
-            **labels.annotate_update(Update(current=Version.of(config, version or spec_hash))),
+            **labels.annotate_update(Update(current=Version.of(config, version or spec_version))),
             labels.MOVABLE: "true",
         }
         metadata = owner.metadata(name, pod_labels, annotations)

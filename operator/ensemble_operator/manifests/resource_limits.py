@@ -12,12 +12,8 @@ from ensemble_operator.inventory.node import parse_resource_list
 CPU, MEMORY = "cpu", "memory"
 _LIMIT_TO_REQUEST_RATIO = 4
 """The ratio used when the namespace requires a limit that the container would not otherwise have."""
-_DEVICE_QUOTA_SUFFIX = ".deviceclass.resource.k8s.io/devices"
-
-
-def make_device_quota_name(device_class: str) -> str:
-    """Return the resource under which a ResourceQuota limits the devices of a DeviceClass."""
-    return device_class + _DEVICE_QUOTA_SUFFIX
+DEVICE_QUOTA_SUFFIX = ".deviceclass.resource.k8s.io/devices"
+"""The suffix of the resource under which a ResourceQuota limits the devices of a DeviceClass."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +69,7 @@ def parse_quota(body: Mapping[str, Any]) -> ResourceLimits:
     found = [ResourceLimits(limited)]
     for name, value in hard.items():
         resource = name.removeprefix("limits.").removeprefix("requests.")
-        if resource in (CPU, MEMORY, GPU) or resource.endswith(_DEVICE_QUOTA_SUFFIX):
+        if resource in (CPU, MEMORY, GPU) or resource.endswith(DEVICE_QUOTA_SUFFIX):
             total, spent = (
                 parse_resource_list({resource: amount})[resource] for amount in (value, used.get(name, "0"))
             )

@@ -1,6 +1,8 @@
-"""Pod revisions, which decide whether a pod is up to date, and spec revisions, which are kept for rollbacks.
+"""The identifiers of a rollout, and the ControllerRevisions that store specs for rollbacks.
 
-A pod revision is computed from the spec and the plan, never from the rendered pod. An operator upgrade that renders
+The operator's design page compares the five identifiers in one table.
+
+A version is computed from the spec, never from the rendered pod. An operator upgrade that renders
 pods differently therefore restarts nothing, and neither does a change that no pod would notice, such as `replicas`.
 
 A spec revision covers all fields that replicas are planned and built from. Like those of a StatefulSet, it is stored in
@@ -13,7 +15,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any, Self
+from typing import Any, NewType, Self
 
 from pydantic import ConfigDict, Field
 
@@ -25,6 +27,17 @@ from ensemble_operator.manifests.objects import Object, Owner, append_suffix, du
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import Member, Schema
 from ensemble_runtime.config.analysis import Verdict
+
+VersionId = NewType("VersionId", str)
+"""Identifies what pods serve: the fields that they are built from, and the model digests."""
+PodRevision = NewType("PodRevision", str)
+"""Identifies a generation of pods. An in-place update changes their version, and keeps their pod revision."""
+SpecRevision = NewType("SpecRevision", str)
+"""Identifies a stored spec: the fields that replicas are planned and built from, and the model digests."""
+DesiredSpecHash = NewType("DesiredSpecHash", str)
+"""Identifies the spec that a failed rollout was for. The rollout is retried when it changes."""
+RolloutId = NewType("RolloutId", str)
+"""Identifies one attempt to roll out a spec revision, so that a command does not apply to a later one."""
 
 POD_TEMPLATE_VERSION = 1
 """Increase this only if the pods of older operators must be replaced, because it restarts every ensemble."""
@@ -44,13 +57,13 @@ _PLACEMENT_FIELDS = {
 }
 
 
-def hash_pod_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
+def hash_version(spec: EnsembleSpec, digests: Mapping[str, str]) -> VersionId:
     """Hash the spec fields that a pod is built from into 10 hexadecimal digits.
 
     Fields with their default value are omitted, so that a field added by a later version does not change the hash.
 
     Args:
-        digests: The model digest of each member. A new file at the same URI is a new revision.
+        digests: The model digest of each member. A new file at the same URI is a new version.
     """
     # Batch sizes, device kinds and the objective affect pods only through the plan.
     fields = dump_without_defaults(spec, include=dict.fromkeys(_POD_FIELDS, True) | {"placement": _PLACEMENT_FIELDS})
@@ -62,12 +75,17 @@ def hash_pod_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
         "digests": {member.name: digests[member.name] for member in spec.members},
         **{name: value for name, value in fields.items() if value != {}},
     }
-    return hash_json(intent, 10)
+    return VersionId(hash_json(intent, 10))
 
 
-def hash_replica(plan: Plan, revision: str) -> str:
+def hash_pod_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> PodRevision:
+    """Return the default pod revision of a spec, which is the version that its pods start with."""
+    return PodRevision(hash_version(spec, digests))
+
+
+def hash_replica(plan: Plan, pod_revision: PodRevision) -> str:
     """Hash a replica's plan and pod revision into the 8 hexadecimal digits in its pods' names."""
-    return hash_json([plan.digest, revision], 8)
+    return hash_json([plan.digest, pod_revision], 8)
 
 
 SPEC_REVISION_LABEL = f"{labels.GROUP}/edition"
@@ -90,9 +108,22 @@ _UNVERSIONED_FIELDS = {"replicas", "autoscaling", "suspend", "mode", "priority",
 class RolloutFailure:
     """The reason why a spec revision was rolled back."""
 
-    asked: str
-    """The `hash_desired_spec` at the time of the rollback. The rollout is retried when it changes."""
+    desired_spec_hash: DesiredSpecHash
+    """The `hash_desired_spec` at the time of the rollback, which earlier releases compare."""
     message: str
+    change_hash: DesiredSpecHash | None = None
+    """The `hash_change` at the time of the rollback, or None if an earlier release stored the failure."""
+
+    @classmethod
+    def of(cls, spec: EnsembleSpec, message: str) -> Self:
+        """Return the failure of a desired spec."""
+        return cls(hash_desired_spec(spec), message, hash_change(spec))
+
+    def applies_to(self, spec: EnsembleSpec) -> bool:
+        """Return whether the spec still has the change that failed."""
+        if self.change_hash is None:
+            return self.desired_spec_hash == hash_desired_spec(spec)
+        return self.change_hash == hash_change(spec)
 
 
 class RolloutState(Schema):
@@ -100,13 +131,17 @@ class RolloutState(Schema):
 
     model_config = ConfigDict(extra="ignore")
 
-    id: str = Field("", description="A command must name it, so that it does not apply to a later rollout.")
-    version: str = Field("", description="The version's ID in the pods. Default: the `hash_pod_revision`.")
+    id: RolloutId = Field(
+        RolloutId(""), description="A command must name it, so that it does not apply to a later rollout."
+    )
+    version: VersionId = Field(VersionId(""), description="The version's ID in the pods. Default: `hash_version`.")
     method: str = ""
     reason: str = Field("", description="Why the method is used.")
     phase: RolloutPhase | None = None
-    since: float = Field(0.0, description="The Unix time at which the analysis began.")
+    since: float = Field(0.0, description="The Unix time at which the analysis or the revert began.")
     approved: bool = Field(False, description="Whether it was promoted by hand.")
+    is_revert: bool = Field(False, description="Whether its models have served before, and so need no analysis.")
+    replicas: int = Field(0, description="With autoscaling, the most replicas that had devices during the rollout.")
     verdict: Verdict | None = None
     estimates: dict[str, str] = Field({}, description="Maps unprofiled digests to those whose profiles stand in.")
 
@@ -125,14 +160,19 @@ def dump_versioned_fields(spec: EnsembleSpec) -> Object:
     return dump_without_defaults(spec, exclude=_UNVERSIONED_FIELDS)
 
 
-def hash_spec_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
-    """Hash a spec revision into 10 hexadecimal digits. See `hash_pod_revision` for `digests`."""
-    return hash_json([dump_versioned_fields(spec), dict(digests)], 10)
+def hash_spec_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> SpecRevision:
+    """Hash a spec revision into 10 hexadecimal digits. See `hash_version` for `digests`."""
+    return SpecRevision(hash_json([dump_versioned_fields(spec), dict(digests)], 10))
 
 
-def hash_desired_spec(spec: EnsembleSpec) -> str:
+def hash_desired_spec(spec: EnsembleSpec) -> DesiredSpecHash:
     """Hash the whole spec except `replicas`, which autoscalers write."""
-    return hash_json(dump_without_defaults(spec, exclude={"replicas"}), 10)
+    return DesiredSpecHash(hash_json(dump_without_defaults(spec, exclude={"replicas"}), 10))
+
+
+def hash_change(spec: EnsembleSpec) -> DesiredSpecHash:
+    """Hash the spec without its capacity and `restartedAt`. Editing those must not resume a rejected change."""
+    return hash_desired_spec(spec.model_copy(update={"autoscaling": None, "restarted_at": None}))
 
 
 def restore_spec(content: Mapping[str, Any], present: EnsembleSpec) -> str:
@@ -141,7 +181,12 @@ def restore_spec(content: Mapping[str, Any], present: EnsembleSpec) -> str:
     Args:
         content: The result of `dump_versioned_fields`.
     """
-    unversioned = dump_without_defaults(present, include=_UNVERSIONED_FIELDS)
+    return merge_spec(content, dump_without_defaults(present, include=_UNVERSIONED_FIELDS))
+
+
+def merge_spec(content: Mapping[str, Any], present: Mapping[str, Any]) -> str:
+    """Like `restore_spec`, for a current spec that has not been validated."""
+    unversioned = {name: value for name, value in present.items() if name in _UNVERSIONED_FIELDS}
     if content.get("objective", {}).get("goal") != Goal.GOODPUT:  # that revision has no latency target to scale by
         unversioned.pop("autoscaling", None)
     return json.dumps({**content, **unversioned}, sort_keys=True, separators=(",", ":"))
@@ -156,7 +201,7 @@ def build_controller_revision(
     served: bool = False,
     failure: RolloutFailure | None = None,
     accelerated: Mapping[int, frozenset[str]] = MappingProxyType({}),
-    revision: str | None = None,
+    pod_revision: PodRevision | None = None,
     state: RolloutState | None = None,
 ) -> Object:
     """Build the ControllerRevision that stores a spec revision.
@@ -167,14 +212,16 @@ def build_controller_revision(
         served: Whether all replicas of the revision have been ready.
         failure: The reason why it was rolled back.
         accelerated: The members that run, or last ran, on GPUs, by replica.
-        revision: The revision of its pods, if that is not the spec's hash.
+        pod_revision: The revision of its pods, if that is not the spec's hash.
         state: The state of its rollout.
     """
-    spec_hash = hash_spec_revision(spec, digests)
-    hashes = {labels.REVISION: revision or hash_pod_revision(spec, digests), SPEC_REVISION_LABEL: spec_hash}
+    spec_revision = hash_spec_revision(spec, digests)
+    hashes = {labels.REVISION: pod_revision or hash_pod_revision(spec, digests), SPEC_REVISION_LABEL: spec_revision}
     notes = {FORMAT_ANNOTATION: "v1alpha1"} | ({SERVED_ANNOTATION: "true"} if served else {})
     if failure is not None:
-        notes[FAILURE_ANNOTATION] = json.dumps({"asked": failure.asked, "message": failure.message})
+        change = {} if failure.change_hash is None else {"change": failure.change_hash}
+        stored = {"asked": failure.desired_spec_hash, "message": failure.message, **change}
+        notes[FAILURE_ANNOTATION] = json.dumps(stored)
     if state is not None and state != RolloutState():
         notes[STATE_ANNOTATION] = state.model_dump_json(by_alias=True, exclude_defaults=True)
     if accelerated:
@@ -186,7 +233,7 @@ def build_controller_revision(
         "apiVersion": "apps/v1",
         "kind": "ControllerRevision",
         "metadata": owner.metadata(
-            append_suffix(owner.name, f"-{spec_hash}"), labels.build_common_labels(owner.name) | hashes, notes
+            append_suffix(owner.name, f"-{spec_revision}"), labels.build_common_labels(owner.name) | hashes, notes
         ),
         "revision": ordinal,
         "data": {"spec": dump_versioned_fields(spec), "digests": dict(digests)},

@@ -206,7 +206,7 @@ def test_larger_sizes_are_solved_only_when_the_load_approaches_the_capacity(star
 
     def list_sizes():
         ((_, _, decision),) = bed.reconciler.list_ensembles()
-        return list(decision.scaling.goodput), decision.is_sizing
+        return list(decision.scaling.options.goodput), decision.scaling.is_sizing
 
     bed.run(0.2 * capacity)
     assert list_sizes() == ([1], False)

@@ -5,6 +5,9 @@ import time
 import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_operator.controller.decision import (
+    Outcome,
+)
 from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.manifests.objects import Owner
 from ensemble_operator.manifests.profiling import build_profiling_objects
@@ -60,13 +63,13 @@ def test_custom_code_gets_no_pods_by_default(field):
     body = ensemble(**CUSTOM[field])
     for known in ((), (PROFILE,)):
         denied = decide(body, *known)
-        assert denied.spec_error_reason == "CustomCodeNotAllowed" and denied.spec_error.startswith(field)
-        assert not (denied.plans or denied.missing or denied.background)
-    assert decide(body, allow_custom_code=True).missing[0].device is not None
+        assert denied.blocker.reason == "CustomCodeNotAllowed" and denied.blocker.message.startswith(field)
+        assert not (denied.placement.plans or denied.profiling.missing or denied.profiling.background)
+    assert decide(body, allow_custom_code=True).profiling.missing[0].device is not None
 
 
 def test_denied_ensemble_can_be_suspended():
-    assert decide(ensemble(suspend=True, **CUSTOM["spec.placement.image"])).suspended
+    assert decide(ensemble(suspend=True, **CUSTOM["spec.placement.image"])).outcome is Outcome.SUSPEND
 
 
 def test_rollback_does_not_restore_denied_revision():
@@ -78,13 +81,16 @@ def test_rollback_does_not_restore_denied_revision():
     ]
     for revision in history:
         revision["metadata"] |= make_object("", revision["metadata"]["name"])["metadata"]
-    assert IMAGE in decide(body, PROFILE, *history, allow_custom_code=True).effective_spec
-    assert decide(body, PROFILE, *history).effective_spec is None
+    assert IMAGE in decide(body, PROFILE, *history, allow_custom_code=True).rollout.effective_spec
+    assert decide(body, PROFILE, *history).rollout.effective_spec is None
 
 
 def test_own_image_is_used_by_all_containers_and_starts_rollout():
     body, settings = ensemble(placement={"image": IMAGE}), PodSettings("onnx", "full")
-    parsed, plan = InferenceEnsemble.model_validate(body), decide(body, PROFILE, allow_custom_code=True).plans[0]
+    parsed, plan = (
+        InferenceEnsemble.model_validate(body),
+        decide(body, PROFILE, allow_custom_code=True).placement.plans[0],
+    )
     objects = [
         *build_replica_objects(parsed, "uid-e", 0, plan, DIGESTS, settings),
         *build_profiling_objects(parsed, "uid-e", parsed.spec.members[0], plan.cells[0][0], settings),

@@ -7,7 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_operator.controller.decision import ClusterState, Decision
+from ensemble_operator.controller.decision import (
+    ClusterState,
+    Decision,
+    Shortage,
+)
 from ensemble_operator.controller.planning_process import (
     DecisionError,
     Delta,
@@ -60,7 +64,7 @@ def test_child_process_sees_the_full_state(deciders):
         try:
             for names in ("ab", "ac"):
                 state = ClusterState(profiling_failures={("n", name): name for name in names})
-                expected = {("n", name): Decision(waiting=2 * name) for name in names}
+                expected = {("n", name): Decision(shortage=Shortage(2 * name)) for name in names}
                 assert (await worker.decide(state, 10)).ensembles == expected
         finally:
             worker.close()

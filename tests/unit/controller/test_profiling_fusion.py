@@ -5,7 +5,10 @@ import json
 import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.decision import Decision, MissingProfile
+from ensemble_operator.controller.decision import (
+    MissingProfile,
+    ProfilingDecision,
+)
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS, PROFILES
@@ -39,8 +42,10 @@ def waiting():
         ENSEMBLES, make_object("InferenceEnsemble", "folds", spec=spec | {"devices": {"kinds": ["CPU"]}})
     )
     lacks = MissingProfile(WANT, "a", CORE, pod=POD, known=(Point(1, 1e-4, 2**20), Point(8, 2e-4, 2**20)))
-    decision = Decision(background=(lacks,), digests={"a": DIGEST, "b": DIGEST})
-    return ProfilingRequest(record, InferenceEnsemble.model_validate(record.manifest()), decision)
+    digests = {"a": DIGEST, "b": DIGEST}
+    return ProfilingRequest(
+        record, InferenceEnsemble.model_validate(record.manifest()), digests, ProfilingDecision(background=(lacks,))
+    )
 
 
 def pod(**status):

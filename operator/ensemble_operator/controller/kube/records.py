@@ -39,8 +39,10 @@ from ensemble_operator.manifests.revision import (
     SERVED_ANNOTATION,
     SPEC_REVISION_LABEL,
     STATE_ANNOTATION,
+    PodRevision,
     RolloutFailure,
     RolloutState,
+    SpecRevision,
 )
 from ensemble_operator.manifests.services import AWAITS_REPLACEMENT
 from ensemble_runtime.errors import ModelEvictedError, VerificationError
@@ -66,7 +68,7 @@ class SpecRevisionRecord:
     owner: str | None
     """UID of its ensemble."""
     name: str
-    spec_revision: str
+    spec_revision: SpecRevision
     ordinal: int
     created: str
     content: str
@@ -76,7 +78,7 @@ class SpecRevisionRecord:
     failure: RolloutFailure | None
     accelerated: Mapping[int, frozenset[str]] = field(default_factory=dict)
     """By replica, the members that last ran on GPUs."""
-    revision: str = ""
+    pod_revision: PodRevision = field(default=PodRevision(""))
     """The revision of the pods that serve it."""
     state: RolloutState = field(default_factory=RolloutState)
 
@@ -90,7 +92,7 @@ def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevis
         return None
     try:
         text = json.loads(annotations.get(FAILURE_ANNOTATION, "null"))  # a later release may add keys
-        failure = RolloutFailure(text["asked"], text["message"]) if text else None
+        failure = RolloutFailure(text["asked"], text["message"], text.get("change")) if text else None
         content = to_canonical_json(data["spec"])
         digests = {str(member): str(value) for member, value in data["digests"].items()}
         groups = json.loads(annotations.get(ON_GPUS_ANNOTATION, "{}")).items()
@@ -111,7 +113,7 @@ def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevis
         served=annotations.get(SERVED_ANNOTATION) == "true",
         failure=failure,
         accelerated=accelerated,
-        revision=meta["labels"].get(labels.REVISION, ""),
+        pod_revision=meta["labels"].get(labels.REVISION, ""),
         state=state,
     )
 
@@ -200,8 +202,8 @@ class ManagedPod:
         return int(self.labels.get(labels.COPY, 0))
 
     @property
-    def revision(self) -> str:
-        return self.labels.get(labels.REVISION, "")
+    def revision(self) -> PodRevision:
+        return PodRevision(self.labels.get(labels.REVISION, ""))
 
     @property
     def is_head(self) -> bool:

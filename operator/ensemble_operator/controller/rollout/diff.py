@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 
-from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.rollout import Strategy
-from ensemble_operator.controller.decision import Decision
+from ensemble_operator.controller.decision import Decision, Outcome
 from ensemble_operator.controller.kube.records import (
     DIGEST,
     ChildRecord,
@@ -29,7 +29,10 @@ from ensemble_operator.controller.kube.resources import (
 from ensemble_operator.controller.rollout.history import (
     HistoryUpdate,
     Progress,
+    RejectedPod,
+    check_creation,
     check_progress,
+    get_start_time,
     seconds_until_stuck,
     update_history,
 )
@@ -84,6 +87,8 @@ class ObservedObjects:
     spec_revisions: tuple[SpecRevisionRecord, ...] = ()
     reports: Mapping[str, PodReport] = field(default_factory=dict)
     """By name, the reports of the pods that an in-place update waits for."""
+    rejected_pods: Mapping[str, RejectedPod] = field(default_factory=dict)
+    """By name, the pods that the last attempt failed to create."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,47 +173,56 @@ def _compute_object_changes(
     terminating = seconds_until_stuck(existing.pods, timeout, now)
     stuck = frozenset(name for name, left in terminating.items() if left <= 0)
     running = [to_running_pod(name, pod, decision, stuck=name in stuck) for name, pod in existing.pods.items()]
-    if decision.frozen:
+    if decision.outcome is Outcome.FREEZE:
         due = _earliest(*terminating.values())
         return replace(_keep_serving(owner, ensemble, existing, running), stuck=stuck, due=due)
-    plans = {} if decision.plan_only else decision.plans
+    plans = decision.placement.plans if decision.wants_pods else {}
     wanted = desired_pod_sets(ensemble, decision)
     running = _add_gpu_conflicts(running, plans, existing)
-    strategy, limits = rollout.strategy, _resolve_limits(ensemble, existing)
-    if decision.rollback and strategy is Strategy.ON_DELETE:  # a rollback does not wait for the user
-        strategy = Strategy.ROLLING_UPDATE
-    step = next_rollout_step(wanted, running, strategy, decision.stranded, decision.taken, limits)
-    spec_revision = hash_spec_revision(ensemble.spec, decision.digests) if decision.revision is not None else None
+    spec_revision = (
+        hash_spec_revision(ensemble.spec, decision.rollout.digests)
+        if decision.rollout.pod_revision is not None
+        else None
+    )
     present = next((e for e in existing.spec_revisions if e.spec_revision == spec_revision), None)
     proven = present is not None and present.served
-    progress = check_progress(wanted, existing.pods, present.created if present else None, timeout, now)
+    limits = _resolve_limits(ensemble, existing, present)
+    strategy = _choose_strategy(rollout.strategy, decision)
+    step = next_rollout_step(wanted, running, strategy, decision.shortage.stranded, decision.shortage.taken, limits)
+    progress = check_progress(wanted, existing.pods, get_start_time(present) if present else None, timeout, now)
+    if not proven:  # the rollback brings back pods that the API server accepts
+        rejected = {name: existing.rejected_pods[name] for name in existing.rejected_pods.keys() & step.create}
+        progress = check_creation(progress, rejected, timeout, now)
     unready = _find_pod_to_replace(progress, running, existing) if proven else None
     history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, progress)
     try:
         replica_objects = _build_missing_objects(ensemble, record.uid, decision, wanted, step, existing, settings)
     except EnsembleError as error:
-        return replace(_keep_serving(owner, ensemble, existing, running), problem=str(error))
+        # Waiting cannot help, and no lost pod is replaced until the change is rolled back.
+        history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, Progress(late=str(error)))
+        return replace(_keep_serving(owner, ensemble, existing, running), problem=str(error), history=history)
     evacuated, patience = _find_evacuated_pods(wanted, running, existing, step, timeout, now)
     # A single replica switches as soon as its new pod is ready, so that pod need not be held back.
     may_mix = step.mixed or (len(wanted) == 1 and limits.mix_revisions is not False)
     exclusive = choose_exclusive_revision(existing.pods, step.serving, may_mix=may_mix)
     pods = [body for body in replica_objects if body["kind"] == "Pod"]
-    if exclusive not in (None, decision.revision):
+    if exclusive not in (None, decision.rollout.pod_revision):
         pods = [hold_back(pod) for pod in pods]
     serving = _find_served_ports(with_default_ports(ensemble.spec.serving), decision, step, existing)
     children = [body for body in replica_objects if body["kind"] != "Pod"]
-    if not decision.plan_only and decision.revision is not None:
+    if decision.wants_pods and decision.rollout.pod_revision is not None:
         children.append(build_service(owner, serving, ensemble.spec.service))
         children += _build_budget(owner, ensemble, decision, wanted, running, evacuated)
     children += _shard_objects(owner, plans.values(), existing)
     # The operator cannot read Secrets, so it tries to create the token with every new pod and never updates it.
     token = [build_token_secret(owner)] if step.create and spans_nodes(plans.values()) else []
     needed = {(body["kind"], body["metadata"]["name"]) for body in children}
+    is_suspended = decision.outcome is Outcome.SUSPEND
     return Changes(
         apply=(*(body for body in map(with_digest, children) if _needs_apply(body, existing)), *token, *pods),
         traffic=route_traffic(existing.pods, exclusive),
         remove=(*step.delete, *([PodRemoval(unready, "it stayed unready past the deadline")] if unready else ())),
-        delete=tuple(_find_unused_objects(ensemble.metadata.name, existing, needed, keep_service=decision.suspended)),
+        delete=tuple(_find_unused_objects(ensemble.metadata.name, existing, needed, keep_service=is_suspended)),
         history=history,
         steps=step,
         progress=progress,
@@ -241,9 +255,16 @@ def _build_missing_objects(
         if not any(name in step.create or damaged[name] for name in pod_set.pods):
             continue
         replica = pod_set.replica
-        plan = decision.plans[replica]
+        plan = decision.placement.plans[replica]
         rendered = build_replica_objects(
-            ensemble, uid, replica, plan, decision.digests, settings, decision.revision, decision.version
+            ensemble,
+            uid,
+            replica,
+            plan,
+            decision.rollout.digests,
+            settings,
+            decision.rollout.pod_revision,
+            decision.rollout.version,
         )
         dependencies: list[Object] = []
         for body in rendered:  # each pod follows its dependencies
@@ -328,12 +349,33 @@ def release_held_budget(owner: Owner, existing: ObservedObjects) -> Changes:
     return Changes(apply=(with_digest(usual),))
 
 
-def _resolve_limits(ensemble: InferenceEnsemble, existing: ObservedObjects) -> RolloutLimits:
+def _choose_strategy(strategy: Strategy, decision: Decision) -> Strategy:
+    """Return the strategy to apply. The way back to the last good version does not wait for the user."""
+    is_going_back = decision.rollout.rollback is not None or decision.outcome is Outcome.FALL_BACK
+    return Strategy.ROLLING_UPDATE if is_going_back and strategy is Strategy.ON_DELETE else strategy
+
+
+def _count_desired_replicas(spec: EnsembleSpec, stored: SpecRevisionRecord | None) -> int:
+    """Return the replicas that `maxUnavailable` counts from.
+
+    Unless the spec sets that limit, replicas that the autoscaler wants and has never had do not block an update.
+    """
+    if spec.autoscaling is None or spec.rollout.max_unavailable is not None:
+        return spec.replicas
+    if stored is None or stored.served or not stored.state.replicas:
+        return spec.replicas
+    return min(spec.replicas, max(spec.autoscaling.min_replicas, stored.state.replicas))
+
+
+def _resolve_limits(
+    ensemble: InferenceEnsemble, existing: ObservedObjects, stored: SpecRevisionRecord | None
+) -> RolloutLimits:
     """Return the rollout's limits. Revisions are never mixed if TLS changes, since a client speaks one protocol."""
     rollout, replicas, tls = ensemble.spec.rollout, ensemble.spec.replicas, ensemble.spec.serving.tls is not None
     changes_tls = any(pod.tls != tls for pod in existing.pods.values() if pod.is_head)
     mix = False if changes_tls else rollout.mix_revisions
-    return RolloutLimits(rollout.surge_limit(replicas), rollout.unavailable_limit(replicas), mix, replicas)
+    desired = _count_desired_replicas(ensemble.spec, stored)
+    return RolloutLimits(rollout.surge_limit(replicas), rollout.unavailable_limit(replicas), mix, desired)
 
 
 def _find_pod_to_replace(
@@ -378,7 +420,7 @@ def _find_served_ports(serving: Serving, decision: Decision, step: RolloutStep, 
     """Return the settings for the Service's ports: those of the old pods, for as long as it selects any."""
     for _, pod in sorted(existing.pods.items(), key=lambda item: (item[1].created, item[0])):
         is_selected = step.mixed or pod.revision == step.serving
-        if pod.is_head and pod.ready and pod.revision != decision.revision and is_selected:
+        if pod.is_head and pod.ready and pod.revision != decision.rollout.pod_revision and is_selected:
             return _copy_ports(serving, pod)
     return serving
 
@@ -391,16 +433,16 @@ def _copy_ports(serving: Serving, pod: ManagedPod) -> Serving:
 
 def desired_pod_sets(ensemble: InferenceEnsemble, decision: Decision) -> tuple[DesiredPodSet, ...]:
     """Return the desired pods of each replica."""
-    if decision.plan_only or decision.revision is None:
+    if not decision.wants_pods or decision.rollout.pod_revision is None:
         return ()
     found = []
-    for replica, plan in sorted(decision.plans.items()):
-        hash_ = hash_replica(plan, decision.revision)
+    for replica, plan in sorted(decision.placement.plans.items()):
+        hash_ = hash_replica(plan, decision.rollout.pod_revision)
         names = tuple(
             make_pod_name(ensemble.metadata.name, hash_, replica, part.index) for part in split_plan_by_pod(plan)
         )
         slots = frozenset((d.node, d.name) for d in plan.devices)
-        found.append(DesiredPodSet(replica, decision.revision, plan.digest, names, slots))
+        found.append(DesiredPodSet(replica, decision.rollout.pod_revision, plan.digest, names, slots))
     return tuple(found)
 
 
@@ -418,10 +460,10 @@ def to_running_pod(name: str, pod: ManagedPod, decision: Decision, *, stuck: boo
         ready=pod.ready,
         deleting=pod.deleting,
         ended=pod.phase in ("Failed", "Succeeded") or pod.model_evicted,
-        lost=pod.unhealthy or any(node in decision.unavailable_nodes for node, _ in devices),
+        lost=pod.unhealthy or any(node in decision.placement.unavailable_nodes for node, _ in devices),
         unhealthy=pod.unhealthy,
         placed=bool(pod.node),
-        draining=pod.node in decision.draining_nodes,
+        draining=pod.node in decision.placement.draining_nodes,
         stuck=stuck,
     )
 
@@ -457,10 +499,12 @@ def _build_budget(
     may_evict = ensemble.spec.placement.annotations.get(SAFE_TO_EVICT) == "true"
     is_pending = ensemble.spec.rollout.strategy is Strategy.ON_DELETE and any(pod.name not in names for pod in running)
     is_draining = any(pod.draining and not pod.deleting for pod in running)
-    if not held and running and decision.replaceable and not (may_evict or is_pending or is_draining):
+    if not held and running and decision.placement.replaceable and not (may_evict or is_pending or is_draining):
         held = len(names)
-    stranded = sum(pod.replica in decision.stranded for pod in running)
-    found = build_disruption_budget(owner, len(wanted) + len(decision.stranded), len(names) + stranded, held=held)
+    stranded = sum(pod.replica in decision.shortage.stranded for pod in running)
+    found = build_disruption_budget(
+        owner, len(wanted) + len(decision.shortage.stranded), len(names) + stranded, held=held
+    )
     return [found] if found else []
 
 

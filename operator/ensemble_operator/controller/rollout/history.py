@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.controller.decision import Decision
+from ensemble_operator.controller.decision import Decision, Outcome, Rollback
 from ensemble_operator.controller.kube.records import ManagedPod, SpecRevisionRecord, awaited_pool, is_gated
 from ensemble_operator.controller.rollout.strategy import DesiredPodSet
 from ensemble_operator.manifests.objects import Object, Owner
 from ensemble_operator.manifests.revision import (
     RolloutFailure,
+    SpecRevision,
     build_controller_revision,
-    hash_desired_spec,
     hash_spec_revision,
 )
 
@@ -39,6 +39,31 @@ class Progress:
     """The name of the pod that missed the deadline."""
 
 
+@dataclass(frozen=True, slots=True)
+class RejectedPod:
+    """A pod that the API server does not create."""
+
+    since: datetime
+    error: str
+
+
+def get_start_time(stored: SpecRevisionRecord) -> str:
+    """Return when the rollout of a spec revision began. A revert reuses the record of an earlier one."""
+    created = datetime.fromisoformat(stored.created)
+    return max(created, datetime.fromtimestamp(stored.state.since, UTC)).isoformat()
+
+
+def check_creation(progress: Progress, rejected: Mapping[str, RejectedPod], timeout: float, now: datetime) -> Progress:
+    """Apply the progress deadline to the desired pods that cannot be created, e.g. because of an admission policy."""
+    if not rejected or progress.late is not None:
+        return progress
+    name = min(rejected, key=lambda name: (rejected[name].since, name))
+    left = timeout - (now - rejected[name].since).total_seconds()
+    if left > 0:
+        return Progress(due=min(left, progress.due or left))
+    return Progress(late=f"pod {name} was not created within {timeout:g} s: {rejected[name].error}")
+
+
 def check_progress(
     wanted: Iterable[DesiredPodSet], pods: Mapping[str, ManagedPod], began: str | None, timeout: float, now: datetime
 ) -> Progress:
@@ -50,7 +75,7 @@ def check_progress(
     scheduled.
 
     Args:
-        began: Creation time of the current spec revision's record, or None if it does not exist yet.
+        began: The `get_start_time` of the current spec revision's record, or None if it does not exist yet.
         timeout: The progress deadline in seconds.
     """
     wanted = tuple(wanted)
@@ -109,28 +134,32 @@ class HistoryUpdate:
     delete: tuple[SpecRevisionRecord, ...] = ()
 
 
-def find_last_good(spec_revisions: Iterable[SpecRevisionRecord], excluded: str) -> SpecRevisionRecord | None:
+def find_last_good(
+    spec_revisions: Iterable[SpecRevisionRecord], excluded: SpecRevision | None = None
+) -> SpecRevisionRecord | None:
     """Return the latest spec revision that has served, apart from `excluded`."""
     served = [e for e in spec_revisions if e.served and e.spec_revision != excluded]
     return max(served, key=lambda e: (e.ordinal, e.spec_revision), default=None)
 
 
 def find_valid_record(
-    spec_revisions: Sequence[SpecRevisionRecord], spec_revision: str, spec: EnsembleSpec
+    spec_revisions: Sequence[SpecRevisionRecord], spec_revision: SpecRevision, spec: EnsembleSpec
 ) -> SpecRevisionRecord | None:
     """Return the record of a spec revision, unless it is from an earlier attempt or another one has served since."""
     found = next((e for e in spec_revisions if e.spec_revision == spec_revision), None)
     if found is None or any(e.served and e.ordinal > found.ordinal for e in spec_revisions):
         return None
-    return found if found.failure is None or found.failure.asked == hash_desired_spec(spec) else None
+    return found if found.failure is None or found.failure.applies_to(spec) else None
 
 
-def find_failure(
-    spec_revisions: Iterable[SpecRevisionRecord], spec_revision: str, spec: EnsembleSpec
-) -> RolloutFailure | None:
-    """Return the recorded failure that blocks a spec revision, or None."""
-    failures = [e.failure for e in spec_revisions if e.spec_revision == spec_revision and e.failure is not None]
-    return next((f for f in failures if f.asked == hash_desired_spec(spec)), None)
+def find_failed_record(
+    spec_revisions: Iterable[SpecRevisionRecord], spec: EnsembleSpec, digests: Mapping[str, str]
+) -> SpecRevisionRecord | None:
+    """Return the record whose failure blocks a desired spec. After a restart, it is that of another spec revision."""
+    for stored in spec_revisions:
+        if stored.failure is not None and stored.digests == digests and stored.failure.applies_to(spec):
+            return stored
+    return None
 
 
 def update_history(
@@ -141,28 +170,98 @@ def update_history(
     progress: Progress,
 ) -> HistoryUpdate:
     """Return the changes to the stored history, given the effective spec and the progress of its rollout."""
-    written = sorted(spec_revisions, key=lambda e: (-e.ordinal, e.spec_revision))
-    if decision.suspended:  # suspending clears failures, so that resuming retries them
-        return HistoryUpdate(delete=tuple(e for e in written if not e.served))
-    if decision.plan_only or not decision.plans:
-        return HistoryUpdate()
-    present = hash_spec_revision(spec, decision.digests)
-    current = next((e for e in written if e.spec_revision == present), None)
-    others = [e for e in written if e.spec_revision != present]
-    kept = [e for e in others if e.served][:_HISTORY_LIMIT]
-    kept += [e for e in others if decision.rollback is not None and e.spec_revision == decision.rollback.spec_revision]
-    obsolete = tuple(e for e in others if e not in kept)
-    if decision.rollback is not None:
-        return HistoryUpdate(delete=obsolete)
-    if current is not None and find_valid_record(written, present, spec) is None:
-        return HistoryUpdate(delete=(*obsolete, current))  # a retry starts with a fresh record
+    history = sorted(spec_revisions, key=lambda stored: (-stored.ordinal, stored.spec_revision))
+    if decision.outcome is Outcome.SUSPEND:  # suspending clears failures, so that resuming retries them
+        return HistoryUpdate(delete=tuple(stored for stored in history if not stored.served))
+    rollback = decision.rollout.rollback
+    upgraded = () if rollback is None else _upgrade_failure(owner, history, rollback)
+    if decision.outcome is not Outcome.SERVE or not decision.placement.plans:
+        return HistoryUpdate(upgraded)
+
+    spec_revision = hash_spec_revision(spec, decision.rollout.digests)
+    current = next((stored for stored in history if stored.spec_revision == spec_revision), None)
+    obsolete = _list_obsolete([stored for stored in history if stored is not current], rollback)
+    if rollback is not None and current is not None and current.served:
+        return HistoryUpdate(upgraded, obsolete)
+    if current is not None and find_valid_record(history, spec_revision, spec) is None:
+        return HistoryUpdate(upgraded, (*obsolete, current))  # a retry starts with a fresh record
+    return HistoryUpdate((*upgraded, *_write_record(owner, spec, decision, history, current, progress)), obsolete)
+
+
+def _list_obsolete(others: Sequence[SpecRevisionRecord], rollback: Rollback | None) -> tuple[SpecRevisionRecord, ...]:
+    """Return the records to delete, given all but the current one, the latest first."""
+    kept = [stored.spec_revision for stored in others if stored.served][:_HISTORY_LIMIT]
+    if rollback is not None:
+        kept.append(rollback.spec_revision)
+    return tuple(stored for stored in others if stored.spec_revision not in kept)
+
+
+def _write_record(
+    owner: Owner,
+    spec: EnsembleSpec,
+    decision: Decision,
+    history: Sequence[SpecRevisionRecord],
+    current: SpecRevisionRecord | None,
+    progress: Progress,
+) -> tuple[Object, ...]:
+    """Return the ControllerRevision of the effective spec, unless `current` is up to date."""
+    rollout = decision.rollout
     served = progress.complete or (current is not None and current.served)
-    failure = current.failure if current is not None and not served else None
-    if progress.late is not None and not served and failure is None and find_last_good(others, present) is not None:
-        failure = RolloutFailure(hash_desired_spec(spec), progress.late)
-    fields: dict[str, Any] = {"served": served, "failure": failure, "accelerated": decision.accelerated}
-    fields |= {"revision": decision.revision, "state": decision.state}
+    state = rollout.state
+    failure = None
+    if not served:
+        failure = _find_failure(spec, decision, history, current, progress)
+        if spec.autoscaling is not None:
+            # An edit during a stalled rollout inherits the number, or each edit would take down another replica.
+            earlier = (stored.state.replicas for stored in history if not stored.served)
+            state = state.update(replicas=max([len(decision.placement.plans), *earlier]))
+    fields: dict[str, Any] = {
+        "served": served,
+        "failure": failure,
+        "accelerated": decision.placement.gpu_members,
+        "pod_revision": rollout.pod_revision,
+        "state": state,
+    }
     if current is not None and all(getattr(current, name) == value for name, value in fields.items()):
-        return HistoryUpdate(delete=obsolete)
-    ordinal = current.ordinal if current is not None else 1 + max((e.ordinal for e in written), default=0)
-    return HistoryUpdate((build_controller_revision(owner, spec, decision.digests, ordinal, **fields),), obsolete)
+        return ()
+    ordinal = get_next_ordinal(history) if current is None else current.ordinal
+    return (build_controller_revision(owner, spec, rollout.digests, ordinal, **fields),)
+
+
+def _find_failure(
+    spec: EnsembleSpec,
+    decision: Decision,
+    history: Sequence[SpecRevisionRecord],
+    current: SpecRevisionRecord | None,
+    progress: Progress,
+) -> RolloutFailure | None:
+    """Return the failure of a spec that has not served. Only a desired spec with a good predecessor can fail."""
+    if current is not None and current.failure is not None:
+        return current.failure
+    if progress.late is None or decision.rollout.effective_spec is not None or find_last_good(history) is None:
+        return None
+    return RolloutFailure.of(spec, progress.late)
+
+
+def get_next_ordinal(history: Iterable[SpecRevisionRecord]) -> int:
+    """Return the sequence number for a new record."""
+    return 1 + max((stored.ordinal for stored in history), default=0)
+
+
+def _upgrade_failure(owner: Owner, history: Sequence[SpecRevisionRecord], rollback: Rollback) -> tuple[Object, ...]:
+    """Return the failed record with its `change_hash`, if an earlier release stored it without one."""
+    failed = next((stored for stored in history if stored.spec_revision == rollback.spec_revision), None)
+    if failed is None or failed.failure is None or failed.failure.change_hash is not None:
+        return ()
+    failed_spec = EnsembleSpec.model_validate_json(failed.content, extra="ignore")
+    body = build_controller_revision(
+        owner,
+        failed_spec,
+        failed.digests,
+        failed.ordinal,
+        failure=rollback.failure,
+        accelerated=failed.accelerated,
+        pod_revision=failed.pod_revision,
+        state=failed.state,
+    )
+    return (body,)

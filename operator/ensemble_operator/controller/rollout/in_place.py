@@ -14,24 +14,33 @@ from functools import cached_property
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.status import ABORT, IN_PLACE, PROMOTE, RolloutPhase
-from ensemble_operator.controller.decision import Candidate, Decision
+from ensemble_operator.controller.decision import Candidate, Decision, Outcome
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, SpecRevisionRecord
-from ensemble_operator.controller.rollout.history import HistoryUpdate, find_last_good, find_valid_record
+from ensemble_operator.controller.rollout.history import (
+    HistoryUpdate,
+    find_last_good,
+    find_valid_record,
+    get_next_ordinal,
+)
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Owner, hash_json
 from ensemble_operator.manifests.replica import build_pod_configs
 from ensemble_operator.manifests.resources import MIB, PodPlan, get_cell_bytes, get_incremental_bytes
 from ensemble_operator.manifests.revision import (
+    PodRevision,
     RolloutFailure,
+    RolloutId,
     RolloutState,
+    SpecRevision,
+    VersionId,
     build_controller_revision,
-    hash_desired_spec,
-    hash_pod_revision,
     hash_spec_revision,
+    hash_version,
 )
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
-from ensemble_runtime.config.analysis import Analysis, Outcome, judge, pool
+from ensemble_runtime.config.analysis import Analysis, judge, pool
+from ensemble_runtime.config.analysis import Outcome as AnalysisOutcome
 from ensemble_runtime.config.updates import Update, UpdatePhase, UpdateState, Version, check_in_place
 from ensemble_runtime.errors import EnsembleError
 
@@ -87,7 +96,7 @@ def next_update_step(
 
     `ensemble` has the effective spec, and is None if the spec is invalid. `pods` and `reports` are keyed by pod name.
     """
-    if ensemble is None or not decision.version or decision.plan_only:
+    if ensemble is None or not decision.rollout.version or decision.outcome is Outcome.PLAN_ONLY:
         return UpdateStep(annotations=_withdraw_candidates(pods))
     return _UpdateBuilder(record, ensemble, decision, pods, reports, history, now.timestamp()).build()
 
@@ -112,6 +121,15 @@ def _render(ensemble: InferenceEnsemble, digests: Mapping[str, str], plans: Mapp
     }
 
 
+def _find_superseded(
+    history: Sequence[SpecRevisionRecord], current: SpecRevisionRecord | None, spec_revision: SpecRevision
+) -> tuple[SpecRevisionRecord | None, tuple[SpecRevisionRecord, ...]]:
+    """Return the record of an earlier rollout of this spec revision, and those of others that have never served."""
+    others = [stored for stored in history if stored is not current]
+    earlier = next((stored for stored in others if stored.spec_revision == spec_revision), None)
+    return earlier, tuple(stored for stored in others if stored is not earlier and not stored.served)
+
+
 def _locate(pod: ManagedPod) -> tuple[int, int]:
     return pod.replica, int(pod.labels.get(labels.SHARD, 0))
 
@@ -134,7 +152,9 @@ class _UpdateBuilder:
         return {
             name: pod
             for name, pod in sorted(self.all_pods.items())
-            if pod.revision == self.decision.revision and labels.UPDATE in pod.annotations and not pod.deleting
+            if pod.revision == self.decision.rollout.pod_revision
+            and labels.UPDATE in pod.annotations
+            and not pod.deleting
         }
 
     @cached_property
@@ -145,37 +165,40 @@ class _UpdateBuilder:
 
     @cached_property
     def configs(self) -> _Configs:
-        return _render(self.ensemble, self.decision.digests, self.decision.plans)
+        return _render(self.ensemble, self.decision.rollout.digests, self.decision.placement.plans)
 
     @cached_property
     def desired(self) -> tuple[InferenceEnsemble, Mapping[str, str]]:
         """The ensemble and the digests that are being rolled out."""
-        if (candidate := self.decision.candidate) is None:
-            return self.ensemble, self.decision.digests
-        return self.ensemble.model_copy(update={"spec": candidate.spec}), candidate.digests
+        pending = self.decision.rollout.pending
+        if pending is None:
+            return self.ensemble, self.decision.rollout.digests
+        return self.ensemble.model_copy(update={"spec": pending.spec}), pending.digests
 
     @cached_property
     def candidate_configs(self) -> _Configs:
-        return _render(*self.desired, self.decision.plans)
+        return _render(*self.desired, self.decision.placement.plans)
 
     def build(self) -> UpdateStep:
-        state = self.decision.state
-        if self.decision.candidate is not None:
-            return self._advance_candidate(self.decision.candidate)
+        rollout = self.decision.rollout
+        if rollout.candidate is not None:
+            return self._advance_candidate(rollout.candidate)
+        state = rollout.state if rollout.pending is None else rollout.pending.state
         step = UpdateStep(state, annotations=self._annotate())
-        if self.decision.effective_spec is not None:
+        if rollout.effective_spec is not None and rollout.pending is None:
             return step
         if state.phase is RolloutPhase.SWITCHING:
             return self._confirm(replace(step, polled=tuple(self.ready)))
         if state.phase is RolloutPhase.REPLACING and self.record.command == f"{ABORT}:{state.id}":
-            latest = find_last_good(self.history, "")
-            if latest is not None and latest.revision != self.decision.revision:
+            latest = find_last_good(self.history)
+            desired, digests = self.desired
+            if latest is not None and latest.spec_revision != hash_spec_revision(desired.spec, digests):
                 return self._store(step, state, failure=_ABORTED)
         return step
 
     def _annotate(self, candidate: str = "", analysis: Analysis | None = None) -> dict[str, labels.Labels]:
         """Return the annotations that give the pods the effective version, and offer the ready ones a candidate."""
-        version = self.decision.version
+        version = self.decision.rollout.version or ""
         found = _withdraw_candidates(
             {n: pod for n, pod in self.all_pods.items() if not candidate or n not in self.pods}
         )
@@ -196,13 +219,13 @@ class _UpdateBuilder:
 
     def _advance_candidate(self, candidate: Candidate) -> UpdateStep:
         state, command, analysis = candidate.state, self.record.command, candidate.analysis
-        version = hash_pod_revision(candidate.spec, candidate.digests)
+        version = hash_version(candidate.spec, candidate.digests)
         if analysis is not None:  # the pods' sums depend on these two settings
-            version += "." + hash_json([analysis.tolerance, analysis.max_slowdown], 4)
+            version = VersionId(f"{version}.{hash_json([analysis.tolerance, analysis.max_slowdown], 4)}")
         if state.version != version:
             state = state.update(version=version, phase=RolloutPhase.LOADING, method=IN_PLACE, verdict=None)
         if command == f"{PROMOTE}:{state.id}":  # a new ID marks the command as done
-            state = state.update(approved=True, id=hash_json(command, 10))
+            state = state.update(approved=True, id=RolloutId(hash_json(command, 10)))
         idle = UpdateStep(annotations=self._annotate())
         failure = _ABORTED if command == f"{ABORT}:{state.id}" else next(self._list_failures(version), None)
         if failure is not None:
@@ -216,15 +239,18 @@ class _UpdateBuilder:
         state = state.update(method=IN_PLACE, reason=self._explain_in_place(candidate, loads))
         if not loads and analysis is None:
             return self._promote(idle, state)
-        is_profiling = any(
-            m.last_error is None and m.problem is None and (m.device or m.measuring) for m in self.decision.background
-        )
-        if is_profiling and not state.approved and not any(map(self._has_candidate, self.pods)):
+        is_urgent = state.approved or state.is_revert
+        if not is_urgent and self._is_profiling() and not any(map(self._has_candidate, self.pods)):
             return self._store(idle, state.update(phase=RolloutPhase.PROFILING))
         step = UpdateStep(annotations=self._annotate(version, analysis), polled=tuple(self.ready))
         if (obstacle := next(self._list_obstacles(version), None)) is not None:
             return self._fall_back(step, state, obstacle)
         return self._judge(step, state, None if state.approved else analysis)
+
+    def _is_profiling(self) -> bool:
+        """Return whether a model of the candidate is being profiled, or is about to be."""
+        profiles = (one for one in self.decision.profiling.background if one.last_error is None and one.problem is None)
+        return any(profile.device or profile.measuring for profile in profiles)
 
     def _has_candidate(self, name: str) -> bool:
         return bool(self.pods[name].annotations.get(labels.CANDIDATE))
@@ -244,10 +270,10 @@ class _UpdateBuilder:
         elapsed = self.now - state.since if self.ready.keys() <= self.reports.keys() else 0.0
         verdict = judge(analysis, pool(one.analysis for one in loaded if one.analysis is not None), elapsed)
         judged = state.update(verdict=verdict)
-        if verdict.outcome is Outcome.FAILED:
+        if verdict.outcome is AnalysisOutcome.FAILED:
             advice = f"to serve it nevertheless, run `ensemblectl promote {self.record.name}`"
             return self._store(step, judged, failure=f"the analysis failed: {verdict.message}; {advice}")
-        if verdict.outcome is Outcome.PASSED and is_loaded:
+        if verdict.outcome is AnalysisOutcome.PASSED and is_loaded:
             return self._promote(step, judged)
         return replace(self._store(step, state), state=judged, due=analysis.timeout_seconds - elapsed)
 
@@ -284,7 +310,7 @@ class _UpdateBuilder:
                 return change.reason, ()
             if not labels.annotate_update(Update(current=Version.of(config, "a"), candidate=Version.of(desired, "b"))):
                 return "the two versions are too large for a pod's annotations", ()
-            plan = self.decision.plans[place[0]]
+            plan = self.decision.placement.plans[place[0]]
             if change.loads and (shortfall := _check_memory(part, plan, change.loads, candidate, budgets.get(place))):
                 return shortfall, ()
             loads |= dict.fromkeys(change.loads)
@@ -297,20 +323,20 @@ class _UpdateBuilder:
         return f"the pods' devices have memory for a second copy of {', '.join(loads)}{guess}"[:1024]
 
     def _promote(self, step: UpdateStep, state: RolloutState) -> UpdateStep:
-        assert self.decision.candidate is not None
-        estimates = {**state.estimates, **self.decision.candidate.estimates}
+        assert self.decision.rollout.candidate is not None
+        estimates = {**state.estimates, **self.decision.rollout.candidate.estimates}
         return self._store(step, state.update(phase=RolloutPhase.SWITCHING, estimates=estimates))
 
     def _fall_back(self, step: UpdateStep, state: RolloutState, reason: str) -> UpdateStep:
         """Replace the pods instead. A candidate that needs an analysis is held until it is promoted by hand."""
-        candidate, strategy = self.decision.candidate, self.ensemble.spec.rollout.strategy
+        candidate, strategy = self.decision.rollout.candidate, self.ensemble.spec.rollout.strategy
         is_held = candidate is not None and candidate.analysis is not None and not state.approved
         phase = RolloutPhase.HELD if is_held else RolloutPhase.REPLACING
         return self._store(step, state.update(method=strategy.value, phase=phase, reason=reason[:1024]))
 
     def _confirm(self, step: UpdateStep) -> UpdateStep:
         """Complete the update once every ready pod serves the promoted version."""
-        version = self.decision.version
+        version = self.decision.rollout.version or ""
         waiting = [name for name, report in self.ready.items() if report.state.current != version]
         late = (f"pod {name} did not switch in time" for name in waiting if self.ready[name].is_late(self.pods[name]))
         if problems := [*self._list_obstacles(version), *late]:
@@ -321,25 +347,31 @@ class _UpdateBuilder:
 
     def _store(self, step: UpdateStep, state: RolloutState, *, failure: str | None = None) -> UpdateStep:
         """Return the step with the writes that store the desired spec's state, and delete superseded attempts."""
-        spec, digests = self.desired[0].spec, self.desired[1]
-        present, revision = hash_spec_revision(spec, digests), self.decision.revision
-        stored = find_valid_record(self.history, present, spec)
-        obsolete = tuple(e for e in self.history if e is not stored and (e.spec_revision == present or not e.served))
-        is_stored = stored is not None and (stored.state, stored.failure, failure) == (state, None, None)
-        if is_stored or any(e.spec_revision == present for e in obsolete):  # an old record must be deleted first
-            shown = state if is_stored else state.update(id="", phase=RolloutPhase.LOADING)
-            return replace(step, state=shown, history=HistoryUpdate(delete=obsolete))
+        desired, digests = self.desired
+        spec = desired.spec
+        spec_revision = hash_spec_revision(spec, digests)
+        stored = find_valid_record(self.history, spec_revision, spec)
+        earlier, obsolete = _find_superseded(self.history, stored, spec_revision)
+        if stored is not None and (stored.state, stored.failure, failure) == (state, None, None):
+            return replace(step, state=state, history=HistoryUpdate(delete=obsolete))
+        if earlier is not None:
+            if not (state.is_revert or state.approved):  # a new attempt starts with a fresh record
+                shown = state.update(id="", phase=RolloutPhase.LOADING)
+                return replace(step, state=shown, history=HistoryUpdate(delete=(*obsolete, earlier)))
+            # Deleting the earlier record would lose the reason to skip the analysis, so it is overwritten.
+            state = state.update(since=self.now)
+        pod_revision = self.decision.rollout.pod_revision
         if state.phase is RolloutPhase.REPLACING and failure is None:
-            revision = hash_json([state.version, revision], 10)
+            pod_revision = PodRevision(hash_json([state.version, pod_revision], 10))
         body = build_controller_revision(
             Owner.of(self.ensemble, self.record.uid),
             spec,
             digests,
-            stored.ordinal if stored is not None else 1 + max((e.ordinal for e in self.history), default=0),
+            get_next_ordinal(self.history) if stored is None else stored.ordinal,
             served=state.is_promoted_in_place,
-            failure=None if failure is None else RolloutFailure(hash_desired_spec(spec), failure),
-            accelerated=self.decision.accelerated,
-            revision=revision,
+            failure=None if failure is None else RolloutFailure.of(spec, failure),
+            accelerated=self.decision.placement.gpu_members,
+            pod_revision=pod_revision,
             state=state,
         )
         return replace(step, state=state, history=HistoryUpdate((body,), obsolete))

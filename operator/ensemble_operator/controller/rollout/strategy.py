@@ -2,7 +2,7 @@
 
 A replica is served by a set of pods with one revision and one plan. If the new set uses other devices, it surges: the
 old set is deleted once the new one is ready. If they share devices, the old set is deleted first, within the limit of
-unavailable replicas. The Service switches to the new revision at once if every replica can surge. Otherwise it selects
+unavailable replicas. Traffic switches to the new revision at once if every replica can surge. Otherwise it goes to
 both revisions, so that every ready replica serves.
 """
 
@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from ensemble_operator.api.rollout import Strategy
+from ensemble_operator.manifests.revision import PodRevision
 
 Slot = tuple[str, str]
 """Node and device name."""
@@ -24,7 +25,7 @@ class DesiredPodSet:
     """The desired pods of one replica."""
 
     replica: int
-    revision: str
+    revision: PodRevision
     plan: str
     pods: tuple[str, ...]
     """Pod names."""
@@ -38,7 +39,7 @@ class RunningPod:
     name: str
     uid: str
     replica: int
-    revision: str
+    revision: PodRevision
     plan: str
     devices: frozenset[Slot]
     head: bool
@@ -92,7 +93,7 @@ class RolloutStep:
 
     create: tuple[str, ...] = ()
     delete: tuple[PodRemoval, ...] = ()
-    serving: str | None = None
+    serving: PodRevision | None = None
     """The revision with the most ready replicas. The Service selects it, unless `mixed` is set."""
     ready_replicas: int = 0
     blocked: str | None = None
@@ -126,7 +127,7 @@ def next_rollout_step(
 
 @dataclass(frozen=True, slots=True)
 class _Move:
-    """Why a replica needs new pods of the same revision."""
+    """The reason why a replica needs new pods of the same revision."""
 
     is_lost: bool
     is_draining: bool
@@ -213,14 +214,12 @@ class _StepBuilder:
 
         # 2. An obsolete pending pod would cause a needless scale-up.
         if self._strategy is not Strategy.ON_DELETE:
-            self._remove((pod for pod in old if not pod.placed), "it is unscheduled and obsolete")
-            old = [pod for pod in old if pod.placed]
+            old = self._remove_unscheduled(old)
 
         # 3. OnDelete waits for the user, unless the replica only has to leave its node or device.
         move = _find_move(pod_set, old)
         if old and self._strategy is Strategy.ON_DELETE and move is None:
-            names = ", ".join(pod.name for pod in old)
-            self._blocked = f"replica {pod_set.replica}: strategy OnDelete waits until {names} is deleted"
+            self._blocked = f"replica {pod_set.replica}: strategy OnDelete waits until {_join_names(old)} is deleted"
             return
 
         # 4. Some old pods must be gone before the new ones can start.
@@ -230,6 +229,11 @@ class _StepBuilder:
             self._must_stop.append(must_stop)
         elif not blocking:
             self._start_pods(pod_set, old, move)
+
+    def _remove_unscheduled(self, old: list[RunningPod]) -> list[RunningPod]:
+        """Delete the old pods that have no node yet, and return the others."""
+        self._remove((pod for pod in old if not pod.placed), "it is unscheduled and obsolete")
+        return [pod for pod in old if pod.placed]
 
     def _list_pods_to_stop(
         self, old: list[RunningPod], blocking: list[RunningPod], move: _Move | None
@@ -266,21 +270,26 @@ class _StepBuilder:
             else:
                 self._must_stop.append(old)
 
-    def _should_mix(self, serving: str | None) -> bool:
+    def _should_mix(self, serving: PodRevision | None) -> bool:
         """Return whether the Service should select all revisions.
 
         This starts before a new pod is ready, so that each one is an endpoint before an old pod is deleted for it.
         """
-        if self._limits.mix_revisions is False or self._strategy is Strategy.RECREATE or len(self._wanted) < 2:
+        replicas = self._replicas | self._stranded
+        if self._limits.mix_revisions is False or self._strategy is Strategy.RECREATE or len(replicas) < 2:
             return False
-        live = [pod for pod in self._pods if pod.replica in self._replicas and not pod.deleting and not pod.ended]
-        if all(pod.revision == self._wanted[0].revision for pod in live):
+        if len(self._list_revisions(replicas)) < 2:
             return False
         selected = {pod.replica for pod in self._pods if pod.revision == serving and _is_serving([pod])}
         is_gradual = self._must_stop or self._blocked or self._max_surge < len(self._wanted)
         return bool(self._limits.mix_revisions or is_gradual or not selected >= self._available)
 
-    def _remove_superseded(self, selected: str | None) -> None:
+    def _list_revisions(self, replicas: set[int]) -> set[PodRevision]:
+        """Return the desired revision, and those of these replicas' pods."""
+        live = (pod for pod in self._pods if pod.replica in replicas and not pod.deleting and not pod.ended)
+        return {pod.revision for pod in live} | {pod_set.revision for pod_set in self._wanted}
+
+    def _remove_superseded(self, selected: PodRevision | None) -> None:
         """Delete replaced pods, but keep those that the Service still selects exclusively."""
         if not self._superseded:
             return
@@ -301,7 +310,7 @@ class _StepBuilder:
         if limit is None:  # while a surge is in progress, the next replica can take the devices that it frees
             limit = 0 if is_surging else max(1, desired // 4)
         self._stop_old_pods(limit, budget=len(self._available) - (desired - limit))
-        names = ", ".join(pod.name for old in self._must_stop for pod in old)
+        names = ", ".join(map(_join_names, self._must_stop))
         if self._strategy is not Strategy.RECREATE:
             if is_surging:
                 return None
@@ -335,6 +344,10 @@ def select_removals(budget: int, removals: Sequence[PodRemoval]) -> tuple[PodRem
     return tuple(sorted(removals, key=lambda r: (r.pod.ready, r.pod.name))[:budget])
 
 
+def _join_names(pods: Iterable[RunningPod]) -> str:
+    return ", ".join(pod.name for pod in pods)
+
+
 def _is_serving(pods: Iterable[RunningPod]) -> bool:
     return any(pod.head and pod.is_available for pod in pods)
 
@@ -347,13 +360,13 @@ def _is_in_set(pod: RunningPod, pod_set: DesiredPodSet) -> bool:
     return pod.name in pod_set.pods and (pod.revision, pod.plan) == (pod_set.revision, pod_set.plan)
 
 
-def _serving_revision(wanted: Sequence[DesiredPodSet], pods: Sequence[RunningPod]) -> str | None:
+def _serving_revision(wanted: Sequence[DesiredPodSet], pods: Sequence[RunningPod]) -> PodRevision | None:
     """Return the revision with the most ready replicas, preferring the desired one in a tie.
 
     Terminating pods count only if no others are ready, as in a Service's endpoints.
     """
     heads = [pod for pod in pods if pod.head and pod.ready]
-    ready: dict[str, set[int]] = defaultdict(set)
+    ready: dict[PodRevision, set[int]] = defaultdict(set)
     for pod in [pod for pod in heads if not pod.deleting] or heads:
         ready[pod.revision].add(pod.replica)
     newest = wanted[0].revision if wanted else None

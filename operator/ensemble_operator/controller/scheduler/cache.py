@@ -12,10 +12,11 @@ from typing import NamedTuple
 from ensemble_operator.api.ensemble import EnsembleMetadata, EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.api.profile import ModelProfile
-from ensemble_operator.controller.decision import ClusterIndex, EnsembleParser
+from ensemble_operator.controller.decision import ClusterIndex, EnsembleParser, InvalidSpec, parse_ensemble
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, ProfileRecord, SpecRevisionRecord
+from ensemble_operator.controller.rollout.adoption import AdoptedPod, adopt_pod
 from ensemble_operator.controller.scheduler.allocation import Grant
-from ensemble_operator.controller.scheduler.demand import AdoptedPod, Demand, adopt_pod, choose_replica_indices
+from ensemble_operator.controller.scheduler.demand import Demand, choose_replica_indices
 from ensemble_operator.controller.scheduler.profiles import profiles_without_fusion_costs
 from ensemble_operator.controller.scheduler.request import Replica, ReplicaPlacement, index_cells
 from ensemble_operator.inventory.builder import build_inventory
@@ -35,11 +36,12 @@ from ensemble_operator.inventory.pools import (
     reserve_new_nodes,
 )
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
+from ensemble_operator.inventory.static import StaticInventory
 from ensemble_operator.inventory.usage import collect_broken_devices, collect_held_devices
 from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
 from ensemble_operator.manifests.profiling import RowSize, is_measured, select_profiles
 from ensemble_operator.manifests.replica import compute_gpu_pod_memory
-from ensemble_operator.manifests.revision import hash_pod_revision, hash_spec_revision
+from ensemble_operator.manifests.revision import SpecRevision, VersionId, hash_spec_revision, hash_version
 from ensemble_operator.planner.folds import with_folds
 from ensemble_operator.planner.pairs import is_pair, with_pairs
 from ensemble_operator.planner.plan import Plan
@@ -51,6 +53,8 @@ from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
 
 _MAX_CACHED_PLANS = 20_000
+_MAX_CACHED_SPECS = 8
+"""The number of earlier specs per ensemble that stay parsed."""
 _MAX_CACHED_PLACEMENTS = 256
 """The number of placements per ensemble whose host memory is cached."""
 
@@ -198,23 +202,27 @@ class ProfileTables(NamedTuple):
 class EnsembleMemory:
     """The last allocation of one ensemble, and its memoized inputs."""
 
-    spec_revision: str = ""
+    spec_revision: SpecRevision | None = None
     """The spec revision that `replicas` were allocated for."""
     replicas: dict[int, Replica] = field(default_factory=dict)
     is_waiting: bool = False
     """Whether it was waiting for capacity."""
+    is_resuming: bool = False
+    """Whether it was suspended, and has not been planned since."""
     replica_indices: frozenset[int] | None = None
     """The desired replicas, or None until they are recovered from the pods."""
     gpu_members: dict[int, frozenset[str]] | None = None
     """By replica, the members that last ran on GPUs, or None until they are recovered from the history."""
     preemptor: str | None = None
     """The ensemble that preempted it, or an empty string. None until it is recovered from the status."""
-    hashes: tuple[object, tuple[str, str]] | None = None
+    hashes: tuple[object, tuple[VersionId, SpecRevision]] | None = None
     """The inputs and the result of `get_hashes`."""
-    problem: tuple[object, Problem] | None = None
-    """The inputs and the result of `get_problem`."""
+    restored: dict[str, EnsembleSpec | InvalidSpec] = field(default_factory=dict)
+    """The results of `parse_restored`."""
+    problems: dict[bool, tuple[object, Problem]] = field(default_factory=dict)
+    """The inputs and the result of `get_problem`, by whether it is for a fallback."""
     host_memory: dict[Hashable, dict[str, int]] = field(default_factory=dict)
-    """The results of `get_host_memory` for that problem."""
+    """The results of `get_host_memory` for those problems."""
 
     def get_replica_indices(self, replicas: int, pods: Collection[AdoptedPod]) -> frozenset[int]:
         """Return the indices of the desired replicas."""
@@ -224,7 +232,7 @@ class EnsembleMemory:
             known = self.replica_indices = choose_replica_indices(replicas, known, pods)
         return known
 
-    def store_grant(self, spec_revision: str, grant: Grant) -> None:
+    def store_grant(self, spec_revision: SpecRevision, grant: Grant) -> None:
         """Store a grant for the next cycle, reusing unchanged replicas."""
         replicas = dict(grant.stranded)
         for index, plan in grant.plans.items():
@@ -235,11 +243,12 @@ class EnsembleMemory:
             )
         self.store_replicas(spec_revision, replicas)
 
-    def store_replicas(self, spec_revision: str, replicas: dict[int, Replica]) -> None:
+    def store_replicas(self, spec_revision: SpecRevision, replicas: dict[int, Replica]) -> None:
         """Store the replicas for the next cycle."""
         if replicas.keys() != self.replicas.keys() or any(replicas[i] is not self.replicas[i] for i in replicas):
             self.update_gpu_members(replicas)
         self.spec_revision, self.replicas = spec_revision, replicas
+        self.is_resuming = False
 
     def update_gpu_members(
         self, replicas: Mapping[int, Replica], history: Iterable[SpecRevisionRecord] = ()
@@ -266,7 +275,10 @@ class EnsembleMemory:
 
     def release(self) -> None:
         """Drop the allocation."""
-        self.spec_revision, self.replicas, self.preemptor = "", {}, ""
+        self.spec_revision = None
+        self.replicas = {}
+        self.preemptor = ""
+        self.is_resuming = True
         self.gpu_members = self.replica_indices = None
 
 
@@ -282,21 +294,28 @@ class SchedulerCache:
         self.ensembles: dict[str, EnsembleMemory] = defaultdict(EnsembleMemory)
         """By UID."""
         self._shapes: NodeShapes | None = None
-        self._parsed, self._restored = EnsembleParser(), EnsembleParser()
+        self.static_inventory: StaticInventory | None = None
+        """The last valid static inventory."""
+        self._parsed = EnsembleParser()
         self._adopted: dict[str, tuple[ManagedPod, AdoptedPod | None]] = {}
         self._injected: dict[str, tuple[int, int]] = {}
         """Injected resource requests by namespace."""
         self._tables: dict[str, tuple[tuple[ProfileRecord, ...], dict[RowSize, ProfileTables]]] = {}
 
-    def parse_spec(self, record: EnsembleRecord) -> EnsembleSpec | str:
+    def parse_spec(self, record: EnsembleRecord) -> EnsembleSpec | InvalidSpec:
         """Return the ensemble's spec, or its validation error."""
         found = self._parsed.parse(record)
-        return found if isinstance(found, str) else found.spec
+        return found if isinstance(found, InvalidSpec) else found.spec
 
-    def parse_restored(self, record: EnsembleRecord, document: str) -> EnsembleSpec | str:
+    def parse_restored(self, record: EnsembleRecord, document: str) -> EnsembleSpec | InvalidSpec:
         """Return the spec of an earlier spec revision, or its validation error."""
-        found = self._restored.parse(record, document)
-        return found if isinstance(found, str) else found.spec
+        specs = self.ensembles[record.uid].restored
+        if document not in specs:
+            if len(specs) >= _MAX_CACHED_SPECS:
+                specs.clear()
+            ensemble, _ = parse_ensemble(replace(record, document=document))
+            specs[document] = ensemble if isinstance(ensemble, InvalidSpec) else ensemble.spec
+        return specs[document]
 
     def adopt(self, uid: str, pod: ManagedPod) -> AdoptedPod | None:
         """Return the state in a managed pod's annotations, or None if they are malformed."""
@@ -316,15 +335,18 @@ class SchedulerCache:
             known[1][rows] = ProfileTables(table, profiles_without_fusion_costs(documents))
         return known[1][rows]
 
-    def get_problem(self, demand: Demand, devices: tuple[Device, ...], table: ProfileTable) -> Problem:
+    def get_problem(
+        self, demand: Demand, devices: tuple[Device, ...], table: ProfileTable, *, is_fallback: bool
+    ) -> Problem:
         """Return the planning problem for these device types. Unchanged inputs return the same object."""
         inputs = (demand.record.document, tuple(demand.digests.items()), devices, table, demand.reached)
         memory = self.ensembles[demand.record.uid]
-        if memory.problem is None or memory.problem[0] != inputs:
+        if is_fallback not in memory.problems or memory.problems[is_fallback][0] != inputs:
             spec = with_stage_ratios(demand.spec, demand.reached)
-            memory.problem = inputs, build_problem(spec, demand.digests, devices, table, pairs=True, folds=True)
+            problem = build_problem(spec, demand.digests, devices, table, pairs=True, folds=True)
+            memory.problems[is_fallback] = inputs, problem
             memory.host_memory.clear()
-        return memory.problem[1]
+        return memory.problems[is_fallback][1]
 
     def get_host_memory(self, demand: Demand, placed: ReplicaPlacement) -> Mapping[str, int]:
         """Return the bytes that a placement's GPU pods request, by node."""
@@ -343,11 +365,13 @@ class SchedulerCache:
                 known[key] = {}
         return {node: size + demand.injected[1] for node, size in known[key].items()}
 
-    def get_hashes(self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]) -> tuple[str, str]:
-        """Return the pod revision and the spec revision of a spec."""
+    def get_hashes(
+        self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]
+    ) -> tuple[VersionId, SpecRevision]:
+        """Return the version and the spec revision of a spec."""
         memory, inputs = self.ensembles[record.uid], (record.document, tuple(digests.items()))
         if memory.hashes is None or memory.hashes[0] != inputs:
-            memory.hashes = inputs, (hash_pod_revision(spec, digests), hash_spec_revision(spec, digests))
+            memory.hashes = inputs, (hash_version(spec, digests), hash_spec_revision(spec, digests))
         return memory.hashes[1]
 
     def get_injected(self, namespace: str, pods: Iterable[AdoptedPod]) -> tuple[int, int]:
@@ -412,7 +436,6 @@ class SchedulerCache:
         for uid in self.ensembles.keys() - uids:
             del self.ensembles[uid]
         self._parsed.retain(uids)
-        self._restored.retain(uids)
         for uid in self._adopted.keys() - pods:
             del self._adopted[uid]
 

@@ -10,8 +10,9 @@ from itertools import count, islice
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.placement import DevicePinning
 from ensemble_operator.api.rollout import Mode, Replan, Strategy
-from ensemble_operator.controller.decision import Nomination, ObjectKey
-from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, is_gated
+from ensemble_operator.controller.decision import Nomination, ObjectKey, StageRatios, have_ratios_drifted
+from ensemble_operator.controller.kube.records import EnsembleRecord
+from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.diff import SAFE_TO_EVICT
 from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.controller.scheduler.allocation import Allocation, Grant, allocate
@@ -33,11 +34,10 @@ from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Node
 from ensemble_operator.inventory.pools import get_pod_group
-from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.fusion import has_single_gpu_process
 from ensemble_operator.manifests.prediction_log import compute_uploader_requests, compute_writer_bytes
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, TORCH_BYTES, compute_extra_gateway_millis
-from ensemble_operator.manifests.revision import SPEC_REVISION_LABEL
+from ensemble_operator.manifests.revision import PodRevision, SpecRevision
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import Problem
 from ensemble_runtime.config import DeviceKind
@@ -46,72 +46,29 @@ _MAX_ATTEMPTS = 3
 _DO_NOT_DISRUPT = "karpenter.sh/do-not-disrupt"
 
 
-@dataclass(frozen=True, slots=True)
-class AdoptedPod:
-    """The allocation state in a pod's labels and annotations, from which a restarted operator recovers."""
-
-    owner: str | None
-    replica: int
-    revision: str
-    spec_revision: str
-    """The spec revision that it was planned for. Empty for pods of older releases."""
-    plan: str
-    created: str
-    serving: bool
-    """Whether it is a serving pod that is not terminating."""
-    bound: bool
-    """Whether it is bound to a node."""
-    ready: bool
-    healthy: bool
-    """Whether it is ready or starting normally. It then keeps its devices, whatever its node reports."""
-    injected: tuple[int, int]
-    """Millicores and bytes that admission added to its requests."""
-    devices: tuple[Device, ...]
-    running: tuple[labels.Cell, ...]
-    reached: tuple[float, ...] = ()
-    """For a cascade's head pod, the stage ratios that it was planned with."""
-    uid: str = ""
-    gated: bool = False
-    movable: bool = False
-    """Whether it has the annotation that allows consolidation."""
-    version: str = ""
-    """The hash of the spec that it is to serve. It differs from `revision` after an in-place update."""
-    is_updatable: bool = False
-
-
-def find_scheduled_replicas(pods: Iterable[AdoptedPod], revision: str) -> frozenset[int]:
+def find_scheduled_replicas(pods: Iterable[AdoptedPod], pod_revision: PodRevision) -> frozenset[int]:
     """Return the replicas whose pods of this revision are all scheduled."""
-    current = [pod for pod in pods if pod.serving and pod.revision == revision]
+    current = [pod for pod in pods if pod.serving and pod.pod_revision == pod_revision]
     return frozenset(pod.replica for pod in current) - {pod.replica for pod in current if not pod.bound}
 
 
-def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
-    """Parse a pod's allocation state. Return None if its annotations are malformed."""
-    is_starting = pod.problem is None and pod.phase not in ("Succeeded", "Failed")
-    try:
-        return AdoptedPod(
-            owner=pod.owner,
-            replica=pod.replica,
-            revision=pod.revision,
-            spec_revision=pod.labels.get(SPEC_REVISION_LABEL, ""),
-            plan=pod.labels.get(labels.PLAN, ""),
-            created=pod.created,
-            serving=pod.labels.get(labels.COMPONENT) == labels.SERVING and not pod.deleting,
-            bound=bool(pod.node),
-            ready=pod.ready,
-            healthy=bool(pod.node) and not pod.deleting and (pod.ready or is_starting),
-            injected=pod.injected,
-            devices=labels.parse_devices(pod.annotations, pod.node),
-            running=labels.parse_cells(pod.annotations, pod.node),
-            reached=labels.parse_stage_ratios(pod.annotations),
-            uid=pod.uid,
-            gated=is_gated(pod),
-            movable=labels.MOVABLE in pod.annotations,
-            version=pod.annotations.get(labels.VERSION, pod.revision).partition(".")[0],
-            is_updatable=labels.UPDATE in pod.annotations,
-        )
-    except ValueError:
-        return None
+def list_ready_pods(
+    pods: Iterable[AdoptedPod], pod_revision: PodRevision
+) -> tuple[tuple[int, str, tuple[Device, ...]], ...]:
+    """Return the value of `Holdings.ready_pods`."""
+    ready = (pod for pod in pods if pod.serving and pod.ready)
+    return tuple((pod.replica, pod.plan if pod.pod_revision == pod_revision else "", pod.devices) for pod in ready)
+
+
+def find_stage_ratios(
+    pods: Iterable[AdoptedPod], spec_revision: SpecRevision, replicas: Iterable[int], observed: StageRatios
+) -> tuple[StageRatios, bool]:
+    """Return a cascade's stage ratios, observed or else as planned, and whether they have drifted for any replica."""
+    by_age = sorted(pods, key=lambda pod: (pod.created, pod.reached))
+    planned = {pod.replica: pod.reached for pod in by_age if pod.serving and pod.spec_revision == spec_revision}
+    if observed:
+        return observed, any(have_ratios_drifted(planned.get(replica, ()), observed) for replica in replicas)
+    return next((ratios for _, ratios in sorted(planned.items()) if ratios), ()), False
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +80,7 @@ class Demand:
     """The record, with the effective spec."""
     spec: EnsembleSpec
     digests: Mapping[str, str]
-    spec_revision: str
+    spec_revision: SpecRevision
     replica_indices: frozenset[int]
     """Indices of the desired replicas."""
     constraints: NodeConstraints
@@ -267,6 +224,21 @@ def _surge_request(demand: Demand, request: DeviceRequest) -> DeviceRequest:
     return replace(request, holdings=holdings, rank=replace(request.rank, preempts=False))
 
 
+def leave_other_versions(
+    demand: Demand, pods: Iterable[AdoptedPod], pod_revision: PodRevision | None
+) -> tuple[Demand, frozenset[int]]:
+    """Return the demand without the replicas that only pods of another revision serve, and those replicas.
+
+    A fallback must not undo the part of a rollout that works, so it leaves these pods as they are.
+    """
+    ready = [pod for pod in pods if pod.serving and pod.ready and pod.replica in demand.replica_indices]
+    current = {pod.replica for pod in ready if pod.pod_revision == pod_revision}
+    others = frozenset(pod.replica for pod in ready) - current
+    held = {index: replica for index, replica in demand.held.items() if index not in others}
+    # The remaining outdated pods do not serve, so there is nothing to surge beside or to protect.
+    return replace(demand, replica_indices=demand.replica_indices - others, held=held, outdated=frozenset()), others
+
+
 def choose_replica_indices(replicas: int, known: Collection[int], pods: Iterable[AdoptedPod]) -> frozenset[int]:
     """Scale the `known` indices to `replicas`. Scaling down removes unready replicas first, then the highest."""
     ready = {pod.replica for pod in pods if pod.serving and pod.ready}
@@ -289,8 +261,8 @@ class HeldDevices:
 def find_held_devices(
     pods: Iterable[AdoptedPod],
     granted: Mapping[int, Replica] | None,
-    revision: str,
-    spec_revision: str,
+    pod_revision: PodRevision,
+    spec_revision: SpecRevision,
     *,
     prefer_ready: bool,
     prefer_existing: bool,
@@ -300,7 +272,7 @@ def find_held_devices(
 
     Args:
         granted: The last allocation for this spec revision, or None if there is none or it failed.
-        revision: The desired pod revision.
+        pod_revision: The desired pod revision.
         spec_revision: The current spec revision.
         prefer_ready: Whether ready pod sets take precedence over newer ones, as in a rollback.
         prefer_existing: Whether pod sets on existing nodes take precedence over those that wait for a scale-up.
@@ -312,13 +284,13 @@ def find_held_devices(
     sets: dict[int, dict[tuple[str, str], list[AdoptedPod]]] = defaultdict(lambda: defaultdict(list))
     for pod in pods:
         if pod.serving and pod.replica not in held and (granted is None or pod.replica in replicas):
-            sets[pod.replica][pod.revision, pod.plan].append(pod)
+            sets[pod.replica][pod.pod_revision, pod.plan].append(pod)
     for replica, by_replica in sets.items():
         identity, own = max(
             by_replica.items(),
             key=lambda one: (
                 not prefer_existing or all(not d.awaits for pod in one[1] for d in pod.devices),
-                one[0][0] == revision,
+                one[0][0] == pod_revision,
                 prefer_ready and all(pod.ready for pod in one[1]),
                 max(pod.created for pod in one[1]),
                 one[0],
@@ -326,7 +298,7 @@ def find_held_devices(
         )
         cells = index_cells(cell for pod in own for cell in pod.running)
         held[replica] = Replica(tuple(d for pod in own for d in pod.devices), cells)
-        if identity[0] != revision:
+        if identity[0] != pod_revision:
             outdated.add(replica)
         elif all(pod.spec_revision in ("", spec_revision) for pod in own):
             up_to_date.add(replica)

@@ -9,11 +9,14 @@ from itertools import pairwise
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.controller.decision import (
+    Candidate,
     ClusterIndex,
     DeviceSupply,
+    InvalidSpec,
     MissingProfile,
     ObjectKey,
     ProfileKey,
+    RolloutDecision,
 )
 from ensemble_operator.controller.kube.records import EnsembleRecord, awaited_pool
 from ensemble_operator.controller.scheduler.ledger import Ledger
@@ -94,7 +97,9 @@ class RowSizes:
     with a row size replaces them.
     """
 
-    def __init__(self, cluster: ClusterIndex, parse_spec: Callable[[EnsembleRecord], EnsembleSpec | str]) -> None:
+    def __init__(
+        self, cluster: ClusterIndex, parse_spec: Callable[[EnsembleRecord], EnsembleSpec | InvalidSpec]
+    ) -> None:
         """Index the ensembles. `parse_spec` returns a spec or its validation error."""
         self._oldest: dict[tuple[str, str], int] = {}
         """By namespace and model digest, the row size in bytes of the oldest ensemble."""
@@ -104,7 +109,7 @@ class RowSizes:
         existing = [record for record in cluster.state.ensembles.values() if record.namespace in selected]
         for record in sorted(existing, key=lambda record: (record.created, record.name)):
             spec, files = parse_spec(record), cluster.digests_by_uri[record.namespace]
-            if isinstance(spec, str) or spec.devices.simulated:  # these are never profiled
+            if isinstance(spec, InvalidSpec) or spec.devices.simulated:  # these are never profiled
                 continue
             for member in spec.members:
                 if digest := member.digest or files.get(member.model.uri):
@@ -197,6 +202,15 @@ class ProfilingDevices:
         """The device types on which a profiling pod runs or starts, and which therefore become free soon."""
         self._chosen: dict[ObjectKey, Device] = {}
         self._pairs: dict[ObjectKey, DevicePair] = {}
+
+    def assign(
+        self, namespace: str, missing: MissingProfile, samples: Iterable[Device], constraints: NodeConstraints
+    ) -> MissingProfile:
+        """Return a missing profile with the device or the pair to measure it on, if one is free."""
+        pod_key = namespace, missing.pod
+        device = self.device_for(pod_key, missing.key, samples, constraints)
+        pair = None if device else self.pair_for(pod_key, missing.key, constraints)
+        return replace(missing, device=device) if pair is None else replace(missing, device=pair[0], second=pair[1])
 
     def device_for(
         self, pod_key: ObjectKey, key: ProfileKey, samples: Iterable[Device], constraints: NodeConstraints
@@ -293,3 +307,34 @@ def find_missing_fusion_costs(
         one = MissingProfile(key.key, member.name, None, failures.get(name), name in pods, pod=name, known=key.known)
         found.append(one)
     return tuple(found)
+
+
+def add_estimates(table: ProfileTable, estimates: Mapping[str, str]) -> ProfileTable:
+    """Fill in the missing profiles of each digest in `estimates` from those of the digest that it maps to."""
+    guessed = {
+        (new, *key[1:]): replace(profile, digest=new)
+        for new, old in estimates.items()
+        for key, profile in table.profiles.items()
+        if key[0] == old and (new, *key[1:]) not in table.profiles
+    }
+    return replace(table, profiles={**table.profiles, **guessed}) if guessed else table
+
+
+def add_candidate_profiles(
+    candidate: Candidate, serving: RolloutDecision, estimated: Iterable[str], measured: ProfileTable
+) -> Candidate:
+    """Return the candidate with the profiles of its new models, and with stand-ins for the `estimated` members."""
+    profiled = {key[0] for key in measured.profiles}
+    estimates = {}
+    for name in estimated:
+        old = serving.digests[name]
+        if old != candidate.digests[name]:
+            estimates[candidate.digests[name]] = old if old in profiled else serving.state.estimates.get(old, old)
+    changed = [m for m in candidate.spec.members if candidate.digests[m.name] != serving.digests[m.name]]
+    profiles = {
+        (member.name, key[1]): profile
+        for member in changed
+        for key, profile in measured.profiles.items()
+        if (key[0], key[2]) == (candidate.digests[member.name], member.precision.value)
+    }
+    return replace(candidate, profiles=profiles, estimates=estimates)

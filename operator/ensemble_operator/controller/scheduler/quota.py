@@ -18,11 +18,8 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.slices import DriverSchema
 from ensemble_operator.inventory.usage import DeviceId
-from ensemble_operator.manifests.resource_limits import CPU, ResourceLimits, merge_limits
+from ensemble_operator.manifests.resource_limits import CPU, DEVICE_QUOTA_SUFFIX, ResourceLimits, merge_limits
 from ensemble_runtime.config import DeviceKind
-
-_CLASS_SUFFIX = ".deviceclass.resource.k8s.io/devices"
-"""The suffix of the quota resource that limits the devices of a DeviceClass."""
 
 
 def get_gpu_quota_name(gpu: Device) -> str:
@@ -35,7 +32,7 @@ def get_gpu_quota_name(gpu: Device) -> str:
 
 @dataclass(frozen=True, slots=True)
 class QuotaLeft:
-    """What a namespace's quotas leave for further pods."""
+    """The quota that a namespace has left for further pods."""
 
     gpus: Mapping[str, int] = field(default_factory=dict)
     """See `NodeConstraints.gpu_quotas`."""
@@ -90,9 +87,9 @@ class _QuotaUsage:
         gpus: dict[str, int] = {}
         unclaimable: list[Slot] = []
         for resource, hard in limits.hard.items():
-            if not resource.endswith(_CLASS_SUFFIX):
+            if not resource.endswith(DEVICE_QUOTA_SUFFIX):
                 continue
-            device_class = resource.removesuffix(_CLASS_SUFFIX)
+            device_class = resource.removesuffix(DEVICE_QUOTA_SUFFIX)
             devices = self._claimed[namespace, device_class]
             names = [name for name, schema in self._drivers.items() if schema.device_class == device_class]
             gpus |= dict.fromkeys((device_class, *names), _subtract(limits, resource, len(devices)))

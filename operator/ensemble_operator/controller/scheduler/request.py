@@ -1,4 +1,4 @@
-"""What an ensemble requests from the allocator: its demand, its rank, and the devices that it holds."""
+"""An ensemble's request to the allocator: its demand, its rank, and the devices that it holds."""
 
 from __future__ import annotations
 

@@ -20,7 +20,8 @@ from itertools import count, islice
 from ensemble_operator.api.autoscaling import Autoscaling
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Objective
-from ensemble_operator.controller.scheduler.demand import AdoptedPod, Demand
+from ensemble_operator.controller.rollout.adoption import AdoptedPod
+from ensemble_operator.controller.scheduler.demand import Demand
 from ensemble_operator.controller.scheduler.ledger import Ledger, sum_offers
 from ensemble_operator.controller.scheduler.placement import Solve, place_replica, restrict_to_gpus
 from ensemble_operator.controller.scheduler.profiles import AvailableDevices
@@ -285,6 +286,14 @@ def _keep_replicas(
     limit = min(request.demand.max_devices, max(1, settings.max_devices // len(demand.replica_indices)))
     moves = replace(request.moves, replans=False, movable=frozenset())
     return demand, replace(request.with_max_devices(limit), problem=problem, moves=moves)
+
+
+def keep_scale(demand: Demand, request: DeviceRequest, settings: Autoscaling) -> DeviceRequest:
+    """Return the request of an ensemble whose autoscaling is paused. A lost replica gets the size of the others."""
+    allowed = max(1, settings.max_devices // demand.spec.replicas)
+    size = max((len(replica.devices) for replica in demand.held.values()), default=0)
+    moves = replace(request.moves, replans=False, movable=frozenset())
+    return replace(request.with_max_devices(size or min(request.demand.max_devices, allowed)), moves=moves)
 
 
 def _recover_shapes(demand: Demand, sizes: _Sizes) -> dict[int, Shape]:

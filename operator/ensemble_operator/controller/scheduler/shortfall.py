@@ -63,9 +63,7 @@ def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: i
     notes: list[str] = []
     pools: dict[str, str] = {}
     for name, node in capacity.nodes.items():
-        reason = explain_unschedulable(node, constraints)
-        if reason is None and node.pool is not None and (gpus := constraints.explain_unsupported_gpus(node)):
-            reason = f"UnsupportedGpu: {min(gpus.values())}"
+        reason = _explain_exclusion(node, constraints)
         word, _, detail = (reason or "").partition(": ")
         if node.pool is not None:
             pools[node.pool] = _format_rejection(word or "NoRoom", 0, {detail} - {""})
@@ -75,10 +73,10 @@ def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: i
         elif not capacity.has_capacity(name, millis, size):
             excluded["NoRoom"] += 1
         else:
-            if DeviceKind.GPU in constraints.kinds and node.foreign_gpus and not _has_unoccupied_gpu(node):
+            notes += [f"{name}: {note}" for note in (*constraints.explain_unsupported_gpus(node).values(), *node.notes)]
+            if _has_only_foreign_gpus(node, constraints):
                 excluded["GpusInUse"] += 1
                 details["GpusInUse"] = {"other workloads hold all their GPUs"}
-            notes += [f"{name}: {note}" for note in (*constraints.explain_unsupported_gpus(node).values(), *node.notes)]
     parts = ["no node has a device that it may use"]
     if excluded:
         parts.append(
@@ -90,8 +88,19 @@ def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: i
     return "; ".join([*parts, *notes[:_MAX_NOTES], *more]) + _describe_quota(constraints)
 
 
-def _has_unoccupied_gpu(node: Node) -> bool:
-    return len(node.devices) > sum(len(occupant.devices) for occupant in node.occupants)
+def _explain_exclusion(node: Node, constraints: NodeConstraints) -> str | None:
+    """Return why no pod may start on a node, or on a planned one with its GPUs."""
+    reason = explain_unschedulable(node, constraints)
+    if reason is not None or node.pool is None:
+        return reason
+    unsupported = constraints.explain_unsupported_gpus(node)
+    return f"UnsupportedGpu: {min(unsupported.values())}" if unsupported else None
+
+
+def _has_only_foreign_gpus(node: Node, constraints: NodeConstraints) -> bool:
+    """Return whether the ensemble could use the node's GPUs, if other workloads did not hold all of them."""
+    occupied = sum(len(occupant.devices) for occupant in node.occupants)
+    return DeviceKind.GPU in constraints.kinds and node.foreign_gpus > 0 and len(node.devices) <= occupied
 
 
 def _describe_quota(constraints: NodeConstraints) -> str:

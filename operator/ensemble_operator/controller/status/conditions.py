@@ -11,7 +11,7 @@ from typing import Any, Literal, TypeVar
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.remedies import unadvised
 from ensemble_operator.api.status import MAX_SCALING_DECISIONS, UNDECIDED_PHASES, ConditionType, RolloutPhase
-from ensemble_operator.controller.decision import Decision, MissingProfile
+from ensemble_operator.controller.decision import BlockReason, Decision, MissingProfile, Outcome
 from ensemble_operator.controller.kube.records import (
     GATED,
     EnsembleRecord,
@@ -73,7 +73,9 @@ def derive_kstatus(conditions: Iterable[Condition]) -> list[Condition]:
     progressing, degraded = by_type[ConditionType.PROGRESSING], by_type[ConditionType.DEGRADED]
     if accepted.status != "True":
         return _out_of_date(accepted, stalled=True)
-    if planned.status != "True" and planned.reason != "Suspended":
+    is_rolled_out = progressing.status == "False" and progressing.reason in ("Complete", "RolledBack")
+    only_lacks_capacity = is_rolled_out and ConditionType.CAPACITY_LIMITED in by_type
+    if planned.status != "True" and planned.reason != "Suspended" and not only_lacks_capacity:
         return _out_of_date(planned, stalled=planned.reason == "NotServable")
     if degraded.reason == "ApiError":
         return _out_of_date(degraded, stalled=False)
@@ -186,6 +188,7 @@ class StatusInput:
 def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> dict[str, Any]:
     """Compute the status at the Kubernetes timestamp `now`. It equals the stored one, `before`, if nothing changed."""
     conditions = _base_conditions(view)
+    conditions += _capacity_condition(view)
     conditions += derive_kstatus(conditions)
     if view.contested is not None:
         conditions.append(Condition(ConditionType.CONTESTED, "True", "AnotherOperator", view.contested))
@@ -193,7 +196,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         conditions.append(Condition(ConditionType.DRIFTED, "True", "AgreementLost", _DRIFT_MESSAGE))
     conditions += _scaling_condition(view, before)
     ensemble, decision = view.ensemble, view.decision
-    plans, generation, is_current = decision.plans, view.record.generation, _is_current_spec_serving(view)
+    plans, generation, is_current = decision.placement.plans, view.record.generation, _is_current_spec_serving(view)
     devices = {(device.node, device.name) for plan in plans.values() for device in plan.devices}
     stored = before.get("conditions") or ()
     written = {
@@ -202,7 +205,9 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         "replicas": len({pod.labels.get(labels.COPY) for pod in view.existing.pods.values() if not pod.deleting}),
         "readyReplicas": view.changes.steps.ready_replicas,
         "autoscaling": _scaling_status(view, before.get("autoscaling")),
-        "rollout": _rollout_status(view) if decision.version else before.get("rollout"),
+        "rollout": _rollout_status(view)
+        if decision.rollout.version and decision.is_accepted
+        else before.get("rollout"),
         "selector": labels.format_selector(labels.select_heads(view.record.name)),
         "reason": _summary_reason(conditions),
         "plan": _plan_hash(plans),
@@ -219,10 +224,10 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         if ensemble and view.changes.steps.ready_replicas
         else [],
         "lastFailure": _last_failure(view.existing.pods) or before.get("lastFailure"),
-        "preemptedBy": decision.preempted_by,
-        "inventory": _inventory(decision) if decision.waiting else None,
+        "preemptedBy": decision.shortage.preempted_by,
+        "inventory": _inventory(decision),
     }
-    if decision.spec_error is not None or decision.frozen:  # the stored values still describe the running pods
+    if decision.outcome is Outcome.FREEZE:  # the stored values still describe the running pods
         kept = ("plan", "rate", "bottleneck", "devices", "nodes", "matrix", "members", "preemptedBy")
         written |= {name: before.get(name) for name in kept}
     return {name: value for name, value in written.items() if value is not None and value != []}
@@ -231,24 +236,24 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
 def _rollout_status(view: StatusInput) -> dict[str, Any] | None:
     """Return the version that the pods are to serve, and the state of the desired spec."""
     decision, state, history = view.decision, view.changes.update.state, view.existing.spec_revisions
-    if decision.plan_only:
+    if decision.outcome is Outcome.PLAN_ONLY:
         return None
     phase = state.phase
-    if decision.rollback is not None:
-        state = next((e.state for e in history if e.spec_revision == decision.rollback.spec_revision), state)
+    if decision.rollout.rollback is not None:
+        state = next((e.state for e in history if e.spec_revision == decision.rollout.rollback.spec_revision), state)
         phase = RolloutPhase.ROLLED_BACK
     stored = next((e for e in history if e.state.id == state.id), None)
     if phase is RolloutPhase.REPLACING and stored is not None and stored.served:
         phase = RolloutPhase.COMPLETE
     is_open = stored is not None and (state.phase in UNDECIDED_PHASES or phase is RolloutPhase.REPLACING)
     found: dict[str, Any] = {
-        "version": decision.version,
-        "candidate": state.version if state.version != decision.version else None,
+        "version": decision.rollout.version,
+        "candidate": state.version if state.version != decision.rollout.version else None,
         "id": state.id if is_open else None,
         "method": state.method,
         "message": state.reason,
         "phase": phase and phase.value,
-        "estimatedMembers": list(decision.estimated),
+        "estimatedMembers": list(decision.profiling.estimated),
     }
     if state.verdict is not None:
         figures = state.verdict.model_dump(mode="json", by_alias=True, exclude_none=True).items()
@@ -259,7 +264,8 @@ def _rollout_status(view: StatusInput) -> dict[str, Any] | None:
 def _update_condition(view: StatusInput) -> Condition | None:
     """Return the Progressing condition while a change is undecided, or is being made in place."""
     state = view.changes.update.state
-    if view.decision.candidate is None and state.phase is not RolloutPhase.SWITCHING:
+    is_switching = state.phase is RolloutPhase.SWITCHING and view.decision.is_accepted
+    if view.decision.rollout.candidate is None and not is_switching:
         return None
     reason, cause = "UpdatingInPlace", state.reason
     if state.phase is RolloutPhase.HELD:
@@ -276,7 +282,21 @@ def _update_condition(view: StatusInput) -> Condition | None:
 def _is_autoscaled(view: StatusInput) -> bool:
     """Return whether autoscaling is on, or may be while the spec is invalid."""
     spec = view.ensemble.spec if view.ensemble else None
-    return spec is None or (spec.autoscaling is not None and not spec.suspend)
+    return spec is None or not view.decision.is_accepted or (spec.autoscaling is not None and not spec.suspend)
+
+
+def _capacity_condition(view: StatusInput) -> list[Condition]:
+    """Return the CapacityLimited condition, if some replicas serve and the others find no free device."""
+    decision = view.decision
+    shortage = decision.shortage
+    if view.ensemble is None or decision.outcome is not Outcome.SERVE or not view.changes.steps.ready_replicas:
+        return []
+    desired = view.ensemble.spec.replicas
+    waiting = desired - len(decision.placement.plans)
+    if shortage.message is None or shortage.preempted_by is not None or waiting <= 0:
+        return []
+    message = f"{waiting} of {desired} replicas have no devices: {shortage.message}"
+    return [Condition(ConditionType.CAPACITY_LIMITED, "True", "DoesNotFit", message)]
 
 
 def _scaling_condition(view: StatusInput, before: Mapping[str, Any]) -> list[Condition]:
@@ -290,7 +310,8 @@ def _scaling_condition(view: StatusInput, before: Mapping[str, Any]) -> list[Con
 
 
 def _scaling_status(view: StatusInput, before: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-    if (options := view.decision.scaling) is None:
+    options = view.decision.scaling.options
+    if options is None:
         return before if _is_autoscaled(view) else None
     decisions = list((before or {}).get("decisions", ()))
     latest = [dict(zip(("time", "reason", "message"), one, strict=True)) for one in view.scaling.decisions]
@@ -306,8 +327,8 @@ def _scaling_status(view: StatusInput, before: Mapping[str, Any] | None) -> Mapp
 
 def _base_conditions(view: StatusInput) -> list[Condition]:
     decision = view.decision
-    if decision.spec_error is not None:
-        invalid = Condition(ConditionType.ACCEPTED, "False", decision.spec_error_reason, decision.spec_error)
+    if decision.blocker is not None and not decision.is_accepted:
+        invalid = Condition(ConditionType.ACCEPTED, "False", decision.blocker.reason.value, decision.blocker.message)
         unknown = [
             Condition(kind, "Unknown", "NotAccepted") for kind in (ConditionType.PROFILED, ConditionType.PLANNED)
         ]
@@ -319,20 +340,20 @@ def _base_conditions(view: StatusInput) -> list[Condition]:
 
 def _profiled_condition(decision: Decision) -> Condition:
     kind = ConditionType.PROFILED
-    if decision.suspended:
+    if decision.outcome is Outcome.SUSPEND:
         return Condition(kind, "Unknown", "Suspended")
-    if not decision.missing:
+    if not decision.profiling.missing:
         return Condition(kind, "True", "Measured")
-    failed = [m for m in decision.missing if m.last_error is not None]
+    failed = [m for m in decision.profiling.missing if m.last_error is not None]
     if failed:
         message = "; ".join(f"{_describe_profiling_pod(m)}: {m.last_error}" for m in failed)
         return Condition(kind, "False", "ProfilingFailed", message)
-    stuck = [m for m in decision.missing if m.problem is not None]
+    stuck = [m for m in decision.profiling.missing if m.problem is not None]
     if stuck:
         message = "; ".join(f"{_describe_profiling_pod(m)}: {m.problem}" for m in stuck)
         return Condition(kind, "False", _extract_reason(stuck[0].problem or ""), message)
-    waits = ", ".join(f"{m.member} on {m.key[1]}" for m in decision.missing)
-    if not any(m.device or m.measuring for m in decision.missing):
+    waits = ", ".join(f"{m.member} on {m.key[1]}" for m in decision.profiling.missing)
+    if not any(m.device or m.measuring for m in decision.profiling.missing):
         return Condition(kind, "False", "NoDeviceToMeasureOn", f"no device is free to profile {waits}")
     if awaited := _describe_profiling_wait(decision):
         return Condition(kind, "False", "AwaitingNodes", awaited)
@@ -343,7 +364,7 @@ def _describe_profiling_wait(decision: Decision) -> str | None:
     """Describe the scale-ups that profiling waits for, or return None."""
     waits = [
         f"pool {m.awaited_pool}, to profile {m.member} on {m.key[1]}"
-        for m in decision.missing
+        for m in decision.profiling.missing
         if m.awaited_pool is not None
     ]
     return f"waiting for a node of {', and of '.join(waits)}" if waits else None
@@ -355,31 +376,30 @@ def _describe_profiling_pod(missing: MissingProfile) -> str:
 
 def _planned_condition(view: StatusInput) -> Condition:
     kind, decision = ConditionType.PLANNED, view.decision
-    if decision.suspended:
+    if decision.outcome is Outcome.SUSPEND:
         return Condition(kind, "False", "Suspended")
     if view.changes.problem is not None:
         return Condition(kind, "False", "NotServable", view.changes.problem)
-    if decision.preempted_by is not None and decision.waiting is None:
-        return Condition(kind, "False", "Preempted", f"preempted by {decision.preempted_by}")
-    if decision.waiting is not None:
-        if decision.frozen and (decision.missing or decision.revision is None or decision.is_sizing):
-            return Condition(kind, "Unknown", "Waiting", decision.waiting)
-        if decision.frozen and decision.revision is not None:
-            return Condition(kind, "False", "UpgradeBlocked", decision.waiting)
-        reason = "Preempted" if decision.preempted_by else "DoesNotFit"
-        by = f"preempted by {decision.preempted_by}; " if decision.preempted_by else ""
-        return Condition(kind, "False", reason, by + decision.waiting)
-    replicas = len(decision.plans)
-    note = f"; {decision.sharing_note}" if decision.sharing_note else ""
+    if decision.blocker is not None:
+        status: ConditionStatus = "Unknown" if decision.blocker.reason is BlockReason.WAITING else "False"
+        return Condition(kind, status, decision.blocker.reason.value, decision.blocker.message)
+    if decision.shortage.preempted_by is not None and decision.shortage.message is None:
+        return Condition(kind, "False", "Preempted", f"preempted by {decision.shortage.preempted_by}")
+    if decision.shortage.message is not None:
+        reason = "Preempted" if decision.shortage.preempted_by else "DoesNotFit"
+        by = f"preempted by {decision.shortage.preempted_by}; " if decision.shortage.preempted_by else ""
+        return Condition(kind, "False", reason, by + decision.shortage.message)
+    replicas = len(decision.placement.plans)
+    note = f"; {decision.placement.sharing_note}" if decision.placement.sharing_note else ""
     return Condition(kind, "True", "Planned", f"{replicas} {'replica' if replicas == 1 else 'replicas'}{note}")
 
 
 def _pod_conditions(view: StatusInput) -> list[Condition]:
     """Return the conditions that depend on pods: Progressing, Ready, Degraded and Suspended."""
     decision, pods = view.decision, view.existing.pods
-    reason = "Suspended" if decision.suspended else "PlanOnly" if decision.plan_only else "Serving"
-    suspended = Condition(ConditionType.SUSPENDED, "True" if decision.suspended else "False", reason)
-    if decision.suspended or decision.plan_only:
+    reason = {Outcome.SUSPEND: "Suspended", Outcome.PLAN_ONLY: "PlanOnly"}.get(decision.outcome, "Serving")
+    suspended = Condition(ConditionType.SUSPENDED, "True" if decision.outcome is Outcome.SUSPEND else "False", reason)
+    if not decision.wants_pods:
         stopping = Condition(ConditionType.PROGRESSING, "True", "Stopping", f"{len(pods)} pods are terminating")
         return [
             stopping if pods else Condition(ConditionType.PROGRESSING, "False", reason),
@@ -398,18 +418,37 @@ def _progressing_condition(view: StatusInput) -> Condition:
         return updating
     if changes.steps.blocked is not None:
         return Condition(kind, "False", "UpgradeBlocked", changes.steps.blocked)
-    if decision.spec_error is not None or decision.frozen:
+    if decision.blocker is not None:
         awaited = _describe_profiling_wait(decision)
         return Condition(kind, "True", "AwaitingNodes", awaited) if awaited else Condition(kind, "False", "Waiting")
     if changes.progress.late is not None:
         return Condition(kind, "False", "ProgressDeadlineExceeded", changes.progress.late)
     if changes.steps.must_stop is not None:
         return Condition(kind, "True", "UpgradeBlocked", f"no spare device for a surge: {changes.steps.must_stop}")
-    pods, wanted = view.existing.pods, _list_desired_pods(view)
+    return _pod_progress_condition(view)
+
+
+def _list_old_pods(view: StatusInput, wanted: set[str]) -> list[str]:
+    """Return the pods that the rollout has yet to remove. Those of a stranded replica count if they are outdated."""
+    decision = view.decision
+    return [
+        name
+        for name, pod in view.existing.pods.items()
+        if name not in wanted and name not in view.changes.stuck
+        if pod.replica not in decision.shortage.stranded or pod.revision != decision.rollout.pod_revision
+    ]
+
+
+def _pod_progress_condition(view: StatusInput) -> Condition:
+    """Return the Progressing condition of a rollout that nothing blocks."""
+    kind = ConditionType.PROGRESSING
+    decision = view.decision
+    pods = view.existing.pods
+    wanted = _list_desired_pods(view)
     ready = {name for name in wanted & pods.keys() if pods[name].is_available}
-    others = [name for name in pods.keys() - wanted - changes.stuck if pods[name].replica not in decision.stranded]
-    if ready == wanted and not others:
-        if decision.rollback is not None:
+    others = _list_old_pods(view, wanted)
+    if ready == wanted and not others and decision.rollout.pending is None:
+        if decision.rollout.rollback is not None:
             return Condition(kind, "False", "RolledBack", "the previous revision is serving")
         return Condition(kind, "False", "Complete" if wanted else "Waiting")
     if awaited := describe_node_wait(pods):
@@ -417,7 +456,7 @@ def _progressing_condition(view: StatusInput) -> Condition:
     if queued := describe_gated_pods(pods):
         return Condition(kind, "True", GATED, queued)
     count = f"{len(ready)} of {len(wanted)} pods"
-    if decision.rollback is not None:
+    if decision.rollout.rollback is not None:
         return Condition(kind, "True", "RollingBack", f"{count} of the previous revision are ready")
     if others:
         return Condition(kind, "True", "Replacing", f"{count} are ready, {len(others)} old pods remain")
@@ -451,8 +490,10 @@ def _degraded_condition(view: StatusInput) -> Condition:
         return Condition(kind, "True", _extract_reason(problem), f"pod {name}: {problem}")
     if view.changes.progress.late is not None:
         return Condition(kind, "True", "ProgressDeadlineExceeded", view.changes.progress.late)
-    if view.decision.rollback is not None:
-        return Condition(kind, "True", "RolledBack", f"{view.decision.rollback.message}; {_ROLLBACK_MESSAGE}")
+    if view.decision.rollout.rollback is not None:
+        return Condition(
+            kind, "True", "RolledBack", f"{view.decision.rollout.rollback.failure.message}; {_ROLLBACK_MESSAGE}"
+        )
     wanted = view.ensemble.spec.replicas if view.ensemble else 0
     served = view.changes.steps.ready_replicas
     if view.changes.stuck and served < wanted:
@@ -476,12 +517,21 @@ def _summary_reason(conditions: Iterable[Condition]) -> str | None:
 def _is_current_spec_serving(view: StatusInput) -> bool:
     """Return whether a replica with the current spec is serving."""
     decision, wanted = view.decision, _list_desired_pods(view)
-    if decision.rollback is not None or decision.effective_spec is not None or decision.revision is None:
+    if (
+        decision.rollout.rollback is not None
+        or decision.rollout.effective_spec is not None
+        or decision.rollout.pod_revision is None
+    ):
         return False
     if view.changes.update.state.phase is RolloutPhase.SWITCHING:
         return False
-    heads = {name for name, pod in view.existing.pods.items() if pod.is_available and pod.revision == decision.revision}
-    return bool(heads if decision.frozen else heads & wanted) and view.changes.steps.serving == decision.revision
+    heads = {
+        name
+        for name, pod in view.existing.pods.items()
+        if pod.is_available and pod.revision == decision.rollout.pod_revision
+    }
+    current = heads if decision.outcome is Outcome.FREEZE else heads & wanted
+    return bool(current) and view.changes.steps.serving == decision.rollout.pod_revision
 
 
 def _plan_hash(plans: Mapping[int, Plan]) -> str | None:
@@ -514,7 +564,7 @@ def _matrix(view: StatusInput) -> list[dict[str, Any]]:
     pods_by_place: dict[tuple[str | None, str], list[str]] = {}
     for name, pod in view.existing.pods.items():
         pods_by_place.setdefault((pod.labels.get(labels.COPY), pod.node), []).append(name)
-    for replica, plan in sorted(view.decision.plans.items()):
+    for replica, plan in sorted(view.decision.placement.plans.items()):
         for device, member, batch in plan.cells:
             fresh: dict[str, Any] = {
                 "node": device.node,
@@ -548,8 +598,11 @@ def _last_failure(pods: Mapping[str, ManagedPod]) -> dict[str, Any] | None:
     return None
 
 
-def _inventory(decision: Decision) -> dict[str, Any]:
-    supply = decision.supply
+def _inventory(decision: Decision) -> dict[str, Any] | None:
+    """Return the devices that a waiting ensemble may use."""
+    if not decision.is_accepted or (decision.blocker is None and decision.shortage.message is None):
+        return None
+    supply = decision.shortage.supply
     return {"devices": supply.devices, "free": supply.free, "sources": list(supply.sources)}
 
 

@@ -175,7 +175,7 @@ class StatusReporter:
         after = compute_status(view, before, format_now())
         after["conditions"] = [c | {"message": advised(c["reason"], c["message"])} for c in after["conditions"]]
         statuses = {condition["type"]: condition["status"] for condition in after["conditions"]}
-        is_idle = view.decision.suspended or view.decision.plan_only
+        is_idle = not view.decision.wants_pods
         desired = view.ensemble.spec.replicas if view.ensemble else json.loads(record.document).get("replicas", 1)
         self.states[record.uid] = EnsembleState(
             record.namespace, record.name, 0 if is_idle else desired, after["readyReplicas"], statuses

@@ -6,7 +6,12 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from ensemble_operator.controller.decision import Decision
+from ensemble_operator.controller.decision import (
+    Decision,
+    Outcome,
+    PlacementDecision,
+    RolloutDecision,
+)
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
 from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, compute_changes
 from ensemble_operator.manifests.revision import hash_pod_revision
@@ -22,7 +27,10 @@ def decide_on(last_node: str, there: dict[str, ManagedPod]) -> Changes:
     """Return the changes for one replica whose last member is on `last_node`."""
     devices = [cpu("cpu0", "a"), cpu("cpu0", "b")]
     plan = make_plan_on(devices, [*CELLS, (last_node, "cpu0", "three", 8)])
-    decision = Decision(digests=DIGESTS, revision=hash_pod_revision(ENSEMBLE.spec, DIGESTS), plans={0: plan})
+    decision = Decision(
+        rollout=RolloutDecision(DIGESTS, hash_pod_revision(ENSEMBLE.spec, DIGESTS)),
+        placement=PlacementDecision({0: plan}),
+    )
     return compute_changes(RECORD, ENSEMBLE, decision, ObservedObjects(there, {}), SETTINGS, NOW)
 
 
@@ -88,5 +96,5 @@ def test_shard_service_stays_until_the_last_shard_is_deleted() -> None:
 def test_frozen_ensemble_is_due_when_its_terminating_pod_becomes_stuck() -> None:
     ((name, pod),) = running(decide_on("a", {})).items()
     pods = {name: replace(pod, deleting=True, deletion=(NOW.timestamp(), NOW.timestamp() + 30))}
-    made = compute_changes(RECORD, ENSEMBLE, Decision(frozen=True), ObservedObjects(pods, {}), SETTINGS, NOW)
+    made = compute_changes(RECORD, ENSEMBLE, Decision(Outcome.FREEZE), ObservedObjects(pods, {}), SETTINGS, NOW)
     assert made.due == 90

@@ -3,12 +3,18 @@ import json
 import pytest
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.controller.decision import Decision, Rollback
+from ensemble_operator.controller.decision import (
+    Decision,
+    Outcome,
+    PlacementDecision,
+    Rollback,
+    RolloutDecision,
+)
 from ensemble_operator.controller.kube.records import SpecRevisionRecord, parse_record
 from ensemble_operator.controller.kube.resources import REVISIONS
-from ensemble_operator.controller.rollout.history import Progress, find_failure, find_last_good, update_history
+from ensemble_operator.controller.rollout.history import Progress, find_failed_record, find_last_good, update_history
 from ensemble_operator.manifests.objects import Owner
-from ensemble_operator.manifests.revision import RolloutFailure, hash_desired_spec, hash_spec_revision, restore_spec
+from ensemble_operator.manifests.revision import RolloutFailure, hash_spec_revision, restore_spec
 
 OWNER = Owner("digits", "n", "uid")
 DIGESTS = {"a": "a" * 64}
@@ -39,8 +45,9 @@ class History:
     def __init__(self):
         self.spec_revisions: dict[str, SpecRevisionRecord] = {}
 
-    def update(self, wanted, progress, rollback=None, **decision):
-        decided = Decision(revision="r", digests=DIGESTS, plans={0: None}, rollback=rollback, **decision)
+    def update(self, wanted, progress, rollback=None, outcome=Outcome.SERVE, accelerated=None):
+        rollout = RolloutDecision(DIGESTS, "r", rollback=rollback)
+        decided = Decision(outcome, rollout=rollout, placement=PlacementDecision({0: None}, accelerated or {}))
         found = update_history(OWNER, wanted, decided, self.spec_revisions.values(), progress)
         for spec_revision in found.delete:
             del self.spec_revisions[spec_revision.name]
@@ -82,8 +89,8 @@ def test_late_revision_fails_if_an_earlier_one_served(history):
     history.update(spec(2.0), WAITING)
     history.update(spec(2.0), LATE)
 
-    failure = find_failure(history.spec_revisions.values(), hash_spec_revision(spec(2.0), DIGESTS), spec(2.0))
-    assert failure == RolloutFailure(hash_desired_spec(spec(2.0)), "pod x was not ready")
+    failure = find_failed_record(history.spec_revisions.values(), spec(2.0), DIGESTS).failure
+    assert failure == RolloutFailure.of(spec(2.0), "pod x was not ready")
     assert find_last_good(history.spec_revisions.values(), hash_spec_revision(spec(2.0), DIGESTS)) == history.of(spec())
 
 
@@ -114,7 +121,7 @@ def test_failed_revision_is_retried_after_a_spec_change(history, change, again):
     spec_revision = hash_spec_revision(spec(2.0), DIGESTS)
     assert hash_spec_revision(spec(2.0, **change), DIGESTS) == spec_revision
 
-    assert (find_failure(history.spec_revisions.values(), spec_revision, spec(2.0, **change)) is None) == again
+    assert (find_failed_record(history.spec_revisions.values(), spec(2.0, **change), DIGESTS) is None) == again
     if again:
         history.update(spec(2.0, **change), WAITING)  # deletes the record
         history.update(spec(2.0, **change), WAITING)  # writes a new one
@@ -125,7 +132,7 @@ def test_rollback_leaves_the_history_unchanged(history):
     history.update(spec(2.0), WAITING)
     history.update(spec(2.0), LATE)
     before = dict(history.spec_revisions)
-    rollback = Rollback(hash_spec_revision(spec(2.0), DIGESTS), "late")
+    rollback = Rollback(hash_spec_revision(spec(2.0), DIGESTS), RolloutFailure.of(spec(2.0), "late"))
 
     for progress in (WAITING, LATE, COMPLETE):
         found = history.update(spec(), progress, rollback)
@@ -159,14 +166,14 @@ def test_history_is_limited_and_drops_unserved_revisions(history):
 def test_suspension_clears_failed_revisions(history):
     history.update(spec(2.0), WAITING)
     history.update(spec(2.0), LATE)
-    history.update(spec(2.0), Progress(), suspended=True)
+    history.update(spec(2.0), Progress(), outcome=Outcome.SUSPEND)
 
     assert list(history.spec_revisions.values()) == [history.of(spec())]
 
 
 def test_plan_only_writes_no_history():
     history = History()
-    assert not history.update(spec(), WAITING, plan_only=True).write
+    assert not history.update(spec(), WAITING, outcome=Outcome.PLAN_ONLY).write
 
 
 def test_restored_spec_keeps_current_unversioned_fields(history):

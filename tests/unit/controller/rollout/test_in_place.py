@@ -404,9 +404,9 @@ def test_analysis_pools_the_pods_and_promotes():
 def test_failed_analysis_is_rolled_back_and_can_be_overruled_once():
     bed = Bed(rollout=ANALYSIS)
     bed.rows, bed.agreement = 1000, 0.5
-    for _ in range(2):
+    for digest in (NEW, THIRD):
         bed.served.clear()
-        bed.edit(NEW)
+        bed.edit(digest)
         bed.settle()
         bed.assert_in_place(OLD)
         assert bed.served == {OLD} and bed.condition("Stalled") == ("True", "RolledBack")
@@ -414,10 +414,9 @@ def test_failed_analysis_is_rolled_back_and_can_be_overruled_once():
         assert any(event[:2] == ("Warning", "RolledBack") and "50.00%" in event[2] for event in bed.events)
         bed.command("promote")
         bed.settle()
-        bed.assert_in_place(NEW)
-        bed.edit(OLD, rollout={})
+        bed.assert_in_place(digest)
+        bed.edit(OLD)
         bed.settle()
-        bed.edit(rollout=ANALYSIS)
 
 
 def test_analysis_without_traffic_is_rolled_back_at_its_timeout(monkeypatch):

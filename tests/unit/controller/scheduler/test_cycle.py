@@ -4,6 +4,9 @@ import time
 import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_operator.controller.decision import (
+    Outcome,
+)
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES
 from ensemble_operator.controller.scheduler.cycle import Scheduler
@@ -83,9 +86,14 @@ def pods_of(scheduler, decision, body):
     """Return the pods of a decision, as the API server would store them."""
     document = parse_record(ENSEMBLES, body).manifest()
     made = []
-    for replica, plan in decision.plans.items():
+    for replica, plan in decision.placement.plans.items():
         for one in build_replica_objects(
-            InferenceEnsemble.model_validate(document), body["metadata"]["uid"], replica, plan, decision.digests, IMAGES
+            InferenceEnsemble.model_validate(document),
+            body["metadata"]["uid"],
+            replica,
+            plan,
+            decision.rollout.digests,
+            IMAGES,
         ):
             if one["kind"] == "Pod":
                 one["metadata"] |= make_object("Pod", one["metadata"]["name"])["metadata"] | {
@@ -99,14 +107,14 @@ def pods_of(scheduler, decision, body):
 def test_profiled_ensemble_is_planned(scheduler):
     decision = decide_on(scheduler, ensemble(), profile(), node())
 
-    assert decision.plans[0].cells and not decision.missing and decision.waiting is None
+    assert decision.placement.plans[0].cells and not decision.profiling.missing and decision.shortage.message is None
 
 
 def test_waiting_ensemble_reports_device_supply(scheduler):
     decision = decide_on(scheduler, ensemble(member={"batchSizes": [1]}, replicas=3), profile(), node())
 
-    assert decision.waiting is not None
-    assert decision.supply.devices == 2 and decision.supply.sources == ("Labels",)
+    assert decision.shortage.message is not None
+    assert decision.shortage.supply.devices == 2 and decision.shortage.supply.sources == ("Labels",)
 
 
 def test_new_ensemble_does_not_change_other_decisions(scheduler):
@@ -120,23 +128,23 @@ def test_new_ensemble_does_not_change_other_decisions(scheduler):
     objects += pods_of(scheduler, decide_on(scheduler, digits, more, *objects, name="more"), more)
 
     assert decide_on(scheduler, digits, more, *objects) == before
-    assert {d.name for d in before.plans[0].devices}.isdisjoint(
-        d.name for d in decide_on(scheduler, digits, more, *objects, name="more").plans[0].devices
+    assert {d.name for d in before.placement.plans[0].devices}.isdisjoint(
+        d.name for d in decide_on(scheduler, digits, more, *objects, name="more").placement.plans[0].devices
     )
 
 
 def test_invalid_spec_freezes_the_ensemble(scheduler):
     decision = decide_on(scheduler, ensemble(member={"weight": -1}), profile(), node())
 
-    assert decision.frozen and "spec.members[0].weight" in decision.spec_error
+    assert decision.outcome is Outcome.FREEZE and "spec.members[0].weight" in decision.blocker.message
 
 
 def test_missing_profile_gets_a_free_device(scheduler):
     decision = decide_on(scheduler, ensemble(), node())
 
-    (missing,) = decision.missing
+    (missing,) = decision.profiling.missing
     assert missing.key == (DIGEST, A100, "FP32", None) and missing.device.node == "node"
-    assert decision.frozen and not decision.plans
+    assert decision.outcome is Outcome.FREEZE and not decision.placement.plans
 
 
 def test_cpu_profiling_prefers_a_node_with_free_cores(scheduler):
@@ -147,9 +155,9 @@ def test_cpu_profiling_prefers_a_node_with_free_cores(scheduler):
     known = profile(kind="cpu-1")
     pods = pods_of(scheduler, decide_on(scheduler, taken, known, first, second, name="taken"), taken)
 
-    (missing,) = decide_on(scheduler, taken, body, known, first, second, *pods).missing
+    (missing,) = decide_on(scheduler, taken, body, known, first, second, *pods).profiling.missing
     assert missing.device.node == "second"
-    (crowded,) = decide_on(scheduler, taken, body, known, first, *pods).missing
+    (crowded,) = decide_on(scheduler, taken, body, known, first, *pods).profiling.missing
     assert crowded.device.node == "first"  # kube-scheduler decides
 
 
@@ -157,7 +165,7 @@ def test_cpu_profiling_waits_for_the_cores_of_other_profiling_pods(scheduler):
     members = [{"name": name, "model": {**MODEL, "sha256": name * 64}} for name in "bcd"]
     body = ensemble(members=members, devices={"kinds": ["CPU"], "max": 1})
 
-    missing = decide_on(scheduler, body, small("first")).missing
+    missing = decide_on(scheduler, body, small("first")).profiling.missing
     assert [one.device is not None for one in missing] == [True, True, False]
 
 
@@ -175,27 +183,29 @@ def test_fusion_costs_are_profiled_in_the_background_one_at_a_time(scheduler):
 
     objects = [body, old("a"), old("b"), node()]
     decision = decide_on(scheduler, *objects)
-    assert decision.plans and not decision.missing and decision.waiting is None
-    first, second = decision.background
+    assert decision.placement.plans and not decision.profiling.missing and decision.shortage.message is None
+    first, second = decision.profiling.background
     assert first.device.type == "cpu-1" and second.device is None
     assert [point.batch_size for point in first.known] == [1]
-    assert decision.background[0].device not in decision.plans[0].devices
+    assert decision.profiling.background[0].device not in decision.placement.plans[0].devices
 
-    rests = decide_on(scheduler, *objects, failures={("n", first.pod): "ImagePullBackOff"}).background
+    rests = decide_on(scheduler, *objects, failures={("n", first.pod): "ImagePullBackOff"}).profiling.background
     assert [one.device is not None for one in rests] == [False, True]
     known = decide_on(scheduler, body, old("a", architecture="1" * 16), old("b", architecture="1" * 16), node())
-    assert known.background == ()
+    assert known.profiling.background == ()
     written = old("a")
     del written["metadata"]["labels"]
-    assert [one.member for one in decide_on(scheduler, body, written, old("b"), node()).background] == ["b"]
+    assert [one.member for one in decide_on(scheduler, body, written, old("b"), node()).profiling.background] == ["b"]
 
 
 def test_failed_profile_does_not_block_planning(scheduler):
-    (missing,) = decide_on(scheduler, ensemble(), node()).missing
+    (missing,) = decide_on(scheduler, ensemble(), node()).profiling.missing
     fields = {("n", missing.pod): "no such file"}
     decision = decide_on(scheduler, ensemble(), node(), failures=fields)
 
-    assert decision.missing[0].last_error == "no such file" and "no profile of 'a'" in decision.waiting
+    assert (
+        decision.profiling.missing[0].last_error == "no such file" and "no profile of 'a'" in decision.blocker.message
+    )
 
 
 def test_unpinned_member_resolves_its_digest_by_uri(scheduler):
@@ -203,8 +213,8 @@ def test_unpinned_member_resolves_its_digest_by_uri(scheduler):
     unknown = decide_on(scheduler, ensemble(member={"model": model}), profile(), node())
     known = decide_on(scheduler, ensemble(member={"model": model}), profile("https://m/a.onnx"), node())
 
-    assert unknown.missing[0].key[0] == "https://m/a.onnx" and "is not known yet" in unknown.waiting
-    assert known.digests == {"a": DIGEST} and known.plans
+    assert unknown.profiling.missing[0].key[0] == "https://m/a.onnx" and "is not known yet" in unknown.blocker.message
+    assert known.rollout.digests == {"a": DIGEST} and known.placement.plans
 
 
 def test_restarted_scheduler_recovers_plans_from_pods(scheduler):
@@ -213,7 +223,9 @@ def test_restarted_scheduler_recovers_plans_from_pods(scheduler):
     pods = pods_of(scheduler, first, body)
     again = decide_on(Scheduler(600 * 2**20, {}), body, profile(), node("x"), node("y"), node("w", 8), *pods)
 
-    assert {i: p.digest for i, p in again.plans.items()} == {i: p.digest for i, p in first.plans.items()}
+    assert {i: p.digest for i, p in again.placement.plans.items()} == {
+        i: p.digest for i, p in first.placement.plans.items()
+    }
 
 
 def test_new_revision_surges_or_else_replaces_in_place(scheduler):
@@ -223,7 +235,7 @@ def test_new_revision_surges_or_else_replaces_in_place(scheduler):
     changed = ensemble(devices={"kinds": ["GPU"], "max": 1}, combination={"rule": "Median"})
 
     def slots(decision):
-        return {(d.node, d.name) for d, _, _ in decision.plans[0].cells}
+        return {(d.node, d.name) for d, _, _ in decision.placement.plans[0].cells}
 
     beside = decide_on(Scheduler(600 * 2**20, {}), changed, profile(), node(gpus=2), *pods)
     instead = decide_on(Scheduler(600 * 2**20, {}), changed, profile(), node(gpus=1), *pods)
@@ -244,7 +256,7 @@ def cordoned(request, scheduler):
 
 
 def planned_nodes(decision):
-    return {d.node for d, _, _ in decision.plans[0].cells}
+    return {d.node for d, _, _ in decision.placement.plans[0].cells}
 
 
 def test_running_replica_stays_on_a_cordoned_node_until_another_is_free(scheduler, cordoned):
@@ -258,7 +270,7 @@ def test_new_revision_avoids_a_cordoned_node(scheduler, cordoned):
     changed = ensemble(**rest, combination={"rule": "Median"})
     assert planned_nodes(decide_on(scheduler, changed, profile(), *nodes, *pods)) == {"open"}
     alone = decide_on(Scheduler(600 * 2**20, {}), changed, profile(), nodes[0], *pods)
-    assert alone.frozen and not alone.plans
+    assert alone.outcome is Outcome.FREEZE and not alone.placement.plans
 
 
 @pytest.mark.parametrize("state", ["evicted", "unscheduled"])
@@ -279,7 +291,7 @@ def test_infeasible_revision_freezes_the_ensemble(scheduler):
     other = {"model": {"uri": "https://m/b.onnx", "format": "ONNX", "sha256": "b" * 64}, "batchSizes": [1]}
     decision = decide_on(scheduler, ensemble(member=other), profile(), large, node(), *pods)
 
-    assert decision.frozen and not decision.plans and decision.waiting
+    assert decision.outcome is Outcome.FREEZE and not decision.placement.plans and decision.blocker.message
 
 
 def spec_of(body):
@@ -289,8 +301,8 @@ def spec_of(body):
 def stored_revision(body, decision, ordinal, served=True, failure=None):
     """Return the ControllerRevision of an ensemble's spec."""
     owner = Owner("digits", "n", "uid-digits")
-    fields = {"served": served, "failure": failure, "accelerated": decision.accelerated}
-    made = build_controller_revision(owner, spec_of(body), decision.digests, ordinal, **fields)
+    fields = {"served": served, "failure": failure, "accelerated": decision.placement.gpu_members}
+    made = build_controller_revision(owner, spec_of(body), decision.rollout.digests, ordinal, **fields)
     made["metadata"] |= make_object("ControllerRevision", made["metadata"]["name"])["metadata"]
     return made
 
@@ -304,12 +316,18 @@ def test_failed_revision_is_rolled_back(scheduler):
 
     for later in (scheduler, Scheduler(600 * 2**20, {})):
         back = decide_on(later, after, profile(), node(), *history, *pods)
-        assert back.rollback.message == "pod x was not ready" and back.revision == first.revision
-        assert back.plans[0].digest == first.plans[0].digest
-        assert set(back.plans) == {0, 1}, "copies follow what is asked for now"
+        assert (
+            back.rollout.rollback.failure.message == "pod x was not ready"
+            and back.rollout.pod_revision == first.rollout.pod_revision
+        )
+        assert back.placement.plans[0].digest == first.placement.plans[0].digest
+        assert set(back.placement.plans) == {0, 1}, "copies follow what is asked for now"
 
     tried = decide_on(scheduler, ensemble(member={"weight": 3.0}), profile(), node(), *history, *pods)
-    assert tried.rollback is None and tried.revision not in (first.revision, back.revision)
+    assert tried.rollout.rollback is None and tried.rollout.pod_revision not in (
+        first.rollout.pod_revision,
+        back.rollout.pod_revision,
+    )
 
 
 def test_rollback_prefers_ready_pods_to_newer_ones(scheduler):
@@ -325,7 +343,7 @@ def test_rollback_prefers_ready_pods_to_newer_ones(scheduler):
     new["metadata"]["creationTimestamp"] = "2026-01-01T01:00:00Z"
 
     back = decide_on(Scheduler(600 * 2**20, {}), after, profile(), node("x", 1), node("y", 1), *history, old, new)
-    assert {d.node for d, _, _ in back.plans[0].cells} == {"x"}
+    assert {d.node for d, _, _ in back.placement.plans[0].cells} == {"x"}
 
 
 def test_suspended_ensemble_releases_its_devices(scheduler):
@@ -334,20 +352,20 @@ def test_suspended_ensemble_releases_its_devices(scheduler):
     decide_on(scheduler, mine, profile(), node(gpus=1))
     asleep = ensemble(devices={"kinds": ["GPU"], "max": 1}, suspend=True)
 
-    assert decide_on(scheduler, asleep, other, profile(), node(gpus=1)).suspended
-    assert decide_on(scheduler, asleep, other, profile(), node(gpus=1), name="other").plans
+    assert decide_on(scheduler, asleep, other, profile(), node(gpus=1)).outcome is Outcome.SUSPEND
+    assert decide_on(scheduler, asleep, other, profile(), node(gpus=1), name="other").placement.plans
 
 
 def test_only_the_replica_with_an_unhealthy_gpu_moves(scheduler):
     body = ensemble(devices={"kinds": ["GPU"], "max": 1}, replicas=2)
     first = decide_on(scheduler, body, profile(), node(gpus=2))
     pods = pods_of(scheduler, first, body)
-    assert [d.name for plan in first.plans.values() for d, _, _ in plan.cells] == ["gpu0", "gpu1"]
+    assert [d.name for plan in first.placement.plans.values() for d, _, _ in plan.cells] == ["gpu0", "gpu1"]
     health = {"name": "nvidia.com/gpu", "resources": [{"resourceID": "GPU-a", "health": "Unhealthy"}]}
     pods[0]["status"]["containerStatuses"] = [{"name": "runtime", "allocatedResourcesStatus": [health]}]
     for later in (scheduler, Scheduler(600 * 2**20, {})):
         again = decide_on(later, body, profile(), node(gpus=1), node("spare", gpus=1), *pods)
-        assert [(d.node, d.name) for plan in again.plans.values() for d, _, _ in plan.cells] == [
+        assert [(d.node, d.name) for plan in again.placement.plans.values() for d, _, _ in plan.cells] == [
             ("spare", "gpu0"),
             ("node", "gpu1"),
         ]
@@ -382,9 +400,14 @@ def test_briefly_missing_gpus_are_not_reassigned(scheduler, choice):
         for objects in (unlabelled_node(), node(gpus=0), node(gpus=2)):
             state = cluster(body, other, profile(), cheap, objects, node("spare", gpus=1), *pods)
             found = later(state, time.monotonic() + 20)
-            assert found.ensembles["n", "digits"].plans[0].digest == first.plans[0].digest
-            assert not found.ensembles["n", "digits"].stranded and not found.ensembles["n", "digits"].frozen
-            assert ("node", "gpu0") not in {(d.node, d.name) for d in found.ensembles["n", "other"].plans[0].devices}
+            assert found.ensembles["n", "digits"].placement.plans[0].digest == first.placement.plans[0].digest
+            assert (
+                not found.ensembles["n", "digits"].shortage.stranded
+                and found.ensembles["n", "digits"].outcome is Outcome.SERVE
+            )
+            assert ("node", "gpu0") not in {
+                (d.node, d.name) for d in found.ensembles["n", "other"].placement.plans[0].devices
+            }
 
 
 def test_crashing_pod_does_not_keep_missing_gpus(scheduler):
@@ -408,12 +431,12 @@ def test_cpu_fallback_after_gpu_loss_requires_cpu_in_kinds(scheduler):
         for left in (terminating(pods), []):  # with and without its pods and node
             lost = decide_on(later, body, *known, *([not_ready(node("x", gpus=1))] if left else []), cores, *left)
             if choice:
-                assert {d.type for d in lost.plans[0].devices} == {"cpu-1"}
+                assert {d.type for d in lost.placement.plans[0].devices} == {"cpu-1"}
                 break
-            assert not lost.plans and "includes CPU" in lost.waiting
+            assert not lost.placement.plans and "includes CPU" in lost.shortage.message
         pods = ready(pods_of(later, lost, body)) if choice else []
         back = decide_on(later, body, *known, cores, node("z", gpus=1), *pods)
-        assert {d.type for d in back.plans[0].devices} == {A100}
+        assert {d.type for d in back.placement.plans[0].devices} == {A100}
 
 
 @pytest.mark.parametrize("objects", [unlabelled_node(), node(gpus=0)], ids=["no labels", "no GPUs"])
@@ -429,13 +452,13 @@ def test_restarted_scheduler_recovers_gpu_members_from_history(scheduler, object
     for asked in (body, edited):
         later = Scheduler(600 * 2**20, {})
         lost = decide_on(later, asked, *known, objects, history)
-        assert not lost.plans and "includes CPU" in lost.waiting
+        assert not lost.placement.plans and "includes CPU" in lost.shortage.message
         back = decide_on(later, asked, *known, node(), history)
-        assert {d.type for d in back.plans[0].devices} == {A100}
+        assert {d.type for d in back.placement.plans[0].devices} == {A100}
     free = decide_on(Scheduler(600 * 2**20, {}), bound, *known, objects, history)
-    assert {d.type for d in free.plans[0].devices} == {"cpu-1"}, "it was asked for"
+    assert {d.type for d in free.placement.plans[0].devices} == {"cpu-1"}, "it was asked for"
     never = decide_on(Scheduler(600 * 2**20, {}), body, *known, objects)
-    assert {d.type for d in never.plans[0].devices} == {"cpu-1"}, "it never ran on one"
+    assert {d.type for d in never.placement.plans[0].devices} == {"cpu-1"}, "it never ran on one"
 
 
 def cpu_ensemble(name="digits", **spec):
@@ -449,7 +472,7 @@ def with_sidecar(pods):
 
 
 def cores_of(decision):
-    return [d.node for plan in decision.plans.values() for d in plan.devices]
+    return [d.node for plan in decision.placement.plans.values() for d in plan.devices]
 
 
 def test_sidecar_requests_reduce_free_cores(scheduler):
@@ -503,7 +526,7 @@ def test_rejected_replica_stays_if_no_other_node_fits(scheduler):
     first = decide_on(scheduler, body, profile(), node("x", gpus=1))
     rejections = {("uid-digits", "x"): "TopologyAffinityError"}
     again = decide_on(scheduler, body, profile(), node("x", gpus=1), rejections=rejections)
-    assert again.plans[0].digest == first.plans[0].digest
+    assert again.placement.plans[0].digest == first.placement.plans[0].digest
     moved = decide_on(scheduler, body, profile(), node("x", gpus=1), node("y", gpus=1), rejections=rejections)
     assert planned_nodes(moved) == {"y"}
 
@@ -515,7 +538,7 @@ def test_node_at_its_pod_limit_is_skipped(scheduler):
     theirs = make_object("Pod", "theirs", spec=spec, status={"phase": "Running"})
     assert planned_nodes(decide_on(scheduler, body, profile(), full)) == {"x"}
     crowded = decide_on(Scheduler(600 * 2**20, {}), body, profile(), full, theirs)
-    assert not crowded.plans
+    assert not crowded.placement.plans
     assert planned_nodes(decide_on(Scheduler(600 * 2**20, {}), body, profile(), full, node("y"), theirs)) == {"y"}
 
 
@@ -538,7 +561,7 @@ def test_placement_follows_volume_node_affinity(claim):
         later = Scheduler(600 * 2**20, {}, cache_claim="cache" if claim == "cache" else "")
         assert planned_nodes(decide_on(later, body, profile(), *nodes, volume(zone, claim))) == {zone}
     nowhere = decide_on(Scheduler(600 * 2**20, {}), body, profile(), *nodes, volume("z"))
-    assert "2 VolumeElsewhere" in nowhere.waiting
+    assert "2 VolumeElsewhere" in nowhere.shortage.message
 
 
 def test_read_write_once_volume_pins_a_rollout_to_its_node(scheduler):
@@ -572,7 +595,7 @@ def test_failed_surge_falls_back_to_the_serving_plan(scheduler):
     for later in (scheduler, Scheduler(600 * 2**20, {})):
         for pods in ([*served, *late], served):
             again = decide_on(later, body, profile(), *nodes, *pods, rejections=failed)
-            assert again.plans[0].digest == first.plans[0].digest
+            assert again.placement.plans[0].digest == first.placement.plans[0].digest
 
 
 def test_rollout_replaces_in_place_after_a_quota_error(scheduler):
@@ -582,7 +605,7 @@ def test_rollout_replaces_in_place_after_a_quota_error(scheduler):
     pods = ready(pods_of(scheduler, first, body))
 
     def slots(decision):
-        return {(d.node, d.name) for d, _, _ in decision.plans[0].cells}
+        return {(d.node, d.name) for d, _, _ in decision.placement.plans[0].cells}
 
     assert slots(decide_on(Scheduler(600 * 2**20, {}), changed, profile(), node(), *pods)) != slots(first)
     full = {("uid-digits", ""): "exceeded quota"}
@@ -600,7 +623,7 @@ def test_rollout_does_not_move_from_gpu_to_cpu_by_default(scheduler):
         pods = ready(pods_of(scheduler, decide_on(Scheduler(600 * 2**20, {}), body, *known, node(gpus=1)), body))
         changed = ensemble(devices=choice | {"max": 1}, combination={"rule": "Median"})
         after = decide_on(Scheduler(600 * 2**20, {}), changed, *known, node(gpus=1), *pods)
-        assert {d.type for d in after.plans[0].devices} == kinds
+        assert {d.type for d in after.placement.plans[0].devices} == kinds
 
 
 def test_plan_respects_namespace_quota(scheduler):
@@ -610,8 +633,8 @@ def test_plan_respects_namespace_quota(scheduler):
         hard = {"requests.nvidia.com/gpu": "2"}
         quota = make_object("ResourceQuota", "q", spec={"hard": hard}, status={"used": dict.fromkeys(hard, str(used))})
         found = decide_on(Scheduler(600 * 2**20, {}), body, profile(), node(gpus=4), quota)
-        assert sum(len(plan.devices) for plan in found.plans.values()) == devices
-    assert "quotas leave its namespace 0 GPUs" in found.waiting
+        assert sum(len(plan.devices) for plan in found.placement.plans.values()) == devices
+    assert "quotas leave its namespace 0 GPUs" in found.shortage.message
 
 
 def not_ready(body):
@@ -627,40 +650,44 @@ def test_replica_evicted_from_an_unready_node_is_stranded_until_it_returns(sched
     first = decide_on(scheduler, body, profile(), node("x"))
     pods = pods_of(scheduler, first, body)
     stays = decide_on(scheduler, body, profile(), not_ready(node("x", gpus=0)), node("y"), *pods)
-    assert stays.plans[0].digest == first.plans[0].digest
+    assert stays.placement.plans[0].digest == first.placement.plans[0].digest
     pods = terminating(pods)
     for _ in range(2):
         lost = decide_on(scheduler, body, profile(), not_ready(node("x")), *pods)
-        assert not lost.plans and lost.stranded == {0} and "NotReady" in lost.waiting
+        assert not lost.placement.plans and lost.shortage.stranded == {0} and "NotReady" in lost.shortage.message
     back = decide_on(scheduler, body, profile(), node("x"), node("y"), *pods)
-    assert back.plans[0].digest == first.plans[0].digest and not back.stranded
+    assert back.placement.plans[0].digest == first.placement.plans[0].digest and not back.shortage.stranded
     moved = decide_on(scheduler, body, profile(), not_ready(node("x")), node("y"), *pods)
-    assert moved.plans[0].cells[0][0].node == "y" and not moved.stranded
+    assert moved.placement.plans[0].cells[0][0].node == "y" and not moved.shortage.stranded
 
 
 def test_preempted_replica_is_not_stranded(scheduler):
     mine = ensemble(devices={"kinds": ["GPU"], "max": 1})
     pods = pods_of(scheduler, decide_on(scheduler, mine, profile(), node(gpus=1)), mine)
     urgent = ensemble("urgent", devices={"kinds": ["GPU"], "max": 1}, priority=5, preemption="LowerPriority")
-    assert decide_on(scheduler, mine, urgent, profile(), node(gpus=1), *pods).plans, "it is only nominated"
+    assert decide_on(scheduler, mine, urgent, profile(), node(gpus=1), *pods).placement.plans, "it is only nominated"
     pods = terminating(pods)
     for _ in range(2):
         preempted = decide_on(scheduler, mine, urgent, profile(), node(gpus=1), *pods)
-        assert preempted.preempted_by == "n/urgent" and preempted.waiting and not preempted.stranded
+        assert (
+            preempted.shortage.preempted_by == "n/urgent"
+            and preempted.shortage.message
+            and not preempted.shortage.stranded
+        )
     pods += pods_of(
         scheduler, decide_on(scheduler, mine, urgent, profile(), node(gpus=1), *pods, name="urgent"), urgent
     )
     restarted = decide_on(Scheduler(600 * 2**20, {}), mine, urgent, profile(), node(gpus=1), *pods)
-    assert not restarted.plans and not restarted.stranded
+    assert not restarted.placement.plans and not restarted.shortage.stranded
     fields = mine | {"status": {"preemptedBy": "n/urgent"}}
     later = Scheduler(600 * 2**20, {})
-    assert decide_on(later, fields, urgent, profile(), node(gpus=1), *pods).preempted_by == "n/urgent"
+    assert decide_on(later, fields, urgent, profile(), node(gpus=1), *pods).shortage.preempted_by == "n/urgent"
     again = decide_on(later, fields, urgent, profile(), node(gpus=2), *pods)
-    assert again.plans and again.preempted_by is None
+    assert again.placement.plans and again.shortage.preempted_by is None
     lost = decide_on(later, fields, urgent, profile(), not_ready(node(gpus=2)), *pods)
-    assert lost.waiting and lost.preempted_by is None, "what was said long ago does not count"
+    assert lost.shortage.message and lost.shortage.preempted_by is None, "what was said long ago does not count"
     back = decide_on(scheduler, mine, profile(), node(gpus=1))
-    assert back.plans and back.preempted_by is None
+    assert back.placement.plans and back.shortage.preempted_by is None
 
 
 def test_scale_down_keeps_ready_replicas(scheduler):
@@ -671,9 +698,9 @@ def test_scale_down_keeps_ready_replicas(scheduler):
     starts = [pod for pod in pods if pod["metadata"]["labels"]["ensembles.dev/copy"] == "0"]
     one = ensemble(devices={"kinds": ["GPU"], "max": 1}, replicas=1)
     for later in (scheduler, Scheduler(600 * 2**20, {})):
-        assert decide_on(later, one, profile(), node(), *starts, *serves).plans.keys() == {1}
-        assert decide_on(later, one, profile(), node(), *serves).plans.keys() == {1}
-        assert decide_on(later, body, profile(), node(), *serves).plans.keys() == {0, 1}
+        assert decide_on(later, one, profile(), node(), *starts, *serves).placement.plans.keys() == {1}
+        assert decide_on(later, one, profile(), node(), *serves).placement.plans.keys() == {1}
+        assert decide_on(later, body, profile(), node(), *serves).placement.plans.keys() == {0, 1}
 
 
 def test_invalid_static_inventory_freezes_the_ensemble(scheduler):
@@ -681,7 +708,7 @@ def test_invalid_static_inventory_freezes_the_ensemble(scheduler):
     state = cluster_state(ensemble(), profile(), node(), static_inventory=static)
     decision = scheduler(state, time.monotonic() + 20).ensembles["n", "digits"]
 
-    assert decision.frozen and "inventory" in decision.waiting
+    assert decision.outcome is Outcome.FREEZE and "inventory" in decision.blocker.message
 
 
 def test_changed_gpu_reserve_keeps_running_plans(scheduler):
@@ -690,22 +717,28 @@ def test_changed_gpu_reserve_keeps_running_plans(scheduler):
     first = decide_on(scheduler, body, profile(), node())
     again = decide_on(Scheduler(900 * 2**20, {}), body, profile(), node(), *pods_of(scheduler, first, body))
 
-    assert not again.frozen and again.plans[0].digest == first.plans[0].digest
+    assert again.outcome is Outcome.SERVE and again.placement.plans[0].digest == first.placement.plans[0].digest
 
 
 def test_simulated_devices_need_no_node(scheduler):
     simulated = {"simulated": [{"type": A100, "count": 2, "memoryMib": 8192}]}
     decision = decide_on(scheduler, ensemble(devices=simulated, replicas=2), profile())
 
-    assert set(decision.plans) == {0, 1} and not decision.missing
+    assert set(decision.placement.plans) == {0, 1} and not decision.profiling.missing
 
 
 def test_unchanged_state_returns_identical_plans(scheduler):
     bodies = (ensemble(), profile(), node())
     cold, first, second = (scheduler(cluster(*bodies), time.monotonic() + 20) for _ in range(3))
 
-    assert cold.ensembles["n", "digits"].plans[0].digest == first.ensembles["n", "digits"].plans[0].digest
-    assert first == second and first.ensembles["n", "digits"].plans[0] is second.ensembles["n", "digits"].plans[0]
+    assert (
+        cold.ensembles["n", "digits"].placement.plans[0].digest
+        == first.ensembles["n", "digits"].placement.plans[0].digest
+    )
+    assert (
+        first == second
+        and first.ensembles["n", "digits"].placement.plans[0] is second.ensembles["n", "digits"].placement.plans[0]
+    )
     assert first.overview.devices == {(A100, "free"): 2}
 
 
@@ -749,8 +782,10 @@ def test_pair_is_profiled_on_one_node(scheduler):
     body, gpu, cores, _ = partitioned()
     decision = decide_on(scheduler, body, gpu, cores, node("bare", gpus=0), node())
 
-    (missing,) = decision.missing
-    assert missing.key == (DIGEST, f"{A100}:cpu-1", "FP32", MEMORY) and decision.waiting == "waiting for profiles"
+    (missing,) = decision.profiling.missing
+    assert (
+        missing.key == (DIGEST, f"{A100}:cpu-1", "FP32", MEMORY) and decision.blocker.message == "waiting for profiles"
+    )
     assert (missing.device.type, missing.second.type) == (A100, "cpu-1")
     assert missing.device.node == missing.second.node == "node"
 
@@ -759,7 +794,7 @@ def test_other_partition_objective_needs_a_new_profile(scheduler):
     """A pair profiled for latency is profiled again, under another name, after the objective changes."""
     body, gpu, cores, pair = partitioned()
     pair["spec"]["partition"] = {"objective": "Latency"}
-    (missing,) = decide_on(scheduler, body, gpu, cores, pair, node()).missing
+    (missing,) = decide_on(scheduler, body, gpu, cores, pair, node()).profiling.missing
     assert missing.key[-1] == MEMORY
     quick = Partition(objective=PartitionObjective.LATENCY)
     assert (
@@ -769,15 +804,15 @@ def test_other_partition_objective_needs_a_new_profile(scheduler):
     )
 
     pair["spec"]["partition"] = {"objective": "Memory", "latencyMs": 50}
-    assert not decide_on(scheduler, body, gpu, cores, pair, node()).missing
+    assert not decide_on(scheduler, body, gpu, cores, pair, node()).profiling.missing
 
 
 def test_measured_pair_without_objective_is_profiled_again(scheduler):
     """A hand-written pair profile applies to any objective."""
     body, gpu, cores, pair = partitioned()
-    assert not decide_on(scheduler, body, gpu, cores, pair, node()).missing
+    assert not decide_on(scheduler, body, gpu, cores, pair, node()).profiling.missing
     pair["metadata"]["labels"] = {"app.kubernetes.io/managed-by": "ensemble-operator"}
-    (missing,) = decide_on(scheduler, body, gpu, cores, pair, node()).missing
+    (missing,) = decide_on(scheduler, body, gpu, cores, pair, node()).profiling.missing
     assert missing.key[-1] == MEMORY
 
 
@@ -786,19 +821,19 @@ def test_unavailable_pair_does_not_block_planning(scheduler):
     body, gpu, cores, _ = partitioned()
     full = node()
     full["status"]["allocatable"]["cpu"] = "1"
-    assert not decide_on(scheduler, body, gpu, cores, full, node("bare", gpus=0)).missing
+    assert not decide_on(scheduler, body, gpu, cores, full, node("bare", gpus=0)).profiling.missing
     whole = ensemble("digits", {"batchSizes": [1]}, devices={"kinds": ["GPU", "CPU"]})
-    assert not decide_on(scheduler, whole, gpu, cores, node()).missing
+    assert not decide_on(scheduler, whole, gpu, cores, node()).profiling.missing
     other = ensemble("other")
     taken = pods_of(scheduler, decide_on(scheduler, other, profile(), node(gpus=1), name="other"), other)
-    assert not decide_on(scheduler, body, other, profile(), gpu, cores, node(gpus=1), *taken).missing
+    assert not decide_on(scheduler, body, other, profile(), gpu, cores, node(gpus=1), *taken).profiling.missing
 
 
 def test_pair_being_profiled_blocks_planning(scheduler):
     body, gpu, cores, _ = partitioned()
     first = decide_on(scheduler, body, gpu, cores, node(gpus=1))
     document = InferenceEnsemble.model_validate(parse_record(ENSEMBLES, body).manifest())
-    (missing,) = first.missing
+    (missing,) = first.profiling.missing
     made = build_profiling_objects(
         document, body["metadata"]["uid"], document.spec.members[0], missing.device, IMAGES, second=missing.second,
         digest=DIGEST,
@@ -807,12 +842,16 @@ def test_pair_being_profiled_blocks_planning(scheduler):
     pod["metadata"] |= make_object("Pod", pod["metadata"]["name"])["metadata"]
     pod |= {"spec": pod["spec"] | {"nodeName": "node"}, "status": {"phase": "Running"}}
     again = decide_on(scheduler, body, gpu, cores, node(gpus=1), pod)
-    assert again.waiting == "waiting for profiles" and again.missing[0].measuring and not again.plans
+    assert (
+        again.blocker.message == "waiting for profiles"
+        and again.profiling.missing[0].measuring
+        and not again.placement.plans
+    )
 
 
 def test_two_cpu_devices_form_a_pair_without_gpus(scheduler):
     body = ensemble("digits", {"partition": {"objective": "Latency"}, "batchSizes": [1]}, devices={"kinds": ["CPU"]})
-    (missing,) = decide_on(scheduler, body, profile(kind="cpu-1"), node("bare", gpus=0)).missing
+    (missing,) = decide_on(scheduler, body, profile(kind="cpu-1"), node("bare", gpus=0)).profiling.missing
     assert missing.key[1] == "cpu-1:cpu-1" and missing.device.name != missing.second.name
 
 
@@ -823,7 +862,9 @@ def test_runtime_config_names_the_second_device(scheduler):
     body, *profiles = partitioned()
     decision = decide_on(scheduler, body, *profiles, node())
     document = InferenceEnsemble.model_validate(parse_record(ENSEMBLES, body).manifest())
-    config_map, *_ = build_replica_objects(document, "uid", 0, decision.plans[0], decision.digests, IMAGES)
+    config_map, *_ = build_replica_objects(
+        document, "uid", 0, decision.placement.plans[0], decision.rollout.digests, IMAGES
+    )
     config = RuntimeConfig.model_validate_json(config_map["data"]["config.json"])
 
     (cell,) = config.cells
@@ -843,9 +884,9 @@ def test_partitioned_ensemble_keeps_its_cpu_device_after_restart(scheduler):
     fresh = Scheduler(600 * 2**20, {})
     decisions = fresh(cluster(body, other, *profiles, cheap, objects, *pods), time.monotonic() + 20)
 
-    assert decisions.ensembles["n", "digits"].plans[0].digest == first.plans[0].digest
-    held = {d.name for d in first.plans[0].devices}
-    others = [{d.name for d in plan.devices} for plan in decisions.ensembles["n", "other"].plans.values()]
+    assert decisions.ensembles["n", "digits"].placement.plans[0].digest == first.placement.plans[0].digest
+    held = {d.name for d in first.placement.plans[0].devices}
+    others = [{d.name for d in plan.devices} for plan in decisions.ensembles["n", "other"].placement.plans.values()]
     assert others and not any(held & names for names in others)
 
 
@@ -855,8 +896,8 @@ def test_partition_does_not_span_nodes(scheduler):
     full["status"]["allocatable"]["cpu"] = "0"
     decision = decide_on(scheduler, body, *profiles, full, node("cores", gpus=0))
 
-    assert not decision.plans
-    assert decision.waiting
+    assert not decision.placement.plans
+    assert decision.shortage.message
 
 
 def cascade_ensemble(**cascade):
@@ -877,25 +918,31 @@ def test_cascade_is_replanned_when_stage_ratios_drift(scheduler):
     objects = [*known, node(gpus=8)]
     first = decide_on(scheduler, body, *objects)
     objects += pods_of(scheduler, first, body)
-    before = {d.name for d in first.plans[0].devices}
-    assert len(before) == 4 and decide_on(scheduler, body, *objects).plans[0].digest == first.plans[0].digest
+    before = {d.name for d in first.placement.plans[0].devices}
+    assert (
+        len(before) == 4
+        and decide_on(scheduler, body, *objects).placement.plans[0].digest == first.placement.plans[0].digest
+    )
 
-    assert {d.name for d in decide_on(scheduler, body, *objects, reached=(1.0, 0.9)).plans[0].devices} == before
+    assert {
+        d.name for d in decide_on(scheduler, body, *objects, reached=(1.0, 0.9)).placement.plans[0].devices
+    } == before
     fresh = decide_on(scheduler, body, *objects, reached=(1.0, 0.05))
-    assert {d.name for d in fresh.plans[0].devices}.isdisjoint(before), "beside what serves"
-    assert fresh.plans[0].rate > 1.2 * first.plans[0].rate
+    assert {d.name for d in fresh.placement.plans[0].devices}.isdisjoint(before), "beside what serves"
+    assert fresh.placement.plans[0].rate > 1.2 * first.placement.plans[0].rate
 
     # A restarted operator reads the planned ratios from the pods.
     objects = [*known, node(gpus=8), *pods_of(scheduler, fresh, body)]
     for operator in (scheduler, Scheduler(600 * 2**20, {})):
         for seen in ((), (1.0, 0.055)):
             settled = decide_on(operator, body, *objects, reached=seen)
-            assert settled.plans[0].digest == fresh.plans[0].digest
+            assert settled.placement.plans[0].digest == fresh.placement.plans[0].digest
 
 
 def test_ratios_of_other_stages_are_ignored(scheduler):
     body, known = cascade_ensemble(reached=[1, 0.05])
     stated = decide_on(scheduler, body, *known, node(gpus=4))
     assert (
-        decide_on(Scheduler(600 * 2**20, {}), body, *known, node(gpus=4), reached=(1, 0.9, 0.8)).plans == stated.plans
+        decide_on(Scheduler(600 * 2**20, {}), body, *known, node(gpus=4), reached=(1, 0.9, 0.8)).placement.plans
+        == stated.placement.plans
     )

@@ -51,14 +51,16 @@ def decide_on(*bodies):
 
 def made(decision, body, kind):
     manifest = InferenceEnsemble.model_validate(parse_record(ENSEMBLES, body).manifest())
-    objects = build_replica_objects(manifest, body["metadata"]["uid"], 0, decision.plans[0], decision.digests, IMAGES)
+    objects = build_replica_objects(
+        manifest, body["metadata"]["uid"], 0, decision.placement.plans[0], decision.rollout.digests, IMAGES
+    )
     return [one for one in objects if one["kind"] == kind]
 
 
 def serving(decision, body):
     (pod,) = made(decision, body, "Pod")
     pod["metadata"] |= make_object("Pod", pod["metadata"]["name"])["metadata"]
-    pod["spec"] |= {"nodeName": decision.plans[0].devices[0].node}
+    pod["spec"] |= {"nodeName": decision.placement.plans[0].devices[0].node}
     return pod | {"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}}
 
 
@@ -86,12 +88,12 @@ def test_member_edit_changes_at_most_one_cell(gpus, mib, spare, edit):
     old, new = (folds(letters, devices={"max": gpus}) for letters in ("abcdef", EDITS[edit]))
     before = decide_on(old, *there)
     after = decide_on(new, serving(before, old), *there)
-    was, now = cells(before.plans[0]), cells(after.plans[0])
+    was, now = cells(before.placement.plans[0]), cells(after.placement.plans[0])
     assert was.total() == gpus
     assert Counter((members - {"g"}, size) for members, size in now.elements()) == was
     assert (now - was).total() == (edit != "edited")
-    assert set(before.plans[0].devices).isdisjoint(after.plans[0].devices) == bool(spare)
-    assert cells(decide_on(new, serving(after, new), *there).plans[0]) == now
+    assert set(before.placement.plans[0].devices).isdisjoint(after.placement.plans[0].devices) == bool(spare)
+    assert cells(decide_on(new, serving(after, new), *there).placement.plans[0]) == now
 
 
 def test_group_spanning_nodes_is_fused_per_pod():
@@ -101,5 +103,5 @@ def test_group_spanning_nodes_is_fused_per_pod():
     head, shard = sorted(
         (RuntimeConfig.model_validate(json.loads(text)) for text in texts), key=lambda c: bool(c.shard)
     )
-    assert head.folds == decision.plans[0].problem.folded == (("a", "b", "c"), ("d", "e", "f"))
+    assert head.folds == decision.placement.plans[0].problem.folded == (("a", "b", "c"), ("d", "e", "f"))
     assert shard.folds == (tuple(member.name for member in shard.members),)

@@ -6,7 +6,9 @@ import time
 
 import pytest
 
-from ensemble_operator.controller.decision import Decision
+from ensemble_operator.controller.decision import (
+    Decision,
+)
 from ensemble_operator.controller.scheduler.cycle import Scheduler
 from support.sample_objects import Body, cluster_state, ensemble, node, profile
 
@@ -19,5 +21,5 @@ def decide_on(*bodies: Body) -> Decision:
 @pytest.mark.parametrize(("gateways", "fits"), [(None, True), (8, True), (9, False)])
 def test_gateways_must_fit_the_nodes_cores(gateways: int | None, fits: bool) -> None:
     decision = decide_on(ensemble(serving={"gateways": gateways} if gateways else {}), profile(), node("node"))
-    assert bool(decision.plans) is fits
-    assert (decision.waiting is None) is fits
+    assert bool(decision.placement.plans) is fits
+    assert (decision.shortage.message is None) is fits

@@ -69,7 +69,9 @@ class Operator:
             cache.observe(SLICES, body)
         settings = PodSettings("onnx", "full", gpu_images=self.images, find_gpu_platform=cache.find_gpu_platform)
         ensemble = InferenceEnsemble.model_validate(parse_record(ENSEMBLES, self.ensemble).manifest())
-        return build_replica_objects(ensemble, "e", 0, decision.plans[0], decision.digests, settings)[-1]
+        return build_replica_objects(ensemble, "e", 0, decision.placement.plans[0], decision.rollout.digests, settings)[
+            -1
+        ]
 
 
 def image_of(pod):
@@ -104,7 +106,7 @@ def test_image_fits_the_dra_attributes():
     machine, slices = node(resource="pods"), [make_object("ResourceSlice", "s", spec=spec)]
 
     assert image_of(Operator().render(machine, slices=slices)) == "cuda12"
-    assert "compute capability 7.0" in Operator(runtime_image_cuda12="").decide(machine, slices=slices).waiting
+    assert "compute capability 7.0" in Operator(runtime_image_cuda12="").decide(machine, slices=slices).shortage.message
 
 
 @pytest.mark.parametrize(
@@ -118,7 +120,7 @@ def test_image_fits_the_dra_attributes():
 def test_unsupported_gpu_is_skipped_with_the_reason(machine, settings, reason):
     decision = Operator("TorchScript", **settings).decide(machine)
 
-    assert not decision.plans and not decision.missing and reason in decision.waiting
+    assert not decision.placement.plans and not decision.profiling.missing and reason in decision.shortage.message
 
 
 def test_matching_can_be_disabled():

@@ -95,7 +95,9 @@ class Cluster:
                     self.create(made)
                 elif made["kind"] == "ConfigMap":
                     self.configs[name] = json.loads(made["data"]["config.json"])
-            victims = [victim.pod for victim in decision.nomination.victims] if decision.nomination else []
+            victims = (
+                [victim.pod for victim in decision.shortage.nomination.victims] if decision.shortage.nomination else []
+            )
             for pod in (*(removal.pod.name for removal in changes.remove), *victims):
                 self.pods[pod]["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
                 self.log.append(("delete", self.pods[pod]["metadata"]["labels"][labels.ENSEMBLE]))
@@ -167,7 +169,7 @@ def test_gpu_is_shared_only_by_ensembles_of_one_namespace_that_opt_in():
         cluster.apply(name, namespace, devices=devices)
     cluster.apply("e", devices=OWN)
     cluster.settle()
-    assert cluster.groups() == ["ad", "b", "c"] and "taken" in cluster.decisions["e"].waiting
+    assert cluster.groups() == ["ad", "b", "c"] and "taken" in cluster.decisions["e"].shortage.message
 
 
 def test_replicas_of_one_ensemble_use_different_gpus():
@@ -185,7 +187,7 @@ def test_rate_that_still_fits_restarts_nothing():
     cluster = started("ab")
     cluster.rates = {"a": 60}
     assert cluster.settle() == []
-    assert cluster.decisions["a"].plans[0].devices[0].share.rate == 60
+    assert cluster.decisions["a"].placement.plans[0].devices[0].share.rate == 60
 
 
 def test_only_the_ensemble_that_outgrew_its_share_moves_and_it_starts_first():
@@ -204,14 +206,14 @@ def test_outgrown_ensemble_without_a_free_gpu_keeps_serving_and_admits_no_neighb
     cluster.rates = {"b": 200}
     cluster.apply("c")
     assert cluster.settle() == []
-    assert "outgrown" in cluster.decisions["b"].sharing_note and cluster.decisions["c"].waiting
+    assert "outgrown" in cluster.decisions["b"].placement.sharing_note and cluster.decisions["c"].shortage.message
 
 
 def test_ensemble_that_outgrows_one_gpu_gets_its_own_devices_and_returns():
     cluster = started("a", gpus=4, members="ab")
     cluster.rates = {"a": 500}
     assert cluster.settle() == [("create", "a"), ("delete", "a")] and cluster.groups() == ["a", "a"]
-    assert "its own devices" in cluster.decisions["a"].sharing_note
+    assert "its own devices" in cluster.decisions["a"].placement.sharing_note
     cluster.rates = {"a": 1}
     assert cluster.settle() == [("create", "a"), ("delete", "a")] and cluster.groups() == ["a"]
 
@@ -236,7 +238,7 @@ def test_autoscaled_replicas_are_shares():
     cluster = started("a", gpus=3)
     cluster.apply("b", objective={"p99Ms": 200}, autoscaling={"maxDevices": 4})
     for _ in range(20):  # sizing has a time limit per cycle
-        if not cluster.decide()["b"].is_sizing:
+        if not cluster.decide()["b"].scaling.is_sizing:
             break
     cluster.settle()
     assert cluster.groups() == ["ab"]
@@ -277,7 +279,7 @@ def test_shared_gpu_is_preempted_like_any_other(devices):
     cluster = started("abc", gpus=1)
     cluster.apply("z", "m", devices=devices, **HIGH)
     cluster.settle()
-    assert cluster.groups() == ["z"] and cluster.decisions["a"].preempted_by == "m/z"
+    assert cluster.groups() == ["z"] and cluster.decisions["a"].shortage.preempted_by == "m/z"
 
 
 def test_zero_gpu_quota_allows_no_share():
@@ -305,7 +307,7 @@ def test_forged_share_of_an_older_ensemble_displaces_nobody(tenant):
     cluster.apply("z", "m")
     cluster.restart()
     decisions = cluster.decide()
-    assert decisions["a"].plans and not decisions["z"].plans
+    assert decisions["a"].placement.plans and not decisions["z"].placement.plans
 
 
 def test_claim_that_a_foreign_pod_keeps_allocated_is_not_offered_to_others():
@@ -337,7 +339,7 @@ def test_only_gpu_of_a_node_is_shared_through_the_device_plugin(strategy, type_,
     for name, namespace in zip("azbcd", "nmnnn", strict=True):
         cluster.apply(name, namespace)
     cluster.settle()
-    assert cluster.groups() == ["abc"] and "spec.devices.sharing" in cluster.decisions["o"].waiting
+    assert cluster.groups() == ["abc"] and "spec.devices.sharing" in cluster.decisions["o"].shortage.message
     assert all(pod["spec"]["containers"][0]["resources"]["limits"][resource] == "1" for pod in cluster.pods.values())
     cluster.restart()
     assert cluster.settle() == []
@@ -346,7 +348,7 @@ def test_only_gpu_of_a_node_is_shared_through_the_device_plugin(strategy, type_,
 def test_time_sliced_gpus_of_a_node_with_several_are_not_used():
     cluster = Cluster(machine=divided("time-slicing", count=2))
     cluster.apply("a")
-    assert cluster.settle() == [] and "free GPU memory is unknown" in cluster.decisions["a"].waiting
+    assert cluster.settle() == [] and "free GPU memory is unknown" in cluster.decisions["a"].shortage.message
 
 
 @pytest.mark.parametrize("dra", [False, True])
@@ -414,3 +416,17 @@ def test_no_history_overcommits_memory_or_mixes_namespaces(edits):
         elif name in cluster.ensembles:
             cluster.delete(name)
         cluster.settle(check)
+
+
+@pytest.mark.parametrize(("resource", "gpus"), [("gpu.nvidia.com", 1), ("mig.nvidia.com", 2)])
+def test_shared_gpu_counts_once_against_the_quota_of_its_device_class(resource, gpus):
+    cluster = Cluster(gpus=2)
+    hard = {f"{resource}.deviceclass.resource.k8s.io/devices": "1"}
+    cluster.others.append(make_object("ResourceQuota", "team", spec={"hard": hard}))
+    for name in "ab":
+        cluster.apply(name)
+    cluster.apply("c", devices=OWN)
+    cluster.settle()
+    cluster.apply("d")
+    cluster.settle()
+    assert cluster.groups() == ["abd", "c"][:gpus]

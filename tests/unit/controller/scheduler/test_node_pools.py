@@ -12,7 +12,9 @@ from hypothesis import strategies as st
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.cli.commands.explain import _read_replicas
-from ensemble_operator.controller.decision import Decision
+from ensemble_operator.controller.decision import (
+    Decision,
+)
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS
 from ensemble_operator.controller.rollout.diff import ObservedObjects, compute_changes
@@ -78,7 +80,7 @@ class Cluster:
 
 
 def planned_nodes(decision: Decision) -> set[str]:
-    return {device.node for plan in decision.plans.values() for device in plan.devices}
+    return {device.node for plan in decision.placement.plans.values() for device in plan.devices}
 
 
 def test_existing_nodes_are_preferred() -> None:
@@ -128,15 +130,15 @@ def test_unexpected_gpu_type_causes_replanning() -> None:
     cluster.bind("new", ready=False)
     second = cluster.reconcile()
     assert second and second != first
-    assert {device.type for plan in cluster.decide().plans.values() for device in plan.devices} == {L4}
+    assert {device.type for plan in cluster.decide().placement.plans.values() for device in plan.devices} == {L4}
 
 
 def test_no_scale_up_for_an_unneeded_profile() -> None:
     both = {"kinds": ["GPU", "CPU"]}
     cluster = Cluster(node("here"), ensemble(devices=both), profile(), profile("cpu-1"), pools=(pool("l4", L4),))
-    assert cluster.decide().missing == ()
+    assert cluster.decide().profiling.missing == ()
     alone = Cluster(node("cores", gpus=0), ensemble(), pools=(pool("l4", L4),))
-    (missing,) = alone.decide().missing
+    (missing,) = alone.decide().profiling.missing
     assert missing.key[1] == L4
     assert missing.device is not None and missing.device.node == "l4/1"
 
@@ -184,14 +186,14 @@ def test_unlabelled_node_uses_its_pools_gpu_type() -> None:
     assert cluster.reconcile() == []
     assert planned_nodes(cluster.decide("second")) == {"new"}
     strange = Cluster(ensemble(), profile(), bare, pools=())
-    assert "GPU feature discovery" in (strange.decide().waiting or "")
+    assert "GPU feature discovery" in (strange.decide().shortage.message or "")
 
 
 @pytest.mark.parametrize("restarted", [False, True])
 def test_pool_shape_is_learned_from_a_former_node(restarted: bool) -> None:
     known = {"name": "a100", "labels": {"pool": "a100"}, "maxNodes": 4}
     cluster = Cluster(ensemble(), profile(), pools=(known,))
-    assert not cluster.decide().plans
+    assert not cluster.decide().placement.plans
     cluster.add(node("first", pool="a100"))
     assert planned_nodes(cluster.decide()) == {"first"}
     del cluster.bodies["Node", "first"]
@@ -212,32 +214,32 @@ def test_edited_pool_discards_its_learned_shape() -> None:
     cluster.decide()
     del cluster.bodies["Node", "first"]
     cluster.pools = [pool(type_=L4)]
-    assert {device.type for plan in cluster.decide().plans.values() for device in plan.devices} == {L4}
+    assert {device.type for plan in cluster.decide().placement.plans.values() for device in plan.devices} == {L4}
 
 
 def test_pools_are_profiled_cheapest_first() -> None:
     cluster = Cluster(ensemble(), pools=(pool(price=4.0), pool("l4", L4, price=1.0)))
-    assert [missing.key[1] for missing in cluster.decide().missing] == [L4]
+    assert [missing.key[1] for missing in cluster.decide().profiling.missing] == [L4]
     cluster.add(profile(L4))
     assert planned_nodes(cluster.decide()) == {"l4/2"}
-    assert cluster.decide().missing == ()
+    assert cluster.decide().profiling.missing == ()
 
 
 def test_waiting_ensemble_is_profiled_on_a_planned_node() -> None:
     cluster = Cluster(node("full"), ensemble(), ensemble("second"), profile(), pools=(pool("l4", L4),))
     assert planned_nodes(cluster.decide()) == {"full"}
     waiting = cluster.decide("second")
-    assert not waiting.plans
-    assert [(one.key[1], one.device.node) for one in waiting.missing if one.device] == [(L4, "l4/1")]
+    assert not waiting.placement.plans
+    assert [(one.key[1], one.device.node) for one in waiting.profiling.missing if one.device] == [(L4, "l4/1")]
     cluster.add(node("free"))
     assert planned_nodes(cluster.decide("second")) == {"free"}
-    assert cluster.decide("second").missing == ()
+    assert cluster.decide("second").profiling.missing == ()
 
 
 def test_ensemble_that_starts_to_wait_requests_the_cycle_that_profiles_it() -> None:
     cluster = Cluster(node("full"), ensemble(replicas=2), profile(), pools=(pool("l4", L4),))
-    assert not cluster.decide().missing and cluster.needs_cycle
-    assert cluster.decide().missing and not cluster.needs_cycle
+    assert not cluster.decide().profiling.missing and cluster.needs_cycle
+    assert cluster.decide().profiling.missing and not cluster.needs_cycle
 
 
 def test_rollout_surges_onto_a_planned_node() -> None:
@@ -270,10 +272,10 @@ def test_pools_do_not_move_ensembles_that_fit_existing_nodes(gpus: list[int], en
     pooled = Cluster(*nodes, *asked, profile(memory_mib=15_000), pools=(pool(count=3),))
     for body in asked:
         name = body["metadata"]["name"]
-        if plain.decide(name).plans:
+        if plain.decide(name).placement.plans:
             assert planned_nodes(pooled.decide(name)) <= {f"node-{i}" for i in range(len(gpus))}
         else:
-            assert pooled.decide(name).plans
+            assert pooled.decide(name).placement.plans
 
 
 def test_explain_names_the_actual_node() -> None:
@@ -308,7 +310,9 @@ def test_old_pods_serve_while_an_unexpected_gpu_is_profiled(known: bool, bound: 
     assert serving(cluster) == {"here"}
     if not known:
         assert len(cluster.pods()) == 1
-        assert [(one.key[1], one.device and one.device.node) for one in cluster.decide().missing] == [(L4, "new")]
+        assert [(one.key[1], one.device and one.device.node) for one in cluster.decide().profiling.missing] == [
+            (L4, "new")
+        ]
         cluster.add(profile(L4))
         cluster.reconcile()
     assert serving(cluster) == {"here"}

@@ -7,7 +7,9 @@ import time
 import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.decision import Decision
+from ensemble_operator.controller.decision import (
+    Decision,
+)
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.records import EnsembleRecord, parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS, PROFILES
@@ -51,15 +53,15 @@ def decide(*bodies: Body) -> dict[str, Decision]:
 
 def planned_with(decision: Decision) -> list[float]:
     """Return the batch latencies that a plan is based on."""
-    (member,) = decision.plans[0].problem.members
+    (member,) = decision.placement.plans[0].problem.members
     return [point.seconds for point in member.profiles[A100].points]
 
 
 def test_profile_of_another_row_size_is_not_used() -> None:
     found = decide(texts("short", SHORT), texts("long", LONG), measured(8 * SHORT))
     assert planned_with(found["short"]) == [0.01, 0.01]
-    (missing,) = found["long"].missing
-    assert missing.key == WANT and not found["long"].plans
+    (missing,) = found["long"].profiling.missing
+    assert missing.key == WANT and not found["long"].placement.plans
 
 
 def test_each_ensemble_uses_the_profile_of_its_row_size() -> None:
@@ -74,7 +76,7 @@ def test_legacy_profile_stays_in_use(length: int) -> None:
 
 def test_legacy_profile_applies_to_the_oldest_ensemble() -> None:
     found = decide(texts("later", LONG, "2026-02-01T00:00:00Z"), texts("older", SHORT), measured())
-    assert planned_with(found["older"]) == [0.01, 0.01] and found["later"].missing
+    assert planned_with(found["older"]) == [0.01, 0.01] and found["later"].profiling.missing
 
 
 def test_sized_profile_replaces_the_legacy_one() -> None:
@@ -85,16 +87,18 @@ def test_sized_profile_replaces_the_legacy_one() -> None:
 
 def test_hand_written_profile_applies_to_any_row_size_unless_set() -> None:
     hand_written = profile()
-    assert not decide(texts("short", SHORT), texts("long", LONG), hand_written)["long"].missing
+    assert not decide(texts("short", SHORT), texts("long", LONG), hand_written)["long"].profiling.missing
     hand_written["spec"]["rowBytes"] = 8 * SHORT
-    assert decide(texts("short", SHORT), texts("long", LONG), hand_written)["long"].missing
+    assert decide(texts("short", SHORT), texts("long", LONG), hand_written)["long"].profiling.missing
 
 
 def stored_profile(one: Body, decision: Decision, *profiles: Body) -> Body:
     """Return the ModelProfile that results from profiling a batch of 64 rows for an ensemble."""
     record = parse_record(ENSEMBLES, one)
     assert isinstance(record, EnsembleRecord)
-    waiting = ProfilingRequest(record, InferenceEnsemble.model_validate(record.manifest()), decision)
+    waiting = ProfilingRequest(
+        record, InferenceEnsemble.model_validate(record.manifest()), decision.rollout.digests, decision.profiling
+    )
     cache, profiling = ObjectCache(), ProfilingManager()
     for each in profiles:
         cache.observe(PROFILES, each)

@@ -59,13 +59,14 @@ class Cluster:
         for body in (body for body in self.bodies if body["kind"] == "InferenceEnsemble"):
             decision, uid = decisions[body["metadata"]["name"]], body["metadata"]["uid"]
             parsed = InferenceEnsemble.model_validate(parse_record(ENSEMBLES, body).manifest())
-            for index, plan in decision.plans.items():
-                for pod in build_replica_objects(parsed, uid, index, plan, decision.digests, IMAGES):
+            for index, plan in decision.placement.plans.items():
+                for pod in build_replica_objects(parsed, uid, index, plan, decision.rollout.digests, IMAGES):
                     if pod["kind"] == "Pod":
                         name = pod["metadata"]["name"]
                         self.pods[name] = before.get(name) or started(pod)
         return {
-            name: [d.node for plan in found.plans.values() for d in plan.devices] for name, found in decisions.items()
+            name: [d.node for plan in found.placement.plans.values() for d in plan.devices]
+            for name, found in decisions.items()
         }
 
 
@@ -111,9 +112,9 @@ def test_who_may_preempt_and_how(namespace, spec, evict):
     cluster.run()
     cluster.add("urgent", namespace, **spec)
     decisions = cluster.decide()
-    nomination = decisions["urgent"].nomination
+    nomination = decisions["urgent"].shortage.nomination
     assert (nomination and [victim.evict for victim in nomination.victims]) == (None if evict is None else [evict])
-    assert decisions["victim"].plans and not decisions["urgent"].plans
+    assert decisions["victim"].placement.plans and not decisions["urgent"].placement.plans
 
 
 def test_new_revision_that_needs_more_gpus_nominates_a_victim():
@@ -123,7 +124,7 @@ def test_new_revision_that_needs_more_gpus_nominates_a_victim():
     cluster.run()
     cluster.remove("urgent")
     cluster.add("urgent", "m", "ab", **HIGH, devices={"kinds": ["GPU"]})
-    (victim,) = cluster.decide()["urgent"].nomination.victims
+    (victim,) = cluster.decide()["urgent"].shortage.nomination.victims
     del cluster.pods[victim.pod]
     assert cluster.run() == {"victim": [], "urgent": ["x", "x"]}
 
@@ -138,9 +139,9 @@ def test_denied_eviction_selects_another_victim_and_rejected_pod_none():
     def decide(*spared):
         return cluster.decide(preemption_failures={("uid-urgent", key): "denied" for key in spared})["urgent"]
 
-    assert [victim.ensemble for victim in decide().nomination.victims] == ["n/younger"]
-    assert [victim.ensemble for victim in decide("n/younger").nomination.victims] == ["n/older"]
-    assert decide(ALL_VICTIMS).nomination is None and "denied" in decide(ALL_VICTIMS).waiting
+    assert [victim.ensemble for victim in decide().shortage.nomination.victims] == ["n/younger"]
+    assert [victim.ensemble for victim in decide("n/younger").shortage.nomination.victims] == ["n/older"]
+    assert decide(ALL_VICTIMS).shortage.nomination is None and "denied" in decide(ALL_VICTIMS).shortage.message
 
 
 @settings(max_examples=15, deadline=None, derandomize=True)
@@ -179,7 +180,12 @@ def test_pod_of_another_ensemble_is_lost_only_after_its_nomination(gpus, tenants
             before = set(cluster.pods)
             cluster.run()
             assert before <= cluster.pods.keys()
-            victims = [v for found in cluster.decide().values() if found.nomination for v in found.nomination.victims]
+            victims = [
+                v
+                for found in cluster.decide().values()
+                if found.shortage.nomination
+                for v in found.shortage.nomination.victims
+            ]
             for victim in victims:
                 cluster.pods.pop(victim.pod, None)
             if not victims and before == cluster.pods.keys():
@@ -207,7 +213,7 @@ def test_device_annotation_of_a_foreign_pod_is_ignored(forgery):
         pod["spec"]["nodeName"] = "y"
     cluster.bodies[-1]["spec"]["suspend"] = True
     cluster.add("next", "m")
-    assert cluster.decide()["next"].plans
+    assert cluster.decide()["next"].placement.plans
 
 
 @pytest.mark.parametrize("device", ['"kind": "CPU", "type": "many"', '"memoryBytes": "much"', '"memoryBytes": 1e999'])
@@ -225,8 +231,8 @@ def test_claim_with_our_label_but_without_our_pod_holds_its_gpu():
     cluster.add("e")
     slices = {("", "x"): parse_slice(resource_slice("x", count=1))}
     claim = ClaimUsage("m", "copied", True, frozenset({("gpu.nvidia.com", "x", "gpu-0")}))
-    assert not cluster.decide(slices=slices, claims={("m", "copied"): claim})["e"].plans
-    assert cluster.decide(slices=slices)["e"].plans
+    assert not cluster.decide(slices=slices, claims={("m", "copied"): claim})["e"].placement.plans
+    assert cluster.decide(slices=slices)["e"].placement.plans
 
 
 def test_free_gpus_are_used_before_those_of_lower_priority_pods():
@@ -253,7 +259,7 @@ def test_pending_pod_keeps_the_gpu_that_is_being_preempted_for_it():
 def test_profiling_may_use_the_gpu_of_a_placeholder():
     cluster = Cluster(node("x"), gpu_pod("low", "x", -10))
     cluster.add("e", "unprofiled")
-    assert cluster.decide()["e"].missing[0].device.node == "x"
+    assert cluster.decide()["e"].profiling.missing[0].device.node == "x"
 
 
 def test_pods_fit_the_host_memory_of_their_nodes():
@@ -262,7 +268,7 @@ def test_pods_fit_the_host_memory_of_their_nodes():
     for i in range(4):
         cluster.add(f"e{i}")
     assert sorted(home for homes in cluster.run().values() for home in homes) == ["b-large", "c-large", "c-large"]
-    assert "host memory" in cluster.decide()["e3"].waiting
+    assert "host memory" in cluster.decide()["e3"].shortage.message
     for name, gib in sizes.items():
         here = (pod["spec"]["containers"][0] for pod in cluster.pods.values() if pod["spec"]["nodeName"] == name)
         assert sum(parse_quantity(one["resources"]["requests"]["memory"]) for one in here) <= gib * 2**30
@@ -281,9 +287,9 @@ def test_corrected_manifest_replaces_a_pod_that_is_too_large_for_its_node():
     (pod,) = cluster.pods.values()
     del pod["spec"]["nodeName"], pod["status"]
     with_memory(cluster.bodies[0], 15)
-    assert "host memory" in cluster.decide()["e"].waiting
+    assert "host memory" in cluster.decide()["e"].shortage.message
     cluster.bodies[-1]["spec"]["placement"] = {"resources": {"requests": {"memory": "12Gi"}}}
-    assert cluster.decide()["e"].plans
+    assert cluster.decide()["e"].placement.plans
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,19 @@ import pytest
 from ensemble_operator.api.status import EnsembleStatus
 from ensemble_operator.cli.commands.status import show_status
 from ensemble_operator.cli.output import OutputFormat
-from ensemble_operator.controller.decision import Decision, DeviceSupply, MissingProfile, Rollback
+from ensemble_operator.controller.decision import (
+    Blocker,
+    BlockReason,
+    Decision,
+    DeviceSupply,
+    MissingProfile,
+    Outcome,
+    PlacementDecision,
+    ProfilingDecision,
+    Rollback,
+    RolloutDecision,
+    Shortage,
+)
 from ensemble_operator.controller.kube.records import ContainerExit, EnsembleRecord, ManagedPod
 from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects
 from ensemble_operator.controller.rollout.strategy import RolloutStep
@@ -15,6 +27,7 @@ from ensemble_operator.controller.status.conditions import RuntimeStats, StatusI
 from ensemble_operator.controller.status.events import events_for_transitions
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.replica import build_replica_objects
+from ensemble_operator.manifests.revision import RolloutFailure
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
@@ -44,7 +57,18 @@ def plan():
     return Plan(problem, ((8,),), ((1.0,),), ((1.0,),), 812.34567, 812.4, 400.0, "gpu0", "a")
 
 
-DECISION = Decision(digests={"a": DIGEST}, revision="r", plans={0: plan()}, supply=DeviceSupply(2, 1, ("Labels",)))
+def build_decision(plans=None, revision="r", rollback=None, missing=(), blocked=None, **shortage):
+    return Decision(
+        Outcome.FREEZE if blocked else Outcome.SERVE,
+        blocked and Blocker(blocked, "spec.x: wrong"),
+        rollout=RolloutDecision({"a": DIGEST}, revision, rollback=rollback),
+        profiling=ProfilingDecision(missing=missing),
+        placement=PlacementDecision({0: plan()} if plans is None else plans),
+        shortage=Shortage(supply=DeviceSupply(2, 1, ("Labels",)), **shortage),
+    )
+
+
+DECISION = build_decision()
 
 
 def pods(ready=True, problem=None, ended=None):
@@ -83,7 +107,7 @@ def conditions(written):
 )
 def test_gateway_bottleneck_is_reported(rate, says, expected):
     asked = type(ensemble()).model_validate(RECORD.manifest() | {"spec": SPEC | says})
-    quick = replace(DECISION, plans={0: replace(plan(), rate=rate)})
+    quick = build_decision(plans={0: replace(plan(), rate=rate)})
     written = compute_status(replace(view(quick), ensemble=asked), {}, NOW)
 
     device, _, gateway = written["bottleneck"].partition("; the gateway is the bottleneck for requests of 1 row: ")
@@ -119,7 +143,7 @@ def test_healthy_ensemble_status():
 def test_ready_generation_advances_only_when_the_edit_serves():
     before = compute_status(view(), {}, NOW)
     edited = replace(RECORD, generation=4)
-    new = replace(DECISION, revision="s")
+    new = build_decision(revision="s")
 
     def generation(decision, serving="r"):
         now = StatusInput(
@@ -134,8 +158,8 @@ def test_ready_generation_advances_only_when_the_edit_serves():
         return ready["observedGeneration"]
 
     assert generation(new) == 3, "the old serves on"
-    assert generation(replace(DECISION, rollback=Rollback("e", "late"))) == 3, "it was rolled back"
-    assert generation(Decision(frozen=True, waiting="waits for profiles")) == 3
+    assert generation(build_decision(rollback=Rollback("e", RolloutFailure("h", "late")))) == 3, "it was rolled back"
+    assert generation(build_decision({}, None, blocked=BlockReason.WAITING)) == 3
     assert generation(DECISION) == 4, "no pod has noticed the edit"
 
 
@@ -160,7 +184,7 @@ def test_engines_are_reported_and_shown(capsys):
 
 def test_integral_rates_are_written_as_integers():
     """Go serializes 1234.0 as 1234, and statuses are compared as text."""
-    fast = replace(DECISION, plans={0: replace(plan(), rate=1234.4)})
+    fast = build_decision(plans={0: replace(plan(), rate=1234.4)})
     written = json.dumps(compute_status(view(fast, observed=RuntimeStats({}, 512.0)), {}, NOW))
 
     assert '"rate": 1234,' in written and '"observedRate": 512,' in written
@@ -179,7 +203,7 @@ def test_transition_times_change_only_with_the_status():
 
 def test_status_respects_the_crd_size_limits():
     many = dict.fromkeys(range(5000), plan())
-    written = compute_status(view(replace(DECISION, plans=many, waiting="no" * 5000)), {}, NOW)
+    written = compute_status(view(build_decision(plans=many, message="no" * 5000)), {}, NOW)
 
     assert len(written["matrix"]) == 4096
     assert all(len(c["message"]) <= 4096 for c in written["conditions"])
@@ -188,30 +212,31 @@ def test_status_respects_the_crd_size_limits():
 @pytest.mark.parametrize(
     ("decision", "condition", "expected"),
     [
-        (Decision(spec_error="spec.x: wrong", frozen=True), "Accepted", ("False", "Invalid")),
-        (replace(DECISION, plans={}, waiting="needs 2 devices"), "Planned", ("False", "DoesNotFit")),
-        (replace(DECISION, plans={}, waiting="no", preempted_by="n/o"), "Planned", ("False", "Preempted")),
-        (replace(DECISION, plans={}, frozen=True, waiting="no"), "Planned", ("False", "UpgradeBlocked")),
-        (Decision(frozen=True, waiting="no inventory"), "Planned", ("Unknown", "Waiting")),
-        (Decision(suspended=True), "Suspended", ("True", "Suspended")),
+        (build_decision({}, None, blocked=BlockReason.INVALID), "Accepted", ("False", "Invalid")),
+        (build_decision(plans={}, message="needs 2 devices"), "Planned", ("False", "DoesNotFit")),
+        (build_decision(plans={}, message="no", preempted_by="n/o"), "Planned", ("False", "Preempted")),
+        (build_decision(plans={}, blocked=BlockReason.NO_CAPACITY), "Planned", ("False", "UpgradeBlocked")),
+        (build_decision({}, None, blocked=BlockReason.WAITING), "Planned", ("Unknown", "Waiting")),
+        (Decision(Outcome.SUSPEND), "Suspended", ("True", "Suspended")),
         (
-            replace(DECISION, plans={}, frozen=True, missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU),)),
+            build_decision(
+                plans={}, blocked=BlockReason.WAITING, missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU),)
+            ),
             "Profiled",
             ("False", "Profiling"),
         ),
         (
-            replace(DECISION, missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", None),)),
+            build_decision(missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", None),)),
             "Profiled",
             ("False", "NoDeviceToMeasureOn"),
         ),
         (
-            replace(DECISION, plans={}, missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", None, "404"),)),
+            build_decision(plans={}, missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", None, "404"),)),
             "Profiled",
             ("False", "ProfilingFailed"),
         ),
         (
-            replace(
-                DECISION,
+            build_decision(
                 plans={},
                 missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU, problem="ErrImagePull: no"),),
             ),
@@ -244,7 +269,7 @@ def test_stuck_profiling_pod_is_named_with_its_problem():
     missing = (
         MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU, problem="ErrImagePull: no such host", pod="profile-x"),
     )
-    written = compute_status(view(replace(DECISION, plans={}, missing=missing), there={}, ready=0), {}, NOW)
+    written = compute_status(view(build_decision(plans={}, missing=missing), there={}, ready=0), {}, NOW)
 
     (profiled,) = (c for c in written["conditions"] if c["type"] == "Profiled")
     assert profiled["message"].startswith("pod profile-x, ")
@@ -254,7 +279,7 @@ def test_stuck_profiling_pod_is_named_with_its_problem():
 def test_profiling_that_waits_for_a_scale_up_reports_awaiting_nodes():
     missing = (MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU, measuring=True, awaited_pool="t4"),)
     written = compute_status(
-        view(replace(DECISION, plans={}, missing=missing, frozen=True), there={}, ready=0), {}, NOW
+        view(build_decision(plans={}, missing=missing, blocked=BlockReason.WAITING), there={}, ready=0), {}, NOW
     )
 
     assert conditions(written)["Profiled"] == ("False", "AwaitingNodes")
@@ -263,7 +288,7 @@ def test_profiling_that_waits_for_a_scale_up_reports_awaiting_nodes():
 
 def test_frozen_ensemble_keeps_its_plan_fields():
     before = compute_status(view(), {}, NOW)
-    after = compute_status(view(Decision(spec_error="wrong", frozen=True)), before, LATER)
+    after = compute_status(view(build_decision({}, None, blocked=BlockReason.INVALID)), before, LATER)
 
     assert {k: after[k] for k in ("plan", "rate", "matrix", "members")} == {
         k: before[k] for k in ("plan", "rate", "matrix", "members")

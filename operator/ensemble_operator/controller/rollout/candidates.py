@@ -1,25 +1,19 @@
-"""Chooses the spec that an ensemble's pods serve during a change, and the revision that they are labelled with.
-
-A version is the `hash_pod_revision` of a spec. Pods are named and selected by their revision, which is the version that
-the first of them started with. An in-place update changes the version and keeps the revision. No I/O.
-"""
+"""Decides how a change begins: in place or with new pods, and with or without an analysis. No I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.api.rollout import Strategy
 from ensemble_operator.api.status import RolloutPhase
-from ensemble_operator.controller.decision import Candidate
-from ensemble_operator.controller.kube.records import EnsembleRecord, SpecRevisionRecord
-from ensemble_operator.controller.scheduler.demand import AdoptedPod
+from ensemble_operator.controller.decision import Candidate, PendingSpec
+from ensemble_operator.controller.kube.records import SpecRevisionRecord
+from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.manifests.model_volumes import list_claims, list_ensemble_claims
-from ensemble_operator.manifests.objects import hash_json
-from ensemble_operator.manifests.revision import RolloutState, hash_pod_revision, hash_spec_revision
-from ensemble_operator.profiles.table import ProfileTable
+from ensemble_operator.manifests.revision import PodRevision, RolloutState, VersionId, hash_version
 
 _LOCATION = {"uri", "sha256", "secret_name"}
 _IN_PLACE_FIELDS: dict[str, Any] = {
@@ -42,41 +36,54 @@ class ServedSpec:
     record: SpecRevisionRecord
 
     @property
-    def version(self) -> str:
+    def version(self) -> VersionId:
         """The version of the spec."""
-        return hash_pod_revision(self.spec, self.record.digests)
+        return hash_version(self.spec, self.record.digests)
 
 
 def begin_rollout(
-    record: EnsembleRecord,
-    spec: EnsembleSpec,
-    digests: Mapping[str, str],
-    stored: SpecRevisionRecord | None,
-    good: ServedSpec | None,
+    desired: PendingSpec,
+    good: ServedSpec,
     pods: Sequence[AdoptedPod],
+    list_served: Callable[[], Iterable[ServedSpec]],
 ) -> Candidate | RolloutState:
     """Return the desired spec as a candidate while `good` keeps serving, or else the state with which it rolls out.
 
     Args:
-        spec: Its desired spec, which has not been promoted.
-        digests: The model digest of each member.
-        stored: The record of that spec, if it has one.
+        desired: The desired spec, which has not been promoted. Its state has no phase until it is stored.
         good: The last spec that has served.
+        pods: The ensemble's pods.
+        list_served: Returns all stored specs that have served.
     """
-    if good is None:
-        return RolloutState()
-    estimates = {new: old for new, old in good.record.state.estimates.items() if new in digests.values()}
-    if hash_pod_revision(spec, digests) == good.version:
-        return RolloutState(version=good.record.state.version, estimates=estimates)
-    rollout_id = hash_json([hash_spec_revision(spec, digests), record.command], 10)
-    state = stored.state if stored is not None else RolloutState(id=rollout_id, estimates=estimates)
-    old = {m.name: _identify_member(m, good.record.digests) for m in good.spec.members}
-    changed = (m for m in spec.members if not m.shadow and old.get(m.name) != _identify_member(m, digests))
-    analysis = spec.rollout.analysis if any(changed) else None
-    obstacle = _check_specs(good, spec, digests) or _check_pods(good.record.revision, pods)
-    if obstacle is not None and analysis is None and stored is None:
+    spec = desired.spec
+    state = desired.state
+    analysis = spec.rollout.analysis
+    if analysis is not None and not _has_new_members(desired, good.spec.members, good.record.digests):
+        analysis = None
+    if analysis is not None and (state.is_revert or _has_served(desired, list_served())):
+        analysis = None
+        state = state.update(is_revert=True)
+    obstacle = _check_specs(good, spec, desired.digests) or _check_pods(good.record.pod_revision, pods)
+    # A revert must be stored as one before it proceeds, because that overwrites the evidence that it has served.
+    if obstacle is not None and analysis is None and state.phase is None and not state.is_revert:
         return state.update(method=spec.rollout.strategy.value, phase=RolloutPhase.REPLACING, reason=obstacle)
-    return Candidate(spec, digests, state, analysis, obstacle)
+    return Candidate(spec, desired.digests, state, analysis, obstacle)
+
+
+def _has_served(desired: PendingSpec, served_specs: Iterable[ServedSpec]) -> bool:
+    """Return whether clients have already had the outputs of all the desired members, in one version."""
+    for served in served_specs:
+        members = [member for member in served.spec.members if not member.shadow]
+        if not _has_new_members(desired, members, served.record.digests):
+            return True
+    return False
+
+
+def _has_new_members(desired: PendingSpec, members: Iterable[MemberSpec], digests: Mapping[str, str]) -> bool:
+    """Return whether the desired spec has a member, other than a shadow, that differs from these."""
+    before = {member.name: _identify_member(member, digests) for member in members}
+    serving = (member for member in desired.spec.members if not member.shadow)
+    return any(before.get(member.name) != _identify_member(member, desired.digests) for member in serving)
 
 
 def _identify_member(member: MemberSpec, digests: Mapping[str, str]) -> object:
@@ -118,35 +125,8 @@ def _check_verification(running: EnsembleSpec, desired: EnsembleSpec) -> str | N
     return f"spec.verification is on claim {min(claims)}, which the pods do not mount" if claims else None
 
 
-def _check_pods(revision: str, pods: Sequence[AdoptedPod]) -> str | None:
-    own = [pod for pod in pods if pod.serving and pod.revision == revision]
+def _check_pods(pod_revision: PodRevision, pods: Sequence[AdoptedPod]) -> str | None:
+    own = [pod for pod in pods if pod.serving and pod.pod_revision == pod_revision]
     if not all(pod.is_updatable for pod in own):
         return "the pods were created without support for in-place updates"
     return None if any(pod.ready for pod in own) else "no pod is ready"
-
-
-def choose_revision(
-    version: str, stored: SpecRevisionRecord | None, good: ServedSpec | None, pods: Sequence[AdoptedPod]
-) -> str:
-    """Return the revision of the pods that serve a version. If its record was lost, the pods supply it."""
-    taken = {pod.revision for pod in pods if pod.version != version}
-    if good is not None and good.version != version:
-        taken.add(good.record.revision)
-    running = {pod.revision for pod in pods if pod.version == version} - taken
-    if stored is not None and (stored.revision in running or not (running and stored.served)):
-        return stored.revision
-    if good is not None and good.version == version and not running:
-        return good.record.revision
-    # Pods that started with this version may have been updated since, and must then differ from their successors.
-    return min(running, default=hash_json([version, sorted(taken)], 10) if version in taken else version)
-
-
-def add_estimates(table: ProfileTable, estimates: Mapping[str, str]) -> ProfileTable:
-    """Fill in the missing profiles of each digest in `estimates` from those of the digest that it maps to."""
-    guessed = {
-        (new, *key[1:]): replace(profile, digest=new)
-        for new, old in estimates.items()
-        for key, profile in table.profiles.items()
-        if key[0] == old and (new, *key[1:]) not in table.profiles
-    }
-    return replace(table, profiles={**table.profiles, **guessed}) if guessed else table

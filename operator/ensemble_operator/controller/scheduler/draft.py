@@ -1,0 +1,71 @@
+"""An ensemble's decision before the allocation, and the rules for trying its last good spec instead."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from ensemble_operator.controller.decision import Blocker, BlockReason, Decision, Nomination, ObjectKey, Outcome
+from ensemble_operator.controller.rollout.versions import Selection
+from ensemble_operator.controller.scheduler.allocation import Allocation
+from ensemble_operator.controller.scheduler.demand import Demand
+from ensemble_operator.controller.scheduler.request import DeviceRequest
+
+NO_CAPACITY = "no capacity for the new revision; the current one keeps serving"
+
+Frozen = Mapping[ObjectKey, Nomination | None]
+"""The ensembles whose new revision does not fit, each with the preemption that would help it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """An ensemble's decision before the allocation."""
+
+    decision: Decision
+    selection: Selection | None = None
+    """None if the spec is invalid or suspended."""
+    request: tuple[Demand, DeviceRequest] | None = None
+    """Set if it needs devices."""
+
+    def update(self, **fields: Any) -> Draft:
+        """Return the draft with other fields of the decision."""
+        return replace(self, decision=replace(self.decision, **fields))
+
+    def block(self, reason: BlockReason, message: str) -> Draft:
+        """Return the draft of a spec that cannot be planned."""
+        outcome = Outcome.PLAN_ONLY if self.decision.outcome is Outcome.PLAN_ONLY else Outcome.FREEZE
+        return Draft(replace(self.decision, outcome=outcome, blocker=Blocker(reason, message)), self.selection)
+
+    def block_for_capacity(self, message: str) -> Draft:
+        """Return the draft of a spec that does not fit. While profiles are missing, it may still come to fit."""
+        return self.block(BlockReason.WAITING if self.decision.profiling.missing else BlockReason.NO_CAPACITY, message)
+
+    def wait(self, message: str) -> Draft:
+        """Return the draft of a spec that no device can serve."""
+        return self.update(shortage=replace(self.decision.shortage, message=message))
+
+
+def is_unproven(draft: Draft) -> bool:
+    """Return whether a draft is to serve a spec that has not served yet."""
+    return draft.decision.outcome is Outcome.SERVE and draft.selection is not None and not draft.selection.has_served
+
+
+def explain_lack_of_capacity(key: ObjectKey, draft: Draft, allocation: Allocation, frozen: Frozen) -> str | None:
+    """Return why a spec leaves replicas without devices, if the last good spec might do better."""
+    if draft.request is None:
+        return None
+    if key in frozen:
+        return NO_CAPACITY if frozen[key] is None else None  # a preemption is about to free the devices
+    demand, request = draft.request
+    grant = allocation.grants[request.key]
+    if grant.waiting is None or grant.nomination is not None or not is_unproven(draft):
+        return None
+    # An autoscaler may want more replicas than any spec has devices for.
+    return None if demand.spec.autoscaling is not None and grant.plans else grant.waiting
+
+
+def count_replicas(draft: Draft, allocation: Allocation) -> int:
+    """Return the number of replicas that have a plan, or that a fallback leaves running."""
+    plans = draft.decision.placement.plans if draft.request is None else allocation.grants[draft.request[1].key].plans
+    return len(plans) + len(draft.decision.shortage.stranded)

@@ -1,0 +1,43 @@
+"""The operator's pods, grouped for the lookups of one scheduling cycle."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from ensemble_operator.controller.decision import ClusterState, ObjectKey
+from ensemble_operator.controller.rollout.adoption import AdoptedPod
+from ensemble_operator.controller.rollout.strategy import Slot
+from ensemble_operator.controller.scheduler.cache import SchedulerCache
+from ensemble_runtime.config import DeviceKind
+
+
+class PodIndex:
+    """The pods whose annotations are valid, in the order of their names."""
+
+    def __init__(self, state: ClusterState, cache: SchedulerCache) -> None:
+        """Adopt the pods through `cache`."""
+        managed = {key: pod.own for key, pod in state.pods.items() if pod.own is not None}
+        self.uids = {pod.uid for pod in managed.values()}
+        """Also those of pods with malformed annotations."""
+        self.all: list[AdoptedPod] = []
+        self.keys: dict[str, ObjectKey] = {}
+        """Namespace and name by UID."""
+        self.by_owner: dict[str | None, list[AdoptedPod]] = defaultdict(list)
+        """By the UID of their ensemble."""
+        self.stuck_slots: set[Slot] = set()
+        """The devices of pods that are still terminating after their deadline."""
+        by_namespace: dict[str, list[AdoptedPod]] = defaultdict(list)
+        for key in sorted(managed):
+            pod = cache.adopt(managed[key].uid, managed[key])
+            if pod is None:
+                continue
+            self.all.append(pod)
+            self.keys[pod.uid] = key
+            self.by_owner[pod.owner].append(pod)
+            by_namespace[key[0]].append(pod)
+            if pod.uid in state.stuck_pods:
+                self.stuck_slots |= {(d.node, d.name) for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
+        self.held_devices = [device for pod in self.all for device in pod.devices]
+        namespaces = {namespace for namespace, _ in state.ensembles}
+        self.injected = {namespace: cache.get_injected(namespace, by_namespace[namespace]) for namespace in namespaces}
+        """By namespace, the millicores and bytes that admission adds to a pod."""

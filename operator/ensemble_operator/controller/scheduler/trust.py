@@ -1,0 +1,55 @@
+"""Decides which pods and claims with the operator's labels really are the operator's."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from dataclasses import replace
+
+from ensemble_operator.controller.decision import ClusterState, ObjectKey
+from ensemble_operator.controller.kube.records import PodRecord
+from ensemble_operator.inventory.usage import ClaimUsage
+
+
+def distrust_foreign_pods(state: ClusterState) -> ClusterState:
+    """Return the state in which only the pods of known ensembles hold devices. All others count by their requests.
+
+    Anyone who may create a pod can copy the operator's labels and annotations onto it.
+    """
+    owners = {(namespace, record.uid) for (namespace, _), record in state.ensembles.items()}
+    displaced = _find_displaced_shares(state)
+    foreign = {
+        key: PodRecord(pod.use and pod.use.as_foreign(), None)
+        for key, pod in state.pods.items()
+        if pod.own is not None
+        and ((key[0], pod.own.owner) not in owners or (pod.use and not pod.use.consistent) or key in displaced)
+    }
+    claims = {
+        key: replace(claim, ours=False)
+        for key, claim in state.claims.items()
+        if claim.ours and not _is_trusted_claim(state, claim, foreign)
+    }
+    if not foreign and not claims:
+        return state
+    return replace(state, pods={**state.pods, **foreign}, claims={**state.claims, **claims})
+
+
+def _is_trusted_claim(state: ClusterState, claim: ClaimUsage, foreign: Collection[ObjectKey]) -> bool:
+    """Return whether only the operator's pods use a claim that has its labels."""
+    if not claim.shared and not claim.pod:
+        return False
+    keys = [(claim.namespace, name) for name in (claim.users if claim.shared else (claim.pod,))]
+    return not any(key in foreign or (key in state.pods and state.pods[key].own is None) for key in keys)
+
+
+def _find_displaced_shares(state: ClusterState) -> set[ObjectKey]:
+    """Return the pods that claim a share of a GPU which Kubernetes has allocated to other namespaces only."""
+    sharing = {key: pod.use for key, pod in state.pods.items() if pod.use is not None and pod.use.shares}
+    if not sharing:
+        return set()
+    nodes = {(part.driver, part.pool, d.name): d.node for part in state.slices.values() for d in part.devices}
+    holders: dict[tuple[str | None, str], set[str]] = defaultdict(set)
+    for claim in state.claims.values():
+        for device in claim.devices:
+            holders[nodes.get(device), device[2]].add(claim.namespace)
+    return {key for key, use in sharing.items() for slot in use.holds or () if key[0] not in holders.get(slot, key[:1])}
