@@ -8,7 +8,7 @@ from typing import IO, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_operator.data.formats import import_pyarrow
+from ensemble_operator.data.formats import import_pyarrow, is_storage_failure
 from ensemble_operator.data.values import add_axis, convert_values
 from ensemble_runtime.util.batches import Batch, Selection, TableReader
 from ensemble_runtime.util.tables import DataError
@@ -55,7 +55,8 @@ class ParquetReader(ArrowReader):
             self._file = parquet.ParquetFile(stream, buffer_size=2**20, pre_buffer=False)
             self._set_schema(self._file.schema_arrow)
         except (arrow.ArrowException, OSError, UnicodeError) as error:
-            _raise_unless_damage(error)
+            if is_storage_failure(error):
+                raise
             raise DataError(f"{source}: not Parquet: {_summarize(error)}") from error
         self.source = source
         metadata = self._file.metadata
@@ -78,16 +79,11 @@ class ParquetReader(ArrowReader):
                 yield _convert_table(table, first_row, selection)
                 first_row += len(table)
         except (import_pyarrow()[0].ArrowException, OSError, UnicodeError) as error:
-            _raise_unless_damage(error)
+            if is_storage_failure(error):
+                raise
             raise DataError(f"{self.source}: not valid Parquet after row {first_row}: {_summarize(error)}") from error
         if first_row != end:
             raise DataError(f"{self.source}: not valid Parquet: its rows end at {first_row}, expected {end}")
-
-
-def _raise_unless_damage(error: Exception) -> None:
-    """Let an error of the disk pass. Arrow also raises `OSError` for a damaged file, but without a number."""
-    if getattr(error, "errno", None) is not None:
-        raise error
 
 
 def _summarize(error: Exception) -> str:

@@ -14,10 +14,13 @@ from ensemble_operator.data.formats import TextFormat
 from ensemble_operator.data.partitions import PartitionedReader
 from ensemble_operator.data.sources import Source, read_all_columns
 from ensemble_runtime.config import ColumnType
-from ensemble_runtime.util.tables import MISSING_VALUES, Warn, ignore_warning
+from ensemble_runtime.util.tables import MISSING_VALUES, Warn, ignore_warning, parse_number
 
 _DATE = re.compile(r"\d{4}-\d{2}-\d{2}")
 _TIMESTAMP = re.compile(r"\d{4}-\d{2}-\d{2}([T ]\d{2}:\d{2}(:\d{2}([.,]\d+)?)?(Z|[+-]\d{2}(:?\d{2})?)?)?")
+_OTHER_DATE = re.compile(
+    r"\d{1,4}([./-])\d{1,2}\1\d{2,4}|(\d{1,2}[ -][A-Za-z]{3,9}|[A-Za-z]{3,9} \d{1,2}),?[ -]\d{2,4}"
+)
 _NUMBER_TYPES = {"f": ColumnType.FLOAT, "i": ColumnType.INTEGER, "u": ColumnType.INTEGER, "b": ColumnType.BOOLEAN}
 
 
@@ -42,9 +45,21 @@ def read_typed_columns(sources: Sequence[Source], text_format: TextFormat, warn:
     typed = {}
     for name, values in read_all_columns(sources, strings.__contains__, text_format, warn).items():
         column_type = ColumnType.STRING if name in strings else _infer_type(values)
+        if column_type is ColumnType.STRING and name not in strings:
+            _warn_of_doubtful_text(name, values.tolist(), warn)
         is_category = name in categories and column_type in (ColumnType.STRING, ColumnType.INTEGER, ColumnType.FLOAT)
         typed[name] = TypedColumn(values, ColumnType.CATEGORY if is_category else column_type)
     return typed
+
+
+def _warn_of_doubtful_text(name: str, values: Sequence[str | None], warn: Warn) -> None:
+    """Report a column that is taken as text although it seems to hold numbers or dates."""
+    texts = [text for text in values if text is not None and text.lower() not in MISSING_VALUES]
+    others = [text for text in texts if all(parse_number(text, mark) is None for mark in ".,")]
+    if others and 2 * len(others) <= len(texts):
+        warn(f"warning: column '{name}' holds numbers, but is taken as text because of '{others[0][:40]}'")
+    elif texts and all(map(_OTHER_DATE.match, texts)):
+        warn(f"warning: column '{name}' is taken as text, because a date such as '{texts[0][:40]}' is not in ISO 8601")
 
 
 def _holds_strings(kind: Any) -> bool:

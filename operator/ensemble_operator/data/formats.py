@@ -106,9 +106,14 @@ class _DecompressedStream(io.RawIOBase):
         try:
             return int(self._stream.readinto(buffer))
         except OSError as error:
-            if error.errno is not None:  # from the disk, not from the codec
+            if is_storage_failure(error):
                 raise
             raise DataError(f"{self._source}: not a valid {self._codec} file: {error}; copy it again") from error
+
+
+def is_storage_failure(error: Exception) -> bool:
+    """Return whether an error comes from a disk or an object store. For bad content, Arrow raises a bare OSError."""
+    return isinstance(error, OSError) and (type(error) is not OSError or error.errno is not None)
 
 
 def import_pyarrow(purpose: str = "Parquet") -> tuple[Any, Any]:

@@ -63,6 +63,8 @@ class ArtifactCache:
             return None
         if view[-_CHECKSUM_BYTES:] != _checksum(view[:-_CHECKSUM_BYTES], path):
             logger.warning("ignoring the damaged cache entry %s", path)
+            with contextlib.suppress(OSError):  # nothing may write this entry again, so it would stay damaged
+                path.unlink()
             return None
         with contextlib.suppress(OSError):  # a read-only cache
             os.utime(path)

@@ -34,6 +34,12 @@ _PNG_SIGNATURE = b"\x89PNG\r\n\x1a\n"
 _PNG_ORIENTATION_CHUNKS = (b"eXIf", b"tEXt", b"zTXt", b"iTXt")
 _MAX_PNG_CHUNKS = 2**14
 _MAX_PNG_TEXTS = 32
+_JPEG_SIGNATURE = b"\xff\xd8"
+_JPEG_METADATA_MARKERS = range(0xFFE1, 0xFFEE)
+"""APP1 to APP13. APP0 and APP14 determine the colour space."""
+_JPEG_START_OF_SCAN = 0xFFDA
+_JPEG_XMP = b"http://ns.adobe.com/xap/1.0/\0"
+_MAX_JPEG_SEGMENTS = 2**10
 _HEADER_BYTES = 2**16
 _DECODER_ERRORS = (OSError, ValueError, SyntaxError, TypeError, LookupError, ArithmeticError, EOFError, RuntimeError)
 """What Pillow's plug-ins raise for damaged files."""
@@ -80,6 +86,8 @@ def open_image(file: Path | IO[bytes], source: str, formats: tuple[str, ...] | N
         metadata: dict[Any, Any] = {}
         if content.startswith(_PNG_SIGNATURE):
             content, metadata = _split_png(content)
+        elif content.startswith(_JPEG_SIGNATURE):
+            content, metadata = _split_jpeg(content)
         with Image.open(BytesIO(content), formats=formats) as image:
             if _has_deep_pixels(image, content[:_HEADER_BYTES]):
                 raise DataError(f"{source}: got more than 8 bits per channel; save it with 8 bits, or as a .npy array")
@@ -120,6 +128,33 @@ def _split_png(content: bytes) -> tuple[bytes, dict[Any, Any]]:
             kept.append(memoryview(content)[start:end])
         start = end
     return b"".join([*kept, memoryview(content)[start:]]), chunks.im_info
+
+
+def _split_jpeg(content: bytes) -> tuple[bytes, dict[Any, Any]]:
+    """Return a JPEG file without its metadata segments, and its EXIF and XMP data, as Pillow's `info`.
+
+    Pillow parses the resolution in the EXIF data when it opens a file, and rejects the file if that fails.
+    """
+    view = memoryview(content)
+    start = len(_JPEG_SIGNATURE)
+    kept = [view[:start]]
+    metadata: dict[Any, Any] = {}
+    for _ in range(_MAX_JPEG_SEGMENTS):
+        if start + 4 > len(content):
+            break
+        marker, length = struct.unpack_from(">HH", content, start)
+        if marker == _JPEG_START_OF_SCAN or not 0xFFC0 <= marker < 0xFFFF:
+            break
+        end = start + 2 + length
+        data = content[start + 4 : end]
+        if marker not in _JPEG_METADATA_MARKERS:
+            kept.append(view[start:end])
+        elif data.startswith(b"Exif\0\0"):
+            metadata.setdefault("exif", data)
+        elif data.startswith(_JPEG_XMP):
+            metadata.setdefault("xmp", data.removeprefix(_JPEG_XMP))
+        start = end
+    return b"".join([*kept, view[start:]]), metadata
 
 
 def _read_orientation(image: Any) -> int:

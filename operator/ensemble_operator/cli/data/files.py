@@ -10,6 +10,7 @@ import sys
 import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
+from importlib.util import find_spec
 from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -92,6 +93,8 @@ def find_sources(file: Path) -> Sources:
         name = "standard input" if file == STDIN else str(file)
         get_format(name)
         return [Source.from_bytes(read_bytes(file), name)]
+    if find_spec("fsspec") is None:
+        raise DataError(f"{file}: reading a folder requires fsspec; pip install 'ensemblectl[data]'")
     files = list_files([str(file)], note)
     if not files[0].is_image:
         # As in `score`, an empty file among others has no rows.

@@ -162,7 +162,11 @@ class OfflineServer:
         # The runtime dies with the thread that starts it, and the caller's thread may be short-lived.
         parent = ThreadPoolExecutor(1, "ensemble-runtime")
         log = LogForwarder()
-        runtime = parent.submit(RuntimeProcess, _configure_offline_serving(config), log=log.descriptor).result()
+        try:
+            runtime = parent.submit(RuntimeProcess, _configure_offline_serving(config), log=log.descriptor).result()
+        except BaseException:
+            log.close()
+            raise
         self._stop = weakref.finalize(self, _stop_runtime, runtime, parent, log)
         try:
             meanwhile()

@@ -1,0 +1,59 @@
+"""Runs `ensemblectl score` without a runtime: the ensemble returns its input, so an output shows what was read."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from ensemble_operator.cli.client.inference import InferenceResult, validate_inputs
+from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
+from ensemble_operator.cli.commands import score as command
+from ensemble_operator.cli.output import OutputFormat
+from ensemble_operator.cli.scoring import pipeline
+from ensemble_operator.data import arrow_tables, json_tables
+from ensemble_runtime.config import Datatype
+from ensemble_runtime.util import csv_tables
+
+
+def echo(model: ServedModel, arrays: Any, **_: object) -> InferenceResult:
+    return InferenceResult({"y": np.array(validate_inputs(model, arrays)[0]["x"])}, {})
+
+
+@pytest.fixture
+def score(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Callable[..., Any]:
+    """Return a function that scores the folder `data` into `out`, and returns the summary with `code` and `stderr`."""
+
+    def run(*ids: str, columns: tuple[str, ...] = ("a", "b"), width: int = 2, **options: Any) -> dict[str, Any]:
+        server = SimpleNamespace(
+            model=ServedModel("", "echo", (TensorMetadata("x", Datatype.FP64, (width,), columns=columns),), 64, None),
+            spec=SimpleNamespace(outputs=(), members=(), row_bytes=8 * width),
+            plan=SimpleNamespace(rate=14, matrix=[[1]]),  # batches of 7 rows
+            request_rows=64,
+            close=lambda: None,
+        )
+        monkeypatch.setattr(command, "OfflineServer", lambda *_: server)
+        shard = options.pop("shard", None)
+        chosen = pipeline.ScoreOptions(ids=ids, max_errors=10_000, **options)
+        capsys.readouterr()
+        code = command.score_dataset(
+            Path(), ["data"], "out", options=chosen, profiles=[], shard=shard, output=OutputFormat.JSON
+        )
+        printed = capsys.readouterr()
+        return json.loads(printed.out) | {"code": code, "stderr": printed.err}
+
+    manifest = SimpleNamespace(ensemble=SimpleNamespace(spec=None))
+    monkeypatch.setattr(command, "read_offline_manifest", lambda *_, **__: manifest)
+    monkeypatch.setattr(command, "describe_run", lambda *_: {})
+    monkeypatch.setattr(pipeline, "predict", echo)
+    monkeypatch.setattr(csv_tables, "_BATCH_CELLS", 60)
+    monkeypatch.setattr(json_tables, "_BATCH_CHARACTERS", 500)
+    monkeypatch.setattr(arrow_tables, "_BATCH_ROWS", 10)
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+    return run
