@@ -20,23 +20,22 @@ import numpy as np
 import planner_cases
 from common import Effort, Report, main, progress, verdict
 
-from ensemble_operator.api.autoscaling import Autoscaling
+from ensemble_operator.api.autoscaling import Autoscaling, Scale
 from ensemble_operator.api.objective import Objective
-from ensemble_operator.planner import Plan, Problem, make_plan
-from ensemble_operator.planner.instance import Floats, build
-from ensemble_operator.planner.pipeline import pipeline
-from ensemble_operator.planner.scaling import (
+from ensemble_operator.controller.policy.autoscaling import (
     POLL_SECONDS,
     LoadHistory,
     LoadSample,
-    Scale,
     ScalingOptions,
     choose_scale,
     list_replica_sizes,
     observe,
 )
-from ensemble_operator.planner.score import score
-from ensemble_operator.planner.simulate import poisson
+from ensemble_operator.planner import Plan, Problem, make_plan
+from ensemble_operator.planner.latency.pipeline import pipeline
+from ensemble_operator.planner.latency.simulation import poisson
+from ensemble_operator.planner.model.instance import Floats, build
+from ensemble_operator.planner.model.score import score
 
 MEMBERS, TARGET_SECONDS, STARTUP_SECONDS, TIMEOUT_SECONDS = 12, 0.5, 60.0, 30.0
 PEAK_GPUS = 16

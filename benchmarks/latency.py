@@ -13,11 +13,11 @@ from paced import latencies
 from serving import runtime
 from simulated import INPUT, KIND, Cost, configuration, plan_for
 
-from ensemble_operator.planner.instance import build
-from ensemble_operator.planner.latency import quantile
-from ensemble_operator.planner.pipeline import Pipeline, pipeline
-from ensemble_operator.planner.score import score
-from ensemble_operator.planner.simulate import poisson
+from ensemble_operator.planner.latency.pipeline import Pipeline, pipeline
+from ensemble_operator.planner.latency.queueing import quantile
+from ensemble_operator.planner.latency.simulation import poisson
+from ensemble_operator.planner.model.instance import build
+from ensemble_operator.planner.model.score import score
 from ensemble_runtime.config import Hosting
 
 ROWS = 4

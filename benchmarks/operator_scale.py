@@ -19,8 +19,8 @@ import psutil
 from common import Effort, Report, main
 from operator_bed import bed, members
 
+from ensemble_operator.controller.policy.autoscaling import POLL_SECONDS
 from ensemble_operator.controller.settings import Settings
-from ensemble_operator.planner.scaling import POLL_SECONDS
 from support.testbed import enclosure
 from support.testbed.binaries import CONTROL_PLANE, provide
 from support.testbed.controlplane import ADMIN, ControlPlane

@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner.problem import PlanMember, Problem
+from ensemble_operator.planner import PlanMember, Problem
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
 

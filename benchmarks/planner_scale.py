@@ -11,7 +11,7 @@ import time
 import numpy as np
 from planner_cases import devices, members
 
-from ensemble_operator.planner.problem import Problem
+from ensemble_operator.planner import Problem
 from ensemble_operator.planner.solve import make_plan
 
 

@@ -13,12 +13,12 @@ import time
 import numpy as np
 from planner_cases import devices, members, random_problem
 
-from ensemble_operator.planner.instance import build
-from ensemble_operator.planner.latency import quantile
-from ensemble_operator.planner.pipeline import pipeline
-from ensemble_operator.planner.problem import Problem
-from ensemble_operator.planner.score import score
-from ensemble_operator.planner.simulate import poisson, saturated
+from ensemble_operator.planner import Problem
+from ensemble_operator.planner.latency.pipeline import pipeline
+from ensemble_operator.planner.latency.queueing import quantile
+from ensemble_operator.planner.latency.simulation import poisson, saturated
+from ensemble_operator.planner.model.instance import build
+from ensemble_operator.planner.model.score import score
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.errors import OutOfMemoryError
 

@@ -13,8 +13,8 @@ import time
 import numpy as np
 from planner_cases import random_problem
 
-from ensemble_operator.planner.exact import exact
-from ensemble_operator.planner.instance import build
+from ensemble_operator.planner.model.instance import build
+from ensemble_operator.planner.search.bound import exact
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.errors import OutOfMemoryError
 

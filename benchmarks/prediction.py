@@ -20,9 +20,9 @@ from serving import runtime
 
 from ensemble_operator.inventory.device import Device as PlannedDevice
 from ensemble_operator.inventory.runtime_command import run_runtime_command
-from ensemble_operator.planner.instance import build
-from ensemble_operator.planner.problem import PlanMember, Problem
-from ensemble_operator.planner.score import score
+from ensemble_operator.planner import PlanMember, Problem
+from ensemble_operator.planner.model.instance import build
+from ensemble_operator.planner.model.score import score
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import Cell, Device, DeviceKind, Hosting, Member, RuntimeConfig, Schema, Serving

@@ -21,8 +21,7 @@ from ensemble_operator.manifests.services import (
     build_shards_service,
 )
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import PlanMember, Problem
+from ensemble_operator.planner import Plan, PlanMember, Problem
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
 

@@ -6,7 +6,7 @@ from dataclasses import fields, replace
 from typing import Any
 
 from ensemble_operator.controller.scheduler.request import DeviceRequest, ReplicaDemand
-from ensemble_operator.planner.problem import Problem
+from ensemble_operator.planner import Problem
 
 
 def build_request(key: str, problem: Problem, max_devices: int, **values: Any) -> DeviceRequest:

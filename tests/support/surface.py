@@ -31,11 +31,12 @@ MODULES = (
     "ensemble_runtime.errors",
     "ensemble_operator.api",
     "ensemble_operator.inference",
-    "ensemble_operator.planner",
     "ensemble_operator.profiles.profile",
     "ensemble_operator.inventory.device",
 )
 """The public modules, including their submodules."""
+PLANNER = "ensemble_operator.planner"
+"""Public only through its `__all__`. Earlier releases also promised its submodules."""
 BOUNDS = ("minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "maxLength", "minItems", "maxItems")
 
 Line = tuple[str, str, dict[str, Any]]
@@ -53,6 +54,21 @@ def surface() -> Iterator[Line]:
     yield from _package()
     for name in MODULES:
         yield from _module(importlib.import_module(name))
+    yield from _exports(importlib.import_module(PLANNER))
+
+
+def import_promise(kind: str, name: str) -> dict[str, Any] | None:
+    """Import a released module or Python name as a user would, and return its promise, or None if it is gone."""
+    try:
+        thing = pkgutil.resolve_name(name)
+    except (ImportError, AttributeError):
+        return None
+    if kind == "module":
+        return {} if inspect.ismodule(thing) else None
+    if inspect.ismodule(thing):
+        return None  # a submodule hides the name
+    # Snapshots list the `cls` of a class method.
+    return _signature(thing.__func__ if inspect.ismethod(thing) else thing)
 
 
 def _commands() -> Iterator[Line]:
@@ -251,14 +267,24 @@ def _module(module: ModuleType) -> Iterator[Line]:
             # Only `config` promises its re-exports. Elsewhere, an import just shows that a name has moved.
             yield "import", f"{module.__name__}.{name}", _signature(thing)
             continue
-        yield "name", f"{module.__name__}.{name}", _signature(thing)
-        if isinstance(thing, type):
-            for inner in sorted(key for key in vars(thing) if not key.startswith("_")):
-                member = inspect.getattr_static(thing, inner)
-                callable_ = member if inspect.isfunction(member) else getattr(member, "__func__", None)
-                yield "name", f"{module.__name__}.{name}.{inner}", _signature(callable_) if callable_ else {}
+        yield from _name(f"{module.__name__}.{name}", thing)
     for below in pkgutil.iter_modules(getattr(module, "__path__", ())):
         yield from _module(importlib.import_module(f"{module.__name__}.{below.name}"))
+
+
+def _exports(module: ModuleType) -> Iterator[Line]:
+    yield "module", module.__name__, {}
+    for name in sorted(module.__all__):
+        yield from _name(f"{module.__name__}.{name}", getattr(module, name))
+
+
+def _name(name: str, thing: Any) -> Iterator[Line]:
+    yield "name", name, _signature(thing)
+    if isinstance(thing, type):
+        for inner in sorted(key for key in vars(thing) if not key.startswith("_")):
+            member = inspect.getattr_static(thing, inner)
+            callable_ = member if inspect.isfunction(member) else getattr(member, "__func__", None)
+            yield "name", f"{name}.{inner}", _signature(callable_) if callable_ else {}
 
 
 def _signature(thing: Any) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from types import ModuleType
 
 import pytest
 
-from ensemble_operator.planner.problem import Problem
+from ensemble_operator.planner import Problem
 
 
 @pytest.fixture(scope="session")

@@ -1,7 +1,8 @@
-"""Settings of the built-in autoscaler."""
+"""Settings of the built-in autoscaler, and the scale that it chooses."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Self
 
 from pydantic import Field, model_validator
@@ -54,3 +55,20 @@ class Autoscaling(Schema):
         if self.max_devices < self.min_replicas:
             refuse([(("maxDevices",), f"got {self.max_devices}, expected at least minReplicas, {self.min_replicas}")])
         return self
+
+
+@dataclass(frozen=True, slots=True)
+class Scale:
+    """A number of equal replicas."""
+
+    replicas: int
+    devices: int
+    """Devices per replica."""
+    idle: bool = False
+    """Whether they are the CPU replicas of an idle ensemble."""
+
+    def __str__(self) -> str:
+        kind = "CPU device" if self.idle else "device"
+        return (
+            f"{self.replicas} replica{'s' * (self.replicas != 1)} of {self.devices} {kind}{'s' * (self.devices != 1)}"
+        )

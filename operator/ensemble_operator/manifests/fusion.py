@@ -8,7 +8,7 @@ from statistics import median
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner.problem import PlanMember
+from ensemble_operator.planner import PlanMember
 from ensemble_operator.profiles.profile import Point
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable
 from ensemble_runtime.config import Combination, DeviceKind, Hosting, OutputKind

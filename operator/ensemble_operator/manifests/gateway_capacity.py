@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.planner.way_in import carried, gateways_needed
+from ensemble_operator.planner.model.gateways import carried, gateways_needed
 from ensemble_runtime.config.sizes import row_stride
 
 

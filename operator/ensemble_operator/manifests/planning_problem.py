@@ -8,11 +8,9 @@ from dataclasses import replace
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.fusion import equalize_latencies, find_fusion_groups
-from ensemble_operator.planner.fold_parts import as_one
-from ensemble_operator.planner.open_stages import OpenStages
-from ensemble_operator.planner.pairs import pair_types, possible_pair_types
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import PlanMember, Problem
+from ensemble_operator.planner import OpenStages, Plan, PlanMember, Problem
+from ensemble_operator.planner.variants.fusion_groups import as_one
+from ensemble_operator.planner.variants.partitioning import pair_types, possible_pair_types
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable
 from ensemble_runtime.config import Combination, DeviceKind, Hosting, Partition

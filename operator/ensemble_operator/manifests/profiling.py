@@ -26,7 +26,7 @@ from ensemble_operator.manifests.resource_limits import MEMORY, ResourceLimits
 from ensemble_operator.manifests.resources import MIB, TORCH_BYTES, Resources
 from ensemble_operator.manifests.runtime_config import to_runtime_device
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_operator.planner.pairs import pair_type
+from ensemble_operator.planner.variants.partitioning import pair_type
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import dump_known_point, parse_point
 from ensemble_runtime.config import DeviceKind, Member, ModelSource, TensorSpec, core_count

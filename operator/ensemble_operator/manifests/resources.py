@@ -16,7 +16,7 @@ from ensemble_operator.inventory.pools import get_pod_group
 from ensemble_operator.manifests.labels import Cell
 from ensemble_operator.manifests.prediction_log import compute_writer_bytes
 from ensemble_operator.manifests.resource_limits import CPU, MEMORY, ResourceLimits
-from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner import Plan
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import DeviceKind, RuntimeConfig, core_count
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES, shared_memory_bound

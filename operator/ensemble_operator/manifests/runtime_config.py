@@ -23,7 +23,7 @@ from ensemble_operator.manifests.resources import (
     get_incremental_bytes,
     get_second_device_bytes,
 )
-from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner import Plan
 from ensemble_runtime import config
 from ensemble_runtime.config import Combination, DeviceKind, Listen, Member, Predictions, Remote, RuntimeConfig, Serving
 from ensemble_runtime.config.serving import MAX_DURATION_MS

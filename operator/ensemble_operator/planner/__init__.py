@@ -7,22 +7,23 @@ share their modules' names, so import them from those modules.
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from ensemble_operator.planner.folds import with_folds
-from ensemble_operator.planner.open_stages import OpenStages
-from ensemble_operator.planner.pairs import with_pairs
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import Fold, PlanMember, Problem
+from ensemble_operator.planner._aliases import ALIASES, AliasImporter
+from ensemble_operator.planner.model.plan import Plan
+from ensemble_operator.planner.model.problem import Fold, OpenStages, PlanMember, Problem
+from ensemble_operator.planner.variants.fusion import with_folds
+from ensemble_operator.planner.variants.partitioning import with_pairs
 
 if TYPE_CHECKING:
-    from ensemble_operator.planner.campaign import Progress
+    from ensemble_operator.planner.evaluate import given_plan
     from ensemble_operator.planner.explain import Explanation, OneMore, curve, one_more, what_if
-    from ensemble_operator.planner.given import given_plan
-    from ensemble_operator.planner.saving import Saving
+    from ensemble_operator.planner.search.multi_start import Progress
+    from ensemble_operator.planner.sensitivity import Saving
     from ensemble_operator.planner.solve import candidates, make_plan
-    from ensemble_operator.planner.staging import with_loads
+    from ensemble_operator.planner.variants.cascades import with_loads
 
 __all__ = [
     "Explanation",
@@ -46,12 +47,12 @@ __all__ = [
 ]
 
 _LAZY_EXPORTS = {
-    "campaign": ("Progress",),
+    "search.multi_start": ("Progress",),
     "explain": ("Explanation", "OneMore", "curve", "one_more", "what_if"),
-    "given": ("given_plan",),
-    "saving": ("Saving",),
+    "evaluate": ("given_plan",),
+    "sensitivity": ("Saving",),
     "solve": ("candidates", "make_plan"),
-    "staging": ("with_loads",),
+    "variants.cascades": ("with_loads",),
 }
 
 
@@ -59,4 +60,9 @@ def __getattr__(name: str) -> object:
     for module, names in _LAZY_EXPORTS.items():
         if name in names:
             return getattr(import_module(f"{__name__}.{module}"), name)
+    if name in ALIASES:
+        return import_module(f"{__name__}.{name}")
     raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
+
+
+sys.meta_path.append(AliasImporter())

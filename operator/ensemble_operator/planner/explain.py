@@ -10,14 +10,14 @@ from itertools import islice
 import numpy as np
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner.fold_parts import members_named, slows_single_rows
-from ensemble_operator.planner.folds import with_one_column_each
-from ensemble_operator.planner.instance import Instance, Matrix, build, mib
-from ensemble_operator.planner.knapsack import refit
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import Problem
+from ensemble_operator.planner.model.instance import Instance, Matrix, build, mib
+from ensemble_operator.planner.model.plan import Plan
+from ensemble_operator.planner.model.problem import Problem
+from ensemble_operator.planner.model.throughput import Steady, steady
+from ensemble_operator.planner.search.knapsack import refit
 from ensemble_operator.planner.solve import EVALUATIONS, make_plan
-from ensemble_operator.planner.throughput import Steady, steady
+from ensemble_operator.planner.variants.fusion import with_one_column_each
+from ensemble_operator.planner.variants.fusion_groups import members_named, slows_single_rows
 from ensemble_runtime.errors import EnsembleError, ManifestError
 
 _MAX_ALTERNATIVES = 24

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from ensemble_operator.planner.instance import Floats, Instance
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.score import Scored
+from ensemble_operator.planner.model.instance import Floats, Instance
+from ensemble_operator.planner.model.plan import Plan
+from ensemble_operator.planner.model.score import Scored
 
 
 def finish(instance: Instance, best: Scored, baseline_rate: float, bound: float) -> Plan:

@@ -15,15 +15,15 @@ import numpy as np
 import numpy.typing as npt
 
 from ensemble_operator.api.objective import Goal
-from ensemble_operator.planner.campaign import Progress, campaign, initialize_search
-from ensemble_operator.planner.exact import fewest
-from ensemble_operator.planner.instance import Floats, Instance, Ints, Matrix
-from ensemble_operator.planner.latency import quantile
-from ensemble_operator.planner.nodes import restrict, widen
-from ensemble_operator.planner.pipeline import pipeline
-from ensemble_operator.planner.score import Scored, costs, prune, score
-from ensemble_operator.planner.search import Budget, one_cell_changes
-from ensemble_operator.planner.simulate import poisson
+from ensemble_operator.planner.latency.pipeline import pipeline
+from ensemble_operator.planner.latency.queueing import quantile
+from ensemble_operator.planner.latency.simulation import poisson
+from ensemble_operator.planner.model.instance import Floats, Instance, Ints, Matrix
+from ensemble_operator.planner.model.score import Scored, costs, prune, score
+from ensemble_operator.planner.search.bound import fewest
+from ensemble_operator.planner.search.local import Budget, one_cell_changes
+from ensemble_operator.planner.search.multi_start import Progress, campaign, initialize_search
+from ensemble_operator.planner.search.nodes import restrict, widen
 from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
 
 SPARING = (Goal.FEWEST_DEVICES, Goal.LOWEST_COST)

@@ -9,21 +9,22 @@ from functools import partial
 import numpy as np
 
 from ensemble_operator.api.objective import Goal
-from ensemble_operator.planner import folds, objectives
-from ensemble_operator.planner.baseline import baseline
-from ensemble_operator.planner.campaign import Progress, campaign, initialize_search, settle_if_no_worse
-from ensemble_operator.planner.exact import exact, relaxed
+from ensemble_operator.planner import objectives
+from ensemble_operator.planner.evaluate import given_plan
 from ensemble_operator.planner.finish import finish
-from ensemble_operator.planner.given import given_plan
-from ensemble_operator.planner.instance import build
-from ensemble_operator.planner.nodes import restrict, widen
-from ensemble_operator.planner.pack import pack
-from ensemble_operator.planner.pairs import compete
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import Problem
-from ensemble_operator.planner.score import Scored, prune, score
-from ensemble_operator.planner.search import Budget
-from ensemble_operator.planner.staging import in_stages
+from ensemble_operator.planner.model.instance import build
+from ensemble_operator.planner.model.plan import Plan
+from ensemble_operator.planner.model.problem import Problem
+from ensemble_operator.planner.model.score import Scored, prune, score
+from ensemble_operator.planner.search.baseline import baseline
+from ensemble_operator.planner.search.bound import exact, relaxed
+from ensemble_operator.planner.search.local import Budget
+from ensemble_operator.planner.search.multi_start import Progress, campaign, initialize_search, settle_if_no_worse
+from ensemble_operator.planner.search.nodes import restrict, widen
+from ensemble_operator.planner.search.worst_fit import pack
+from ensemble_operator.planner.variants import fusion
+from ensemble_operator.planner.variants.cascades import in_stages
+from ensemble_operator.planner.variants.partitioning import compete
 
 EVALUATIONS = 2_000
 
@@ -101,9 +102,9 @@ def _search(
     if problem.open_stages is not None:
         return in_stages(problem, recurse, _reevaluate)[:count]
     if problem.folds:
-        return folds.compete(problem, recurse)[:count]
+        return fusion.compete(problem, recurse)[:count]
     if problem.folded:
-        return folds.solve_with_folds(problem, recurse)
+        return fusion.solve_with_folds(problem, recurse)
     if any(member.pairs for member in problem.members):
         return compete(problem, recurse)[:count]
     whole = build(problem)

@@ -32,7 +32,7 @@ from onnx import TensorProto, helper
 from ensemble_operator.cli.local import refinement
 from ensemble_operator.cli.local import serving as local_serving
 from ensemble_operator.cli.local.planning import prepare_planning
-from ensemble_operator.planner.given import given_plan
+from ensemble_operator.planner import given_plan
 from ensemble_runtime.errors import EnsembleError
 from support.testbed.certificates import certificate
 from support.testbed.processes import free_ports

@@ -17,7 +17,7 @@ from ensemble_operator.cli.local.planning import defer_first_interrupt, find_bes
 from ensemble_operator.cli.reports.plan import render_plan
 from ensemble_operator.inventory.local import build_simulated_devices
 from ensemble_operator.manifests.planning_problem import build_problem
-from ensemble_operator.planner.problem import Problem
+from ensemble_operator.planner import Problem
 from ensemble_operator.profiles.table import parse_model_profiles
 
 

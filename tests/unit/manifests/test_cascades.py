@@ -9,7 +9,7 @@ import pytest
 
 from ensemble_operator.manifests.planning_problem import build_open_stages, get_member_loads
 from ensemble_operator.manifests.runtime_config import build_local_config
-from ensemble_operator.planner.staging import with_loads
+from ensemble_operator.planner import with_loads
 from ensemble_runtime.config import Listen, Rule
 from ensemble_runtime.config.combination import default_stages
 from ensemble_runtime.errors import ManifestError

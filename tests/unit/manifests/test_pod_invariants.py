@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
-from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, RuntimeConfig, core_count
 from ensemble_runtime.config.sizes import shared_memory_bound
 from support.pod_security import violations

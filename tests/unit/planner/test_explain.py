@@ -7,11 +7,10 @@ from html.parser import HTMLParser
 import pytest
 from rich.console import Console
 
+from ensemble_operator.planner import Plan, Problem
 from ensemble_operator.planner.explain import Explanation, curve, explain, one_more, what_if
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import Problem
-from ensemble_operator.planner.render import heat, html, terminal
 from ensemble_operator.planner.solve import make_plan
+from ensemble_operator.reports.plan import heat, html, terminal
 from ensemble_runtime.errors import ManifestError
 
 

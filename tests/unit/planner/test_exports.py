@@ -14,5 +14,5 @@ def test_exports_resolve_and_are_not_submodules() -> None:
 
 
 def test_importing_plan_does_not_load_numpy_or_scipy() -> None:
-    code = "import sys, ensemble_operator.planner.plan; assert not {'numpy', 'scipy'} & set(sys.modules)"
+    code = "import sys, ensemble_operator.planner; assert not {'numpy', 'scipy'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

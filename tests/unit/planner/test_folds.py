@@ -10,14 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.planner import Fold, OpenStages, Plan, PlanMember, Problem, given_plan, with_folds
 from ensemble_operator.planner.explain import curve, describe_skipped_fusion, explain, one_more, what_if
-from ensemble_operator.planner.fold_parts import as_one
-from ensemble_operator.planner.folds import with_folds
-from ensemble_operator.planner.given import given_plan
-from ensemble_operator.planner.open_stages import OpenStages
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import Fold, PlanMember, Problem
 from ensemble_operator.planner.solve import make_plan
+from ensemble_operator.planner.variants.fusion_groups import as_one
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind, Rule
 

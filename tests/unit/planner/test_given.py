@@ -6,8 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ensemble_operator.planner.given import given_plan
-from ensemble_operator.planner.problem import Problem
+from ensemble_operator.planner import Problem, given_plan
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.errors import ManifestError
 

@@ -8,12 +8,12 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from ensemble_operator.planner.instance import build
-from ensemble_operator.planner.latency import quantile
-from ensemble_operator.planner.pipeline import Cell, Pipeline, pipeline
-from ensemble_operator.planner.problem import Problem
-from ensemble_operator.planner.score import score
-from ensemble_operator.planner.simulate import poisson, saturated
+from ensemble_operator.planner import Problem
+from ensemble_operator.planner.latency.pipeline import Cell, Pipeline, pipeline
+from ensemble_operator.planner.latency.queueing import quantile
+from ensemble_operator.planner.latency.simulation import poisson, saturated
+from ensemble_operator.planner.model.instance import build
+from ensemble_operator.planner.model.score import score
 from ensemble_operator.planner.solve import make_plan
 
 Spec = list[tuple[int, int, int, float, float, float]]

@@ -12,16 +12,14 @@ from hypothesis import strategies as st
 
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner.exact import exact
+from ensemble_operator.planner import Plan, PlanMember, Problem, given_plan
 from ensemble_operator.planner.explain import explain
-from ensemble_operator.planner.given import given_plan
-from ensemble_operator.planner.instance import build
-from ensemble_operator.planner.latency import quantile
-from ensemble_operator.planner.pipeline import Cell, Pipeline, pipeline
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import PlanMember, Problem
-from ensemble_operator.planner.score import score
-from ensemble_operator.planner.simulate import poisson, saturated
+from ensemble_operator.planner.latency.pipeline import Cell, Pipeline, pipeline
+from ensemble_operator.planner.latency.queueing import quantile
+from ensemble_operator.planner.latency.simulation import poisson, saturated
+from ensemble_operator.planner.model.instance import build
+from ensemble_operator.planner.model.score import score
+from ensemble_operator.planner.search.bound import exact
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind

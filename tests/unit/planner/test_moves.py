@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner import campaign as campaigns
-from ensemble_operator.planner import search
-from ensemble_operator.planner.campaign import campaign
-from ensemble_operator.planner.instance import Instance, Matrix, build
-from ensemble_operator.planner.problem import PlanMember, Problem
-from ensemble_operator.planner.score import Scored, score
-from ensemble_operator.planner.search import Budget, Move, bounded_greedy, local_search
+from ensemble_operator.planner import PlanMember, Problem
+from ensemble_operator.planner.model.instance import Instance, Matrix, build
+from ensemble_operator.planner.model.score import Scored, score
+from ensemble_operator.planner.search import local as search
+from ensemble_operator.planner.search import multi_start
+from ensemble_operator.planner.search.local import Budget, Move, bounded_greedy, local_search
+from ensemble_operator.planner.search.multi_start import campaign
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
 
@@ -184,14 +184,14 @@ def test_perturbation_escapes_local_optimum(monkeypatch: pytest.MonkeyPatch) -> 
     instance, start = stuck()
     starts, optimum = [instance.matrix(start)], best(instance)
     assert campaigned(instance, starts) == pytest.approx(optimum)
-    monkeypatch.setattr(campaigns, "shake", lambda instance, at, random, strength: at)
+    monkeypatch.setattr(multi_start, "shake", lambda instance, at, random, strength: at)
     assert campaigned(instance, starts) < optimum - 0.01
 
 
 def test_restart_from_other_packing_escapes_local_optimum(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(campaigns, "shake", lambda instance, at, random, strength: at)
+    monkeypatch.setattr(multi_start, "shake", lambda instance, at, random, strength: at)
     instance, start = stuck()
     first, optimum = instance.matrix(start), best(instance)
-    packings = campaigns.initialize_search(instance)[1]
+    packings = multi_start.initialize_search(instance)[1]
     assert campaigned(instance, [first]) < optimum - 0.01
     assert campaigned(instance, [first, *packings]) == pytest.approx(optimum)

@@ -6,8 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from ensemble_operator.api.objective import Goal, Objective
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import Problem
+from ensemble_operator.planner import Plan, Problem
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.errors import EnsembleError
 

@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner.instance import build
-from ensemble_operator.planner.pack import exact_fit, pack, worst_fit
-from ensemble_operator.planner.problem import PlanMember, Problem
+from ensemble_operator.planner import PlanMember, Problem
+from ensemble_operator.planner.model.instance import build
+from ensemble_operator.planner.search.worst_fit import exact_fit, pack, worst_fit
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import ManifestError, OutOfMemoryError

@@ -9,10 +9,9 @@ from hypothesis import strategies as st
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.cli.commands.explain import reconstruct_plan
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner.pairs import pair_of, pair_types
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import PlanMember, Problem
+from ensemble_operator.planner import Plan, PlanMember, Problem
 from ensemble_operator.planner.solve import candidates, make_plan
+from ensemble_operator.planner.variants.partitioning import pair_of, pair_types
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import OutOfMemoryError

@@ -4,10 +4,10 @@ from types import ModuleType
 
 import numpy as np
 
-from ensemble_operator.planner.instance import build
-from ensemble_operator.planner.problem import Problem
+from ensemble_operator.planner import Problem
+from ensemble_operator.planner.model.instance import build
+from ensemble_operator.planner.model.throughput import solve, steady
 from ensemble_operator.planner.solve import make_plan
-from ensemble_operator.planner.throughput import solve, steady
 
 
 def test_large_cluster_plan_is_close_to_bound(cases: ModuleType) -> None:

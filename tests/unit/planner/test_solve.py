@@ -8,8 +8,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import Problem
+from ensemble_operator.planner import Plan, Problem
 from ensemble_operator.planner.solve import candidates, make_plan
 from ensemble_runtime.errors import OutOfMemoryError
 

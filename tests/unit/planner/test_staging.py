@@ -10,13 +10,9 @@ import pytest
 
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner.given import given_plan
-from ensemble_operator.planner.open_stages import OpenStages
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import PlanMember, Problem
-from ensemble_operator.planner.saving import saving
+from ensemble_operator.planner import OpenStages, Plan, PlanMember, Problem, given_plan, with_loads
+from ensemble_operator.planner.sensitivity import saving
 from ensemble_operator.planner.solve import candidates, make_plan
-from ensemble_operator.planner.staging import with_loads
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind, Rule
 from ensemble_runtime.errors import EnsembleError

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from scipy.optimize import linprog
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner.instance import build
-from ensemble_operator.planner.problem import PlanMember, Problem
-from ensemble_operator.planner.throughput import Steady, solve, steady
+from ensemble_operator.planner import PlanMember, Problem
+from ensemble_operator.planner.model.instance import build
+from ensemble_operator.planner.model.throughput import Steady, solve, steady
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
 

@@ -9,8 +9,7 @@ import numpy as np
 import pytest
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import PlanMember, Problem
+from ensemble_operator.planner import Plan, PlanMember, Problem
 from ensemble_operator.planner.solve import make_plan as plan_in_full
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_operator.planner.way_in import carried, gateways_needed
+from ensemble_operator.planner.model.gateways import carried, gateways_needed
 from ensemble_runtime.config.serving import MAX_GATEWAYS
 
 IMAGE = 4 * 3 * 224 * 224

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from support.surface import surface
+from ensemble_operator import planner
+from support.surface import PLANNER, import_promise, surface
 
 SNAPSHOTS = sorted(Path(__file__).parent.glob("*.tsv"))
 LOWER, UPPER = ("minimum", "exclusiveMinimum", "minItems"), ("maximum", "exclusiveMaximum", "maxLength", "maxItems")
@@ -52,11 +53,24 @@ def test_released_surface_is_not_removed_or_narrowed(snapshot: Path) -> None:
     faults = []
     for line in snapshot.read_text().splitlines():
         kind, name, promise = line.split("\t")
-        if (kind, name) not in now:
-            faults.append(f"{kind} {name} is gone")
-        elif why := describe_break(json.loads(promise), now[kind, name]):
-            faults.append(f"{kind} {name} {why}")
+        current = import_promise(kind, name) if name.startswith(PLANNER) else now.get((kind, name))
+        fault = "is gone" if current is None else describe_break(json.loads(promise), current)
+        if fault:
+            faults.append(f"{kind} {name} {fault}")
     assert not faults, "\n".join(faults)
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    [("module", "missing"), ("module", "Plan"), ("name", "missing"), ("name", "Plan.missing"), ("name", "solve")],
+)
+def test_import_by_name_reports_what_is_gone(kind: str, name: str) -> None:
+    assert import_promise(kind, f"{PLANNER}.{name}") is None
+
+
+def test_only_the_exports_of_the_planner_enter_a_new_snapshot() -> None:
+    names = [name.removeprefix(f"{PLANNER}.") for _, name, _ in surface() if name.startswith(f"{PLANNER}.")]
+    assert {name.partition(".")[0] for name in names} == set(planner.__all__)
 
 
 @pytest.mark.parametrize(

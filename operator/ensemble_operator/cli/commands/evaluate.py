@@ -40,7 +40,7 @@ from ensemble_operator.cli.reports.evaluation import (
 )
 from ensemble_operator.data.formats import import_pyarrow
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
-from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Cascade, Certainty, OutputKind, SameAnswer, TensorSpec
 from ensemble_runtime.config.combination import check_cascade
 from ensemble_runtime.config.outputs import combined_spec

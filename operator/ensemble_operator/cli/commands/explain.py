@@ -12,6 +12,7 @@ from pydantic import ValidationError
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.api.remedies import REMEDIES, unadvised
@@ -26,11 +27,7 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.gateway_capacity import describe_gateway_bottleneck
 from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
 from ensemble_operator.manifests.profiling import RowSize, select_profiles
-from ensemble_operator.planner.given import given_plan
-from ensemble_operator.planner.pairs import with_pairs
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import Problem
-from ensemble_operator.planner.scaling import Scale
+from ensemble_operator.planner import Plan, Problem, given_plan, with_pairs
 from ensemble_operator.profiles.table import parse_model_profiles
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError, ManifestError

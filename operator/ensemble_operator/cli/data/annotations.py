@@ -16,7 +16,7 @@ from ensemble_operator.cli.data.files import TextFormat, read_bytes, read_rows
 from ensemble_operator.cli.data.images import ImageFolder, list_images
 from ensemble_operator.cli.output import format_names, note
 from ensemble_operator.data.values import fill_gaps
-from ensemble_operator.planner.page_parts import natural
+from ensemble_operator.reports.html import natural
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.util.columns import find_columns
 from ensemble_runtime.util.image_files import open_image

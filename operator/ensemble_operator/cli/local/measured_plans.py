@@ -18,10 +18,7 @@ from pydantic_core import to_json
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.cli.local.planning import PlanningInput
 from ensemble_operator.cli.output import format_number, note
-from ensemble_operator.planner.folds import with_folds
-from ensemble_operator.planner.given import given_plan
-from ensemble_operator.planner.pairs import with_pairs
-from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner import Plan, given_plan, with_folds, with_pairs
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.store import get_default_root, replace_file
 from ensemble_runtime.config import BatchSize, Schema

@@ -30,7 +30,7 @@ from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 
 if TYPE_CHECKING:
-    from ensemble_operator.planner.plan import Plan
+    from ensemble_operator.planner import Plan
 
 
 _MB = 1e6

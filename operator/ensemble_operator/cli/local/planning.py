@@ -40,9 +40,7 @@ from ensemble_operator.manifests.planning_problem import (
     select_usable_devices,
 )
 from ensemble_operator.manifests.runtime_config import to_runtime_member
-from ensemble_operator.planner.campaign import Progress
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import Problem
+from ensemble_operator.planner import Plan, Problem, Progress
 from ensemble_operator.planner.solve import candidates, make_plan
 from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model
 from ensemble_operator.profiles.table import InterferenceKey, ProfileRequest, ProfileTable, parse_model_profiles

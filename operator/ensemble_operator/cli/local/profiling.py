@@ -21,7 +21,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 from ensemble_operator.manifests.fusion import can_be_fused
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
-from ensemble_operator.planner.pairs import pair_of
+from ensemble_operator.planner.variants.partitioning import pair_of
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.store import ProfileStore
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable, build_table, dump_known_point, parse_point

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from ensemble_operator.cli.local.planning import PlanningInput
 from ensemble_operator.cli.output import note
-from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner import Plan
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import ProfileRequest
 from ensemble_runtime.config import DeviceKind

@@ -26,7 +26,7 @@ from ensemble_operator.inventory.local import discover_local_devices
 from ensemble_operator.manifests.exposure import configure_shard_serving
 from ensemble_operator.manifests.gateway_capacity import count_required_gateways, describe_gateway_bottleneck
 from ensemble_operator.manifests.runtime_config import build_local_config
-from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, core_count
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.config.sizes import shared_memory_bound

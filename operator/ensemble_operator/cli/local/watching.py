@@ -27,7 +27,7 @@ from ensemble_operator.cli.local.watched_files import Stamp, WatchedFiles, stat_
 from ensemble_operator.cli.manifest_file import read_manifest
 from ensemble_operator.cli.output import format_names, note
 from ensemble_operator.manifests.resources import get_cell_bytes
-from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner import Plan
 from ensemble_operator.profiles.store import replace_file
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, judge

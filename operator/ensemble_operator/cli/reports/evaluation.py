@@ -11,7 +11,7 @@ from rich.console import Group, RenderableType
 
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.output import format_number, titled_table
-from ensemble_operator.planner.page_parts import ACCENT, MUTED, PRIMARY, SECONDARY, chart, figures, html_page, table
+from ensemble_operator.reports.html import ACCENT, MUTED, PRIMARY, SECONDARY, chart, figures, html_page, table
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

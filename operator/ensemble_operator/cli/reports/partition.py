@@ -15,8 +15,8 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType
 from rich.text import Text
 
 from ensemble_operator.cli.output import format_number, titled_table
-from ensemble_operator.planner.page_parts import ACCENT, MUTED, PRIMARY, chart, html_page, round_figure, table
 from ensemble_operator.profiles.table import MIB
+from ensemble_operator.reports.html import ACCENT, MUTED, PRIMARY, chart, html_page, round_figure, table
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -13,11 +13,11 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from ensemble_operator.cli.output import fits_stdout, format_number, has_colour, progress, save_html, titled_table
+from ensemble_operator.planner import Plan, Saving
 from ensemble_operator.planner.explain import Explanation, curve, describe_skipped_fusion, explain, one_more
-from ensemble_operator.planner.page_parts import natural
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.render import describe_gap, html, terminal
-from ensemble_operator.planner.saving import Saving, saving
+from ensemble_operator.planner.sensitivity import saving
+from ensemble_operator.reports.html import natural
+from ensemble_operator.reports.plan import describe_gap, html, terminal
 
 _MAX_LINES = 24
 _REPLAN_SECONDS = 5.0

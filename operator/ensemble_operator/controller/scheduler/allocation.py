@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from ensemble_operator.controller.decision import Nomination, Victim
+from ensemble_operator.controller.policy.gpu_sharing import GROWTH
 from ensemble_operator.controller.scheduler.ledger import Ledger, Offer, device_class
 from ensemble_operator.controller.scheduler.placement import (
     HostMemoryError,
@@ -57,8 +58,7 @@ from ensemble_operator.inventory.constraints import explain_unschedulable, is_dr
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.sharing import GROWTH
+from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
 

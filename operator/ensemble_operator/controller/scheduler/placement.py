@@ -16,9 +16,8 @@ from ensemble_operator.inventory.constraints import NodeConstraints, explain_uns
 from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
-from ensemble_operator.planner.fold_parts import as_one
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import PlanMember, Problem
+from ensemble_operator.planner import Plan, PlanMember, Problem
+from ensemble_operator.planner.variants.fusion_groups import as_one
 from ensemble_operator.profiles.profile import Profile
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError, OutOfMemoryError

@@ -14,6 +14,7 @@ from dataclasses import replace
 from itertools import count
 
 from ensemble_operator.api.objective import Goal, Objective
+from ensemble_operator.controller.policy.gpu_sharing import GROWTH, MAX_GPU_TIME, MAX_SHARES, Load, SharedGpu, rank_gpus
 from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.placement import Solve, find_memory_shortfall, plan_on_devices
 from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement, RunningCells
@@ -23,8 +24,7 @@ from ensemble_operator.inventory.device import Device, GpuShare
 from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.manifests.objects import hash_json
 from ensemble_operator.manifests.resources import SHARE_HEADROOM, compute_share_bytes
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.sharing import GROWTH, MAX_GPU_TIME, MAX_SHARES, Load, SharedGpu, rank_gpus
+from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
 

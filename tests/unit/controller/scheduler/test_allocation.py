@@ -15,8 +15,7 @@ from ensemble_operator.controller.scheduler.request import DeviceRequest, Replic
 from ensemble_operator.inventory.constraints import NodeConstraints
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node, Taint
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import PlanMember, Problem
+from ensemble_operator.planner import Plan, PlanMember, Problem
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind

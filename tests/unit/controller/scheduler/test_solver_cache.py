@@ -5,7 +5,7 @@ import pytest
 
 from ensemble_operator.controller.scheduler.cache import CachingSolver
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner.problem import Fold, PlanMember, Problem
+from ensemble_operator.planner import Fold, PlanMember, Problem
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind

@@ -1,0 +1,261 @@
+"""The autoscaling policy: from load samples to the size and the number of replicas.
+
+`observe` folds a sample into a `LoadHistory`, and `choose_scale` maps that history to a `Scale`. Both are pure, so the
+operator and `benchmarks/autoscale.py` run the same code. Rates are in rows per second, and times in seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+from ensemble_operator.api.autoscaling import MAX_REPLICAS, Autoscaling, Scale
+from ensemble_operator.planner import Plan
+from ensemble_runtime.config import DeviceKind
+
+POLL_SECONDS = 5.0
+_LEVEL_SECONDS = 60.0
+_BURST_MEMORY_SECONDS = 900.0
+_TREND_STARTUPS = 5
+"""The trend is averaged over this many start-up times, so that a single burst is not extrapolated."""
+_MAX_HEADROOM = 1.5
+"""Limit of the provisioned rate as a multiple of the recent peak. One step in the load is not yet burstiness."""
+_DRAIN_SECONDS = 30.0
+"""Time in which the added capacity should clear a backlog."""
+_SLOW_SAMPLES = 3
+_EFFICIENCY_STEP, _MIN_EFFICIENCY, _RECOVERY_SECONDS = 0.85, 0.25, 7200.0
+_REBALANCE_SECONDS = 40.0
+"""Time after a change until persistent connections have spread over the replicas."""
+_NOISE_SIGMAS = 2.0
+_SIZE_WINDOWS = 4
+"""The replica size follows the peak demand of this many stabilization windows, because a change replaces all pods."""
+_SIZE_LOADS = tuple(0.5 + step / 16 for step in range(13))
+"""Multiples of that peak over which sizes are compared, so that no size wins by a lucky rounding."""
+_SIZE_TOLERANCE = 1.1
+"""Sizes within this factor of the best count as equally efficient."""
+_SIZING_LOAD = 0.5
+"""Load of the smallest scale at which other sizes are solved. None can win below `1 / max(_SIZE_LOADS)`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScalingOptions:
+    """An ensemble's current scale and its alternatives, as the scheduler reports them."""
+
+    scale: Scale
+    goodput: Mapping[int, float]
+    """By devices per replica, the rate that one replica serves within the latency target."""
+    obtainable: Mapping[int, int] = field(default_factory=dict)
+    """By devices per replica, how many replicas exist or fit on free devices. An absent size is not limited."""
+    idle_devices: int = 0
+    """Devices of a CPU replica, or 0 if there is no such plan."""
+    idle_rate: float = 0.0
+    """Throughput of a CPU replica."""
+    is_settled: bool = True
+    """Whether the desired replicas are ready, and no others remain."""
+    has_all_sizes: bool = True
+    """If false, `goodput` has only the smallest size and the running ones."""
+
+    def get_capacity(self, scale: Scale) -> float:
+        """Return the rate that a scale serves."""
+        return scale.replicas * (self.idle_rate if scale.idle else self.goodput.get(scale.devices, 0.0))
+
+
+@dataclass(frozen=True, slots=True)
+class LoadSample:
+    """The load on all replicas since the previous sample."""
+
+    time: float
+    rate: float
+    """The arrival rate, including rows that were dropped or still wait."""
+    backlog: float = 0.0
+    """Rows in the queues beyond those that can meet the latency target."""
+    is_slow: bool = False
+    """Whether the mean latency exceeded the target."""
+    noise: float = 0.0
+    """The standard deviation of `rate` under Poisson arrivals. The goodput already allows for that much variation."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoadHistory:
+    """A constant-size summary of the samples so far."""
+
+    time: float
+    hold_until: float
+    """No capacity is released before this time, because the load of the last window is not fully known."""
+    busy_at: float
+    """The last time at which the ensemble was not idle."""
+    unsettled_at: float
+    rate: float | None = None
+    level: float = 0.0
+    """The rate, averaged over about a minute."""
+    lagged: float = 0.0
+    """The rate, averaged over the start-up time. It is the load that replicas which are ready now were ordered for."""
+    trend: float = 0.0
+    """Mean of the amount by which the rate exceeded `lagged`. On a ramp, it is the rise within one start-up."""
+    variance: float = 0.0
+    """Mean square of that amount, where it is positive and more than noise."""
+    rates: tuple[tuple[float, float], ...] = ()
+    demands: tuple[tuple[float, float], ...] = ()
+    """Like `rates`, the times and values that can still become the maximum of the stabilization window."""
+    peaks: tuple[tuple[float, float], ...] = ()
+    """The same for the longer window of the replica size."""
+    slow_samples: int = 0
+    efficiency: float = 1.0
+    """The fraction of their predicted goodput that the replicas achieve."""
+
+    @classmethod
+    def start(cls, now: float, settings: Autoscaling) -> LoadHistory:
+        """Return the history of an ensemble whose earlier load is unknown, as after a restart of the operator."""
+        return cls(now, now + settings.scale_down_seconds, now, now)
+
+    def hold(self, now: float, settings: Autoscaling) -> LoadHistory:
+        """Return the history after a round in which the load of some replicas is unknown."""
+        return replace(self, hold_until=now + max(settings.scale_down_seconds, POLL_SECONDS))
+
+    @property
+    def demand(self) -> float:
+        """The rate to provision for."""
+        return self.demands[0][1] / self.efficiency if self.demands else 0.0
+
+    @property
+    def peak_demand(self) -> float:
+        """The rate to choose the replica size for."""
+        return self.peaks[0][1] / self.efficiency if self.peaks else 0.0
+
+
+def observe(
+    history: LoadHistory, sample: LoadSample, options: ScalingOptions, settings: Autoscaling, startup_seconds: float
+) -> LoadHistory:
+    """Return the history with one more sample.
+
+    A replica that is ordered now serves only after `startup_seconds`. The demand therefore includes the rise that the
+    load has recently shown within that time, whether as a trend or as bursts.
+    """
+    now, rate, window = sample.time, sample.rate, settings.scale_down_seconds
+    elapsed = now - history.time if history.rate is not None else math.inf
+
+    def average(mean: float, value: float, seconds: float) -> float:
+        return value + (mean - value) * math.exp(-elapsed / seconds)
+
+    certain = rate - _NOISE_SIGMAS * sample.noise
+    rise = max(0.0, certain - history.lagged) if history.rate is not None else 0.0
+    variance = average(history.variance, rise**2, _BURST_MEMORY_SECONDS)
+    lagged, level = average(history.lagged, rate, startup_seconds), average(history.level, rate, _LEVEL_SECONDS)
+    trend = average(history.trend, rate - lagged, _TREND_STARTUPS * startup_seconds)
+    rates = _push_maximum(history.rates, now, rate, window)
+    expected = min(max(level, lagged + math.sqrt(variance)) + max(0.0, trend), _MAX_HEADROOM * rates[0][1])
+    demand = max(expected, certain + sample.backlog / _DRAIN_SECONDS)
+
+    # Replicas that stay slow at a rate that they should sustain have optimistic profiles, or uneven traffic.
+    unsettled_at = history.unsettled_at if options.is_settled else now
+    efficiency, capacity = average(history.efficiency, 1.0, _RECOVERY_SECONDS), options.get_capacity(options.scale)
+    is_unexplained = sample.is_slow and not options.scale.idle and 0 < demand <= efficiency * capacity
+    slow_samples = history.slow_samples + 1 if is_unexplained and now - unsettled_at >= _REBALANCE_SECONDS else 0
+    if slow_samples >= _SLOW_SAMPLES:
+        efficiency, slow_samples = max(_MIN_EFFICIENCY, _EFFICIENCY_STEP * demand / capacity), 0
+
+    is_busy = settings.idle is None or min(rate, level) > _get_idle_limit(options, settings)
+    return LoadHistory(
+        time=now,
+        hold_until=history.hold_until,
+        busy_at=now if is_busy else history.busy_at,
+        unsettled_at=unsettled_at,
+        rate=rate,
+        level=level,
+        lagged=lagged,
+        trend=trend,
+        variance=variance,
+        rates=rates,
+        demands=_push_maximum(history.demands, now, demand, window),
+        peaks=_push_maximum(history.peaks, now, demand, _SIZE_WINDOWS * window),
+        slow_samples=slow_samples,
+        efficiency=efficiency,
+    )
+
+
+def _push_maximum(
+    peaks: tuple[tuple[float, float], ...], now: float, value: float, window: float
+) -> tuple[tuple[float, float], ...]:
+    """Advance a sliding maximum, whose first entry is the largest value of the window."""
+    return (*(peak for peak in peaks if peak[0] > now - window and peak[1] > value), (now, value))
+
+
+def _get_idle_limit(options: ScalingOptions, settings: Autoscaling) -> float:
+    return min(settings.idle.below_rate, settings.min_replicas * options.idle_rate / 2) if settings.idle else 0.0
+
+
+def choose_scale(history: LoadHistory, options: ScalingOptions, settings: Autoscaling) -> Scale:
+    """Return the desired scale.
+
+    The number of replicas follows the demand. Their size changes only if that serves more of it, or saves enough
+    devices to be worth replacing all pods.
+    """
+    current, demand, peak = options.scale, history.demand, history.peak_demand
+    is_held = history.time < history.hold_until
+    held = limit_replicas(current, settings).replicas if is_held else 0
+    if settings.idle is not None and options.idle_devices:
+        quiet = history.time - history.busy_at
+        is_busy = min(history.rate or 0.0, history.level) > _get_idle_limit(options, settings)
+        if not is_busy and (current.idle or (quiet >= settings.idle.after_seconds and not is_held)):
+            return Scale(settings.min_replicas, options.idle_devices, idle=True)
+
+    def fit(rate: float, devices: int) -> Scale:
+        return limit_replicas(Scale(math.ceil(rate / options.goodput[devices]), devices), settings)
+
+    def count_served(devices: int) -> float:
+        replicas = min(fit(peak, devices).replicas, options.obtainable.get(devices, MAX_REPLICAS))
+        return min(peak, replicas * options.goodput[devices])
+
+    def count_devices(devices: int) -> int:
+        counts = (math.ceil(load * peak / options.goodput[devices]) for load in _SIZE_LOADS)
+        return devices * sum(max(settings.min_replicas, count) for count in counts)
+
+    size = None if current.idle else current.devices
+    if needs_larger_sizes(history, options, settings):  # a better size must still find free devices in a few seconds
+        scale = fit(demand, size or min(options.goodput))
+        return replace(scale, replicas=max(held, min(scale.replicas, 2 * max(current.replicas, settings.min_replicas))))
+    sizes = [
+        s for s in options.goodput if s == size or options.obtainable.get(s, MAX_REPLICAS) >= settings.min_replicas
+    ]
+    served = {devices: count_served(devices) for devices in sizes or options.goodput}
+    costs = {devices: count_devices(devices) for devices in served}
+    most = max(served.values())
+    fewest = min(costs[devices] for devices in served if served[devices] == most)
+    if size in served and served[size] * _SIZE_TOLERANCE >= most:
+        is_growing = fit(demand, size).replicas > current.replicas
+        if costs[size] <= _SIZE_TOLERANCE * fewest or not (is_growing or (options.is_settled and not is_held)):
+            return replace(current, replicas=max(fit(demand, size).replicas, held))
+    return fit(demand, min(s for s in served if served[s] == most and costs[s] <= _SIZE_TOLERANCE * fewest))
+
+
+def needs_larger_sizes(history: LoadHistory, options: ScalingOptions, settings: Autoscaling) -> bool:
+    """Return whether a size that is not solved yet may soon be the best one."""
+    smallest = settings.min_replicas * options.goodput[min(options.goodput)]
+    return not options.has_all_sizes and history.peak_demand > _SIZING_LOAD * smallest
+
+
+def limit_replicas(scale: Scale, settings: Autoscaling) -> Scale:
+    """Return the scale with its number of replicas within the limits of the spec."""
+    most = min(MAX_REPLICAS, settings.max_devices // scale.devices)
+    return replace(scale, replicas=max(settings.min_replicas, min(scale.replicas, most)))
+
+
+def list_replica_sizes(limit: int) -> list[int]:
+    """Return the numbers of devices per replica that are worth solving: 1, 2, 3, 4, 6, 8, 12, ... and `limit`."""
+    powers = [2**exponent for exponent in range(limit.bit_length())]
+    return sorted({min(size, limit) for power in powers for size in (power, power * 3 // 2, limit)})
+
+
+def estimate_gpus(plan: Plan, rate: float) -> int:
+    """Estimate how many GPUs like those of a plan hold its members, and serve `rate` at half of their throughput."""
+    gpus = [device for device in plan.devices if device.kind is DeviceKind.GPU]
+    if not gpus:
+        return 0
+    profiles = (member.profiles.get(gpus[0].type) for member in plan.problem.members)
+    free: list[int] = []
+    for size in sorted((min(p.memory_bytes for p in one.points) for one in profiles if one), reverse=True):
+        if not free or max(free) < size:
+            free.append(gpus[0].memory_bytes)
+        free[free.index(max(free))] -= size
+    return max(1, len(free), math.ceil(2 * rate / plan.rate * len(gpus)))

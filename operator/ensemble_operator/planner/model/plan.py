@@ -1,0 +1,196 @@
+"""The planner's output."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+from dataclasses import dataclass
+from typing import Any
+
+from ensemble_operator.api.objective import Goal
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.pools import get_pod_group
+from ensemble_operator.planner.model.problem import Problem
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """An allocation matrix and its predicted performance. Rows and columns are in the problem's order."""
+
+    problem: Problem
+    matrix: tuple[tuple[int, ...], ...]
+    """Devices x members: the cell's batch size; 0 = no worker."""
+    shares: tuple[tuple[float, ...], ...]
+    """Devices x members: the fraction of time that the cell is busy at the full rate."""
+    work: tuple[tuple[float, ...], ...]
+    """Devices x members: the fraction of the member's rows that the cell processes; each column sums to 1."""
+    rate: float
+    """Rows per second that every member sustains."""
+    bound: float
+    """Upper bound on the rate of any matrix."""
+    baseline_rate: float
+    """The rate with one worker per member, placed by bin packing, at the best batch sizes."""
+    bottleneck: str
+    """Name of the device with the highest shadow price, where more hardware helps most."""
+    bottleneck_member: str
+    """Name of the member with the largest share of the time per row, weighted by the devices' shadow prices."""
+    p99_seconds: float | None = None
+    """Predicted p99 at the objective's rate (for Goodput, at `goodput`); None if the objective ignores latency."""
+    goodput: float | None = None
+    """Goodput only: the highest arrival rate, in rows per second, that meets the objective's p99."""
+    fewest_devices: int | None = None
+    """FewestDevices only: a lower bound on the number of devices that sustain the rate."""
+    posed: Problem | None = dataclasses.field(default=None, compare=False, repr=False)
+    """The planner's input. `problem` differs from it by the chosen fused groups, device pairs and cascade stages."""
+
+    @property
+    def open_problem(self) -> Problem:
+        """The problem without this plan's choices. Replanning starts from it, so that those are made again."""
+        return dataclasses.replace(self.posed or self.problem, fixed=False)
+
+    @property
+    def gap(self) -> float:
+        """The optimality gap, as a fraction of the bound."""
+        return max(0.0, 1.0 - self.rate / self.bound)
+
+    @property
+    def gain(self) -> float:
+        """The ratio of the rate to the baseline rate."""
+        return self.rate / self.baseline_rate
+
+    @property
+    def cells(self) -> tuple[tuple[Device, str, int], ...]:
+        """(device, member, batch size) of every worker, in the order of the matrix."""
+        return tuple(
+            (device, member.name, batch)
+            for device, row in zip(self.problem.devices, self.matrix, strict=True)
+            for member, batch in zip(self.problem.members, row, strict=True)
+            if batch
+        )
+
+    @property
+    def devices(self) -> tuple[Device, ...]:
+        """The inventory devices in use, including the second device of each partitioned cell."""
+        if not self.problem.companions:
+            return tuple(d for d, row in zip(self.problem.devices, self.matrix, strict=True) if any(row))
+        found: dict[tuple[str, str], Device] = {}
+        for device, member, _ in self.cells:
+            key, second = (device.node, device.name), self.second(device, member)
+            pair = self.problem.companions.get(key)
+            plain = device.type.removesuffix(f":{pair.type}") if pair else device.type
+            found.setdefault(key, dataclasses.replace(device, type=plain))
+            if second is not None:
+                found[second.node, second.name] = second
+        return tuple(found.values())
+
+    def second(self, device: Device, member: str) -> Device | None:
+        """Return the second device of a member's cell, or None if the cell is not partitioned."""
+        return self.problem.companions.get((device.node, device.name)) if member in self.problem.split else None
+
+    @property
+    def members_per_row(self) -> float:
+        """The mean number of members that process a row, which is less than all in a cascade."""
+        return sum(member.load for member in self.problem.members)
+
+    @property
+    def stages(self) -> tuple[tuple[float, tuple[str, ...]], ...]:
+        """The cascade stages, each as (fraction of rows that reach it, members). Without a cascade there is one."""
+        members = self.problem.members
+        shares = sorted({member.load for member in members}, reverse=True)
+        return tuple((share, tuple(m.name for m in members if m.load == share)) for share in shares)
+
+    @property
+    def seconds_per_row(self) -> dict[str, float]:
+        """The device seconds that each member spends per row that reaches it."""
+        costs = dict.fromkeys((member.name for member in self.problem.members), 0.0)
+        for device, batches, work in zip(self.problem.devices, self.matrix, self.work, strict=True):
+            for member, batch, share in zip(self.problem.members, batches, work, strict=True):
+                profile = member.profiles.get(device.type) or member.pairs.get(device.type)
+                point = profile.at(batch) if batch and profile else None
+                if point is not None:
+                    costs[member.name] += share * point.device_seconds / batch
+        return costs
+
+    @property
+    def price(self) -> float:
+        """The hourly price of the devices in use, counting unpriced devices as 0."""
+        return sum(device.price for device in self.devices)
+
+    @property
+    def digest(self) -> str:
+        """A hash of the placements and batch sizes, as 16 hex digits. Predictions and ordering do not affect it.
+
+        A GPU is identified by its UUID if known, because its name can be reused. A device on a node that is not
+        provisioned yet is identified by slot and type, so the digest stays the same when the node appears as expected.
+        """
+        cells = sorted(
+            (
+                _location_key(device),
+                device.identity,
+                member,
+                batch,
+                *([second.name] if (second := self.second(device, member)) else []),
+            )
+            for device, member, batch in self.cells
+        )
+        return hashlib.sha256(json.dumps(cells, separators=(",", ":")).encode()).hexdigest()[:16]
+
+    def document(self) -> dict[str, Any]:
+        """Return the plan as plain data for `-o json` and the status, with rates in rows per second."""
+        figures = {
+            "rate": self.rate,
+            "bound": self.bound,
+            "gap": self.gap,
+            "baselineRate": self.baseline_rate,
+            "gain": self.gain,
+            "p99Seconds": self.p99_seconds,
+            "goodput": self.goodput,
+            "fewestDevices": self.fewest_devices,
+            "price": self.price or None,
+        }
+        return {
+            "digest": self.digest,
+            **{name: _round(value) for name, value in figures.items() if value is not None},
+            "bottleneck": {"device": self.bottleneck, "member": self.bottleneck_member},
+            "members": [m.name for m in self.problem.members],
+            **({"folds": [list(fold) for fold in self.problem.folded]} if self.problem.folded else {}),
+            "devices": [
+                {
+                    "node": d.node,
+                    "name": d.name,
+                    "type": d.type,
+                    "batches": list(row),
+                    "shares": [_round(s) for s in busy],
+                }
+                for d, row, busy in zip(self.problem.devices, self.matrix, self.shares, strict=True)
+            ],
+        }
+
+    def canonical_json(self) -> str:
+        """Return the document as JSON that is byte-identical for equal plans."""
+        return json.dumps(self.document(), sort_keys=True, separators=(",", ":"))
+
+
+def worth(plan: Plan) -> tuple[float, ...]:
+    """Return a sort key that ranks plans by their objective; higher is better."""
+    goal = plan.problem.objective.goal
+    if goal is Goal.LOWEST_COST:
+        return -plan.price, -float(len(plan.devices)), plan.rate
+    if goal is Goal.FEWEST_DEVICES:
+        used = {(device.node, device.name) for device, _, _ in plan.cells}
+        return (-float(len(used) + len(used & set(plan.problem.companions))), plan.rate)
+    if goal is Goal.GOODPUT:
+        return plan.goodput or 0.0, plan.rate
+    if goal is Goal.LATENCY:
+        return -(plan.p99_seconds or 0.0), plan.rate
+    return (plan.rate,)
+
+
+def _location_key(device: Device) -> str:
+    where = get_pod_group(device)
+    return where if where == device.node else f"{where}:{device.type}"
+
+
+def _round(value: float) -> float:
+    return float(f"{value:.9g}")

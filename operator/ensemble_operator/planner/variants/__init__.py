@@ -1,0 +1,1 @@
+"""Cascades, fusion and partitioning."""

@@ -1,0 +1,1 @@
+"""Tables, charts and HTML pages. Functions return strings, and leave printing to the caller."""
