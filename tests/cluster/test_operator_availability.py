@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -12,6 +11,7 @@ import pytest
 
 from ensemble_operator.manifests.labels import IN_SERVICE
 from support.testbed.client import ApiError, Manifest
+from support.testbed.history import Recording, get_ready_endpoints, list_ready_endpoints
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import Operator, Space, ensemble, is_ready
 from support.testbed.processes import wait_for
@@ -56,45 +56,29 @@ class History:
 @contextmanager
 def recorded(space: Space) -> Iterator[History]:
     """Replay the watch events of the block afterwards, so that no state is missed."""
-    roots = {"endpointslices": "/apis/discovery.k8s.io/v1", "pods": "/api/v1"}
-    paths = {plural: f"{root}/namespaces/{space.namespace}/{plural}" for plural, root in roots.items()}
-    before = {plural: space.plane.admin.get(path) for plural, path in paths.items()}
+    pod_states = Recording(space, "pods")
+    slice_states = Recording(space, "endpointslices")
+    old = space.list_pod_uids("e")
     history = History()
     yield history
 
-    def replay(plural: str) -> Iterator[list[Manifest]]:
-        state = {one["metadata"]["uid"]: one for one in before[plural]["items"]}
-        yield list(state.values())
-        query = f"watch=true&timeoutSeconds=1&resourceVersion={before[plural]['metadata']['resourceVersion']}"
-        for event in map(json.loads, space.plane.kubectl("get", "--raw", f"{paths[plural]}?{query}").splitlines()):
-            state[event["object"]["metadata"]["uid"]] = event["object"]
-            if event["type"] == "DELETED":
-                del state[event["object"]["metadata"]["uid"]]
-            yield list(state.values())
-
     revisions = {}
-    for pods in replay("pods"):
-        new = [pod for pod in pods if pod["metadata"]["uid"] not in uids(before["pods"]["items"])]
+    for pods in pod_states.replay():
+        new = [pod for pod in pods if pod["metadata"]["uid"] not in old]
         is_selected = any(IN_SERVICE.items() <= pod["metadata"]["labels"].items() for pod in new)
         if is_selected and history.ready_when_first_selected is None:
             history.ready_when_first_selected = sum(map(is_ready, new))
         revisions |= {pod["metadata"]["uid"]: pod["metadata"]["labels"][REVISION] for pod in pods}
         history.pods.append(sum("deletionTimestamp" not in pod["metadata"] for pod in pods))
-    for slices in replay("endpointslices"):
-        endpoints = [one for piece in slices for one in piece.get("endpoints") or () if one["conditions"]["ready"]]
-        history.serving.append([revisions[one["targetRef"]["uid"]] for one in endpoints])
+    for slices in slice_states.replay():
+        history.serving.append([revisions[uid] for uid in list_ready_endpoints(slices, "e")])
 
 
 def serve(space: Space, replicas: int = 1, **spec: Any) -> list[Manifest]:
     """Apply the ensemble `e`, wait until all its replicas are endpoints, and return its pods."""
     space.apply("e", **ONE, replicas=replicas, **spec)
     space.wait("e", "UpToDate")
-    path = f"/apis/discovery.k8s.io/v1/namespaces/{space.namespace}/endpointslices"
-
-    def ready() -> int:
-        return sum(one["conditions"]["ready"] for s in space.plane.admin.items(path) for one in s["endpoints"] or ())
-
-    wait_for(lambda: ready() == replicas, "all endpoints")
+    wait_for(lambda: get_ready_endpoints(space, "e") == space.list_pod_uids("e"), "all endpoints")
     return space.pods("e")
 
 

@@ -1,8 +1,9 @@
-"""Upgrades and downgrades of the operator and its CRDs, with the source of the previous release."""
+"""Upgrades and downgrades of the operator and its CRDs, with the sources of earlier releases."""
 
 from __future__ import annotations
 
 import json
+import re
 import signal
 import subprocess
 import time
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from support.testbed.history import Recording, count_fewest_endpoints, get_ready_endpoints
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import Operator, Space
 from support.testbed.processes import wait_for
@@ -24,16 +26,20 @@ NODES = (gpu_node("upgrade-a", count=2), gpu_node("upgrade-b", count=2))
 ONE = {"devices": {"kinds": ["GPU"], "max": 1}}
 
 
-@pytest.fixture(scope="module")
-def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The source of the previous release."""
-    command = ["git", "-C", str(ROOT), "archive", PREVIOUS, "operator", "runtime", "crds"]
+def extract_release(commit: str, folder: Path) -> Path:
+    """Write the source of a release into a folder, and return that."""
+    command = ["git", "-C", str(ROOT), "archive", commit, "operator", "runtime", "crds"]
     archive = subprocess.run(command, capture_output=True, check=False)
     if archive.returncode != 0:
-        pytest.skip(f"this checkout lacks commit {PREVIOUS}")
-    folder = tmp_path_factory.mktemp("previous")
+        pytest.skip(f"this checkout lacks commit {commit}")
     subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
     return folder
+
+
+@pytest.fixture(scope="module")
+def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The source of the last release without autoscaling and rollout limits."""
+    return extract_release(PREVIOUS, tmp_path_factory.mktemp("previous"))
 
 
 @pytest.fixture
@@ -52,9 +58,11 @@ def running(space: Space, source: Path, crds: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("PYTHONPATH", f"{source / 'operator'}:{source / 'runtime'}")
     with Operator(space.plane) as operator:
         operator.idle()
-        assert ("ensembles_operator_leader" in operator.metrics()) == (source == ROOT), "the intended version runs"
         yield
         operator.idle()
+        selectors = [service["spec"]["selector"] for service in space.items("services")]
+        selects_revision = {"ensembles.dev/revision" in selector for selector in selectors}
+        assert selects_revision == {source != ROOT}, "the intended version runs"
         operator.program.kill(signal.SIGTERM)
 
 
@@ -86,6 +94,49 @@ def test_upgrade_and_downgrade_restart_no_pod(space: Space, previous: Path, monk
             "patch", "ie/two", "--type=merge", "-p", '{"spec":{"priority":2}}', namespace=space.namespace
         )
         check(pods)
+
+
+@pytest.mark.parametrize(
+    "release",
+    ["d3649ced", pytest.param("7f0b1a2", marks=pytest.mark.slow), pytest.param("5d52c7f", marks=pytest.mark.slow)],
+)
+def test_upgrade_and_downgrade_keep_all_endpoints(
+    space: Space, release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = extract_release(release, tmp_path)
+    with running(space, source, source / "crds", monkeypatch):
+        space.apply("two", **ONE, replicas=2)
+        wait_for(lambda: len(get_ready_endpoints(space, "two")) == 2, "both endpoints")
+    labels = {pod["metadata"]["uid"]: pod["metadata"]["labels"] for pod in space.pods()}
+    recording = Recording(space, "endpointslices")
+
+    for version in (ROOT, source):
+        with running(space, version, version / "crds", monkeypatch):
+            pass
+
+    assert count_fewest_endpoints(recording, "two") == [2]
+    # No pod was relabeled, so the order in which the EndpointSlice controller sees the changes cannot matter.
+    assert {pod["metadata"]["uid"]: pod["metadata"]["labels"] for pod in space.items("pods")} == labels
+
+
+@pytest.mark.slow
+def test_autoscaled_ensemble_is_managed_after_the_documented_downgrade(
+    space: Space, previous: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    guide = (ROOT / "docs" / "how-to" / "upgrade.md").read_text()
+    (patch,) = re.findall(r"kubectl patch ie NAME --type merge --patch '(.+)'", guide)
+    with running(space, ROOT, ROOT / "crds", monkeypatch):
+        space.apply("e", **ONE, objective={"p99Ms": 250}, autoscaling={"minReplicas": 3, "maxDevices": 4})
+        space.wait("e", "UpToDate")
+        pods = space.list_pod_uids("e")
+        space.plane.kubectl("patch", "ie", "e", "--type", "merge", "--patch", patch, namespace=space.namespace)
+        space.wait("e", "UpToDate")
+
+    with running(space, previous, previous / "crds", monkeypatch):
+        assert space.condition("e", "Accepted")[0] == "True"
+        assert space.list_pod_uids("e") == pods
+        space.plane.kubectl("delete", "pod", space.pods("e")[0]["metadata"]["name"], namespace=space.namespace)
+        wait_for(lambda: len(space.pods("e")) == 3, "the lost pod's successor", 30)
 
 
 def test_fields_of_later_crds_are_ignored_and_reported(

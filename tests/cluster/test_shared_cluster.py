@@ -76,16 +76,8 @@ def wait_for_message(space: Space, name: str, text: str) -> None:
     wait_for(lambda: text in space.condition(name, "Planned")[2], f"'{text}' in the Planned condition of {name}", 60)
 
 
-def create(space: Space, api_version: str, kind: str, name: str, spec: Manifest, **metadata: Any) -> str:
-    """Create an object in the namespace, and return its path."""
-    metadata |= {"name": name, "namespace": space.namespace}
-    body = {"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec}
-    space.plane.admin.create(body)
-    return space.plane.admin.path(body)
-
-
 def create_quota(space: Space, spec: Manifest) -> None:
-    path = create(space, "v1", "ResourceQuota", "team", spec)
+    path = space.create("v1", "ResourceQuota", "team", spec)
     wait_for(lambda: "used" in space.plane.admin.get(path).get("status", {}), "the quota's status")
 
 
@@ -106,7 +98,7 @@ def test_priority_class_preempts_by_eviction_within_the_budget(
     add_nodes(gpu_node("only", count=1))
     before = serve(other, "victim")
     selector = {"matchLabels": {"ensembles.dev/ensemble": "victim"}}
-    budget = create(other, "policy/v1", "PodDisruptionBudget", "own", {"minAvailable": 1, "selector": selector})
+    budget = other.create("policy/v1", "PodDisruptionBudget", "own", {"minAvailable": 1, "selector": selector})
     apply(space, "urgent", **PREEMPTS)
     wait_for_message(space, "urgent", "PodDisruptionBudget")
     assert uids(other, "victim") == before and not space.pods()
@@ -169,7 +161,7 @@ def test_gpus_cannot_be_taken_outside_the_plan(space: Space, other: Space, add_n
     held = pod["metadata"]["annotations"]["ensembles.dev/devices"].replace("gpu0", "gpu1")
     spec = {"nodeName": "only", "containers": [{"name": "idle", "image": "idle"}]}
     labels, annotations = {"app.kubernetes.io/managed-by": "ensemble-operator"}, {"ensembles.dev/devices": held}
-    lookalike = create(other, "v1", "Pod", "lookalike", spec, labels=labels, annotations=annotations)
+    lookalike = other.create("v1", "Pod", "lookalike", spec, labels=labels, annotations=annotations)
     try:
         serve(space, "second")
     finally:
@@ -180,7 +172,7 @@ def test_placeholder_yields_its_gpu_but_an_equal_pod_does_not(space: Space, othe
     add_nodes(gpu_node("kept", count=1), gpu_node("warm", count=1))
     containers = [{"name": "pause", "image": "pause", "resources": {"limits": {GPU: "1", "memory": "510Gi"}}}]
     kept, warm = (
-        create(other, "v1", "Pod", node, {"nodeName": node, "priorityClassName": name, "containers": containers})
+        other.create("v1", "Pod", node, {"nodeName": node, "priorityClassName": name, "containers": containers})
         for node, name in (("kept", "important"), ("warm", "placeholder"))
     )
     apply(space, "e", replicas=2, placement={"priorityClassName": "important"})

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import os
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
 
+from support.testbed.controlplane import ControlPlane
+from support.testbed.history import get_ready_endpoints
+from support.testbed.machines import Machines
 from support.testbed.models import CLASSIFIERS, member
 from support.testbed.processes import wait_for
 from support.testbed.served import Served
@@ -14,6 +22,7 @@ from support.testbed.served import Served
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 
 ONE_CORE = {"kinds": ["CPU"], "max": 1}
+UPDATES = int(os.environ.get("ENSEMBLES_TEST_UPDATES", "50"))
 
 
 def uids(served: Served) -> set[str]:
@@ -73,3 +82,52 @@ def test_a_change_that_cannot_start_is_rolled_back_under_load_without_a_failed_r
     _, _, message = ensemble.space.condition(ensemble.name, "Degraded")
     assert "was not ready within 1 s" in message and "404" in message
     assert ("Warning", "RolledBack") in {(event["type"], event["reason"]) for event in ensemble.space.events()}
+
+
+@contextmanager
+def pause_controllers_at_random(plane: ControlPlane) -> Iterator[None]:
+    """Keep pausing the controller manager, for about half of the time.
+
+    A pause is shorter than the pods' preStop sleep. No workload, a Deployment included, outlasts a longer one.
+    """
+    is_done = threading.Event()
+    durations = random.Random(0)
+
+    def pause() -> None:
+        while not is_done.wait(durations.uniform(1.0, 2.0)):
+            with plane.held(plane.controllers):
+                time.sleep(durations.uniform(0.5, 2.5))
+
+    thread = threading.Thread(target=pause)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_done.set()
+        thread.join()
+
+
+@pytest.mark.timeout(600 + 60 * UPDATES)
+def test_rolling_updates_with_a_stalling_controller_manager_refuse_no_request(
+    machines: Machines, served: Callable[..., Served]
+) -> None:
+    """Every other update holds its new pod back until it is ready, as a blue-green update does."""
+    ensemble = served("stalls", members=2, devices=ONE_CORE)
+    ensemble.apply()
+    ensemble.wait()
+    wait_for(lambda: get_ready_endpoints(ensemble.space, ensemble.name), "the first endpoint")
+    with ensemble.load() as warm_up:  # kube-proxy has the first endpoint a little later
+        warm_up.more(4)
+
+    with ensemble.load() as load, pause_controllers_at_random(machines.plane):
+        for update in range(UPDATES):
+            before = uids(ensemble)
+            ensemble.apply(restartedAt=str(update), rollout={"maxUnavailable": 0, "mixRevisions": update % 2 == 0})
+            # The next update starts while the old pod terminates.
+            wait_for(lambda: not uids(ensemble) & before, f"update {update}", 120)  # noqa: B023
+            assert not load.failures, f"update {update}: {load.summary()}"
+        ensemble.has(1)
+        load.more()
+
+    print(f"{UPDATES} updates: {load.summary()}")
+    assert not load.failures, load.summary()

@@ -183,6 +183,13 @@ class Space:
         """Apply an ensemble as a user does."""
         return self.plane.admin.apply(ensemble(name, self.namespace, members, **spec))
 
+    def create(self, api_version: str, kind: str, name: str, spec: Manifest, **metadata: Any) -> str:
+        """Create another object in the namespace, and return its path."""
+        metadata |= {"name": name, "namespace": self.namespace}
+        body = {"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec}
+        self.plane.admin.create(body)
+        return self.plane.admin.path(body)
+
     def delete(self, name: str) -> None:
         """Delete an ensemble."""
         self.plane.admin.delete(f"{self._own}/inferenceensembles/{name}")
@@ -207,6 +214,10 @@ class Space:
     def pods(self, name: str | None = None) -> list[Manifest]:
         """Pods of an ensemble, or of all, that are not going away."""
         return [pod for pod in self.items("pods", name) if "deletionTimestamp" not in pod["metadata"]]
+
+    def list_pod_uids(self, name: str) -> set[str]:
+        """Return the UIDs of an ensemble's pods that are not terminating."""
+        return {pod["metadata"]["uid"] for pod in self.pods(name)}
 
     def list_selected_revisions(self, name: str) -> set[str]:
         """Return the revisions of the ready pods that an ensemble's Service selects."""
@@ -241,16 +252,16 @@ class Space:
             self.delete(found["metadata"]["name"])
         wait_for(lambda: not self.items("pods"), "no pod is left")
 
+    def is_current(self, name: str, kind: str, status: str = "True") -> bool:
+        """Return whether a condition has this status for the current generation."""
+        now = self.ensemble(name)
+        seen = now.get("status", {})
+        fresh = seen.get("observedGeneration") == now["metadata"]["generation"]
+        return fresh and any(c["type"] == kind and c["status"] == status for c in seen.get("conditions", ()))
+
     def wait(self, name: str, kind: str = "Ready", status: str = "True", seconds: float = 120.0) -> None:
         """Wait until a condition has this status for the current generation."""
-
-        def so() -> bool:
-            now = self.ensemble(name)
-            seen = now.get("status", {})
-            fresh = seen.get("observedGeneration") == now["metadata"]["generation"]
-            return fresh and any(c["type"] == kind and c["status"] == status for c in seen.get("conditions", ()))
-
         try:
-            wait_for(so, f"{name}: {kind} {status}", seconds)
+            wait_for(lambda: self.is_current(name, kind, status), f"{name}: {kind} {status}", seconds)
         except TimeoutError as error:
             raise TimeoutError(f"{error}; the status: {json.dumps(self.status(name))}") from None

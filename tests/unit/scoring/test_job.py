@@ -137,3 +137,23 @@ def test_dry_run_without_a_cluster_needs_an_image(
     printed = capsys.readouterr()
     assert yaml.safe_load(printed.out)["metadata"]["namespace"] == "team" and "ModelProfiles" in printed.err
     assert "&id" not in printed.out and "ensemble.yaml: |" in printed.out
+
+
+def test_device_class_replaces_the_gpu_request_with_a_claim(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def run(gpus: int) -> int:
+        job = JobOptions(image="runtime", gpus=gpus, device_class="mig.nvidia.com")
+        options = cluster.ClusterOptions(job, context="no-such-context", dry_run=True)
+        return cluster.run_on_cluster(file, [], ["s3://a/b"], "s3://a/c", [], options)
+
+    file = tmp_path / "ensemble.yaml"
+    file.write_text(write_manifest(devices={"kinds": ["CPU", "GPU"]}))
+    assert run(gpus=2) == 0
+    template, job = yaml.safe_load_all(capsys.readouterr().out)
+    pod = job["spec"]["template"]["spec"]
+    (request,) = template["spec"]["spec"]["devices"]["requests"]
+    assert request["exactly"] == {"deviceClassName": "mig.nvidia.com", "count": 2}
+    assert pod["resourceClaims"][0]["resourceClaimTemplateName"] == template["metadata"]["name"]
+    assert "nvidia.com/gpu" not in pod["containers"][0]["resources"]["limits"]
+
+    with pytest.raises(ManifestError, match="--device-class"):
+        run(gpus=0)

@@ -41,6 +41,16 @@ def test_late_event_does_not_restore_a_deleted_object():
     assert cache.all(SERVICES) == {}
 
 
+def test_object_that_regains_a_watched_label_is_cached_again():
+    cache = ObjectCache(read)
+    cache.observe(SERVICES, make_object("a", "1", 1))
+    cache.forget(SERVICES, make_object("a", "1", 2))
+
+    assert cache.observe(SERVICES, make_object("a", "1", 3))
+    assert not cache.forget(SERVICES, make_object("a", "1", 2)), "the same event, late"
+    assert cache.all(SERVICES) == {("n", "a"): "x"}
+
+
 def test_list_removes_absent_objects_but_keeps_newer_ones():
     cache = ObjectCache(read)
     cache.observe(SERVICES, make_object("old", "1", 3))
