@@ -51,15 +51,7 @@ def compile_blocking(
     select = partial(_select_engine, member, batch_size, cache)
     sizes = padded_sizes(batch_size)
     if isinstance(model, TextModel):
-        if not (lengths := _enable_length_buckets(member, model)):
-            return model
-        by_length = {length: padded_sizes(max(1, min(batch_size, GPU_BUCKETS.tokens // length))) for length in lengths}
-        shapes = [(size, length) for length, each in by_length.items() for size in each]
-        build = partial(BlockingStreamModel, model.model, model.given, by_length)
-        selected = select(model.model, model.model, model.given, shapes, build, model.make_token_rows)
-        if not isinstance(selected, GuardedModel):  # without an engine, padding only costs time
-            model.stop_padding()
-        return model.before(selected)
+        return _compile_text_model(member, model, batch_size, cache)
     if overlaps:
         return model
     if not isinstance(model, PreprocessedModel):
@@ -79,6 +71,24 @@ def compile_blocking(
 
     length = find_working_length(model, inputs, _PROBE_LENGTH)
     return select(model, model.model, inputs, [(size, length) for size in sizes], build_chain)
+
+
+def _compile_text_model(member: Member, model: TextModel, batch_size: int, cache: TuningCache) -> Model:
+    """Compile the model behind a tokenizer for a few padded lengths, and verify it with real texts."""
+    lengths = _enable_length_buckets(member, model)
+    if not lengths:
+        return model
+    by_length = {length: padded_sizes(max(1, min(batch_size, GPU_BUCKETS.tokens // length))) for length in lengths}
+    shapes = [(size, length) for length, each in by_length.items() for size in each]
+    inner = model.model
+    build = partial(BlockingStreamModel, inner, model.given, by_length)
+    selected = _select_engine(
+        member, batch_size, cache, inner, inner, model.given, shapes, build, model.make_token_rows
+    )
+    has_engine = isinstance(selected, GuardedModel) and selected is not inner
+    if not has_engine:  # padding would only cost time
+        model.stop_padding()
+    return model.before(selected)
 
 
 def _enable_length_buckets(member: Member, model: TextModel) -> list[int]:

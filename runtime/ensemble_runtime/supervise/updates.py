@@ -307,10 +307,8 @@ class Updater:
         origins = tuple(number if member.name in attempt.loads else origin for member, origin in pairs)
         pending = LiveVersion(number, attempt.version.id, expanded, origins, models, has_served=False)
         self._versions = replace(self._versions, pending=pending)
-        affected = set(cells)
-        if SAMPLES_KEY in attempt.models:  # the other cells check the models that they keep
-            local = {device.name for device in config.devices}
-            affected |= {index for index, cell in enumerate(expanded.cells) if cell.device in local}
+        has_new_samples = SAMPLES_KEY in attempt.models  # then the other cells check the models that they keep
+        affected = _list_local_cells(expanded) if has_new_samples else list(cells)
         attempt.processes = frozenset(geometry.hosts[cell] for cell in affected)
         attempt.started_at = time.monotonic()
 
@@ -353,6 +351,11 @@ class Updater:
             reason=str(attempt.error or ""),
             needs_restart=isinstance(attempt.error, RestartRequiredError | OutOfMemoryError),
         )
+
+
+def _list_local_cells(config: RuntimeConfig) -> list[int]:
+    local = {device.name for device in config.devices}
+    return [index for index, cell in enumerate(config.cells) if cell.device in local]
 
 
 def _unleased(models: Mapping[str, FetchedModel]) -> dict[str, FetchedModel]:

@@ -99,10 +99,7 @@ class VersionLoader:
         for cell in self._cells:
             _, source = self._loaded[cell, find_origin(self._arena, versions.current, cell)]
             claim_tuning_caches(self._arena, versions.current, cell, source)
-        for cell, state in self._states.pop(versions.current.number, {}).items():
-            self._arena.tuning_caches[cell].set_verification(state)
-        self._rechecks = {number: steps for number, steps in self._rechecks.items() if number in versions.live}
-        self._states = {number: states for number, states in self._states.items() if number in versions.live}
+        self._settle_rechecks(versions)
         pending = versions.pending
         if pending is None or pending.number in self._failed:
             return
@@ -110,6 +107,13 @@ class VersionLoader:
             self._advance_recheck(versions.current, pending)
         elif self._running is None:
             self._start(pending)
+
+    def _settle_rechecks(self, versions: Versions) -> None:
+        """Report the results of the version that now serves, and forget the checks of versions that are gone."""
+        for cell, state in self._states.pop(versions.current.number, {}).items():
+            self._arena.tuning_caches[cell].set_verification(state)
+        self._rechecks = {number: steps for number, steps in self._rechecks.items() if number in versions.live}
+        self._states = {number: states for number, states in self._states.items() if number in versions.live}
 
     def _advance_recheck(self, current: LiveVersion, pending: LiveVersion) -> None:
         """Run one batch of the pending version's samples, and acknowledge the version after the last one.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import lightgbm
@@ -16,8 +17,9 @@ from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.main import app
 from ensemble_operator.cli.manifest_file import read_manifest
 from ensemble_operator.cli.verification.members import start_server
+from ensemble_operator.inference import Ensemble
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.util.samples import read_samples
+from ensemble_runtime.util.samples import Samples, read_samples, write_samples
 
 pytestmark = [pytest.mark.measures, pytest.mark.extended]
 
@@ -77,6 +79,33 @@ def test_written_samples_are_pinned_and_served(folder: Path) -> None:
     samples = read_samples(folder / "written.samples.npz")
     assert [batch.rows for batch in samples.batches] == [32]
     assert read_manifest(manifest).ensemble.spec.verification.uri.endswith("/written.samples.npz")
+
+
+def test_python_api_checks_the_written_samples(folder: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    manifest = folder / "checked.yaml"
+    manifest.write_text((folder / "ensemble.yaml").read_text())
+    assert run("verify", manifest, "--data", "rows.csv", "--write")[0] == 0
+    path = folder / "checked.samples.npz"
+    samples = read_samples(path)
+
+    def store(changed: Samples) -> None:
+        pinned = read_manifest(manifest).ensemble.spec.verification.sha256
+        manifest.write_text(manifest.read_text().replace(pinned, write_samples(path, changed)))
+
+    Ensemble.load(manifest).close()
+    assert "unverified" not in capfd.readouterr().err
+
+    store(replace(samples, members={"lgb": replace(samples.members["lgb"], model="0" * 64)}))
+    Ensemble.load(manifest).close()
+    assert "member 'lgb' is unverified" in capfd.readouterr().err
+
+    (batch,) = samples.batches
+    reversed_rows = {name: values[::-1] for name, values in batch.inputs.items()}
+    store(replace(samples, batches=[replace(batch, inputs=reversed_rows)]))
+    with pytest.raises(EnsembleError) as raised:
+        Ensemble.load(manifest)
+    assert raised.value.exit_code == MISMATCH_EXIT_CODE
+    assert "member 'lgb' on " in capfd.readouterr().err
 
 
 def test_swapped_column_is_a_mismatch_and_nothing_is_written(folder: Path) -> None:

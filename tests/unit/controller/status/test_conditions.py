@@ -20,12 +20,14 @@ from ensemble_operator.controller.decision import (
     RolloutDecision,
     Shortage,
 )
-from ensemble_operator.controller.kube.records import ContainerExit, EnsembleRecord, ManagedPod
+from ensemble_operator.controller.kube.records import ContainerExit, EnsembleRecord, ManagedPod, parse_record
+from ensemble_operator.controller.kube.resources import PODS
 from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects
 from ensemble_operator.controller.rollout.strategy import RolloutStep
 from ensemble_operator.controller.status.conditions import RuntimeStats, StatusInput, compute_status
 from ensemble_operator.controller.status.events import events_for_transitions
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.usage import MANAGED_BY, MANAGER
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.revision import RolloutFailure
 from ensemble_operator.manifests.settings import PodSettings
@@ -33,6 +35,7 @@ from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.errors import VerificationError
 
 DIGEST = "a" * 64
 GPU = Device("gpu0", "node", DeviceKind.GPU, "T4", 2**34, source="Labels")
@@ -303,3 +306,21 @@ def test_drifted_cascade_sets_a_condition_and_an_event():
         ("Warning", "AgreementLost")
     ]
     assert "Drifted" not in conditions(compute_status(view(), drifted, LATER))
+
+
+def test_failed_verification_names_the_member_and_the_device():
+    message = "member 'a' on gpu0 (T4, GPU-0e3f) does not match its outputs on a CPU: output 'y' differs"
+    container = {
+        "name": "runtime",
+        "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+        "lastState": {"terminated": {"exitCode": VerificationError.exit_code, "message": message}},
+    }
+    metadata = {"uid": "u", "name": "p", "namespace": "n", "creationTimestamp": "t", "labels": {MANAGED_BY: MANAGER}}
+    body = {"metadata": metadata, "spec": {"nodeName": "node"}, "status": {"containerStatuses": [container]}}
+    failing = pods(ready=False, problem=parse_record(PODS, body).own.problem)
+
+    written = compute_status(view(there=failing, ready=0), {}, NOW)
+
+    (degraded,) = (condition for condition in written["conditions"] if condition["type"] == "Degraded")
+    assert (degraded["status"], degraded["reason"]) == ("True", "VerificationFailed")
+    assert degraded["message"].endswith(message)
