@@ -42,6 +42,7 @@ class ColumnSignature(Schema):
     is_text: bool = Field(False, description="Whether the model needs the column in a BYTES input.")
     is_guess: bool = Field(False, description="Whether only a trial run supports the type.")
     categories: tuple[str, ...] = Field((), description="The values of training, in the order of their codes.")
+    reads_codes: bool = Field(False, description="Whether the user's code depends on the list of all categories.")
     is_damaged: bool = Field(False, description="Whether the file has lost the end of the last `categories`.")
     examples: tuple[str, ...] = Field((), description="Valid values; empty if any value of the type is valid.")
 
@@ -51,11 +52,15 @@ class SampleColumn(Schema):
 
     name: str
     type: ColumnType
+    is_category: bool = Field(False, description="Whether the file stores the values as a pandas `category`.")
     values: tuple[str, ...] = Field((), description="The first rows; null is the empty string.")
+    texts: tuple[str, ...] = Field((), description="The same rows as a String column or an untyped input gets them.")
     largest: int = Field(
         0, description="The largest magnitude of an integer, or the size of the longest text in bytes."
     )
-    distinct: frozenset[str] = Field(frozenset(), exclude=True, description="The strings of all rows.")
+    distinct: frozenset[str] = Field(
+        frozenset(), exclude=True, description="The strings or the categories of all rows."
+    )
     stray_cell: str = Field("", exclude=True, description="For numbers with some text, a message that names it.")
 
     @property
@@ -85,9 +90,6 @@ class TensorSignature(Schema):
     )
     takes_frame: bool = Field(False, description="For a table, whether the model sees the dtype of each column.")
     takes_any_columns: bool = Field(False, description="Whether `features` are only those of the user's rows.")
-    threshold: float | None = Field(
-        None, description="For a binary output, the tuned probability above which the label is the second class."
-    )
     threshold: float | None = Field(
         None, description="For a binary output, the tuned probability above which the label is the second class."
     )

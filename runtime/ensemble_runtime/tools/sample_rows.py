@@ -9,12 +9,12 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, UncheckedModel
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.config import Datatype
+from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.config.model_description import SampleColumn, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.columns import find_columns
 
-_Row = list[tuple[str, ...]]
+_Row = Sequence[tuple[str, ...]]
 """The cells of each input."""
 
 
@@ -29,7 +29,7 @@ def with_sample_rows(run: UncheckedModel, signature: Signature, table: Sequence[
     columns = [_find_columns(tensor, table, is_only=len(signature.inputs) == 1) for tensor in signature.inputs]
     if not all(columns):
         return signature
-    rows = [[tuple(column.values[i] for column in own) for own in columns] for i in range(len(table[0].values))]
+    rows = list(zip(*map(_list_cells, signature.inputs, columns), strict=True))
     valid = []
     failures = []
     for index, row in enumerate(rows):
@@ -59,6 +59,14 @@ def _find_columns(tensor: TensorSignature, table: Sequence[SampleColumn], *, is_
         return [by_name[matches[name]] for name in names]
     fitting = [column for column in table if column.is_numeric is (tensor.datatype is not Datatype.BYTES)]
     return fitting if is_only and not tensor.features and len(fitting) == size else []
+
+
+def _list_cells(tensor: TensorSignature, columns: Sequence[SampleColumn]) -> list[tuple[str, ...]]:
+    """Return an input's cells in each row. Strings arrive as the file has them, and typed values normalized."""
+    are_strings = [x.type in (ColumnType.STRING, ColumnType.CATEGORY) for x in tensor.features]
+    are_strings = are_strings or [tensor.datatype is Datatype.BYTES] * len(columns)
+    pairs = zip(columns, are_strings, strict=True)
+    return list(zip(*(column.texts if is_string else column.values for column, is_string in pairs), strict=True))
 
 
 def _with_examples(signature: Signature, rows: Sequence[_Row]) -> Signature:

@@ -16,9 +16,9 @@ from skl2onnx import to_onnx
 from sklearn import impute, neural_network, pipeline
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.commands.init import find_model_files
+from ensemble_operator.cli.commands.init import find_model_files, read_sample_table
+from ensemble_operator.cli.data.files import TextFormat
 from ensemble_operator.cli.init.evidence import Hints, require_runnable
-from ensemble_operator.cli.init.sample_table import describe_column
 from ensemble_operator.cli.init.signature import infer_signature
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.errors import ModelInvalidError
@@ -115,6 +115,7 @@ def test_categorical_column_is_numeric_only_if_a_member_needs_that(tmp_path: Pat
     assert len(mixed.inputs) == 1 and "column 'city' as integers" in mixed.decisions.guesses[0]
     with pytest.raises(ModelInvalidError, match="takes the column 'city' as text"):
         infer_signature([on_text, on_codes])
-    sample = {name: describe_column(name, np.array(TABLE[name].tolist())) for name in TABLE}
+    TABLE.to_csv("rows.csv", index=False)
+    sample = read_sample_table(Path("rows.csv"), TextFormat(), None)
     with pytest.raises(ModelInvalidError, match="takes the column 'city' as text"):
         infer_signature([catboost, on_codes], Hints(table=sample))

@@ -17,8 +17,8 @@ from pydantic import TypeAdapter, ValidationError
 
 from ensemble_operator.api.ensemble import ServiceName
 from ensemble_operator.api.manifest import Manifest, load_manifest
-from ensemble_operator.cli.data.files import TextFormat, read_rows
-from ensemble_operator.cli.data.images import ImageFolder, natural_key
+from ensemble_operator.cli.data.files import TextFormat, read_typed_rows
+from ensemble_operator.cli.data.images import natural_key
 from ensemble_operator.cli.init.decisions import Decisions
 from ensemble_operator.cli.init.evidence import Hints, InspectedModel, require_runnable
 from ensemble_operator.cli.init.image_graph import ImageGraph, graph_digest, is_image_graph, write_graphs
@@ -47,7 +47,6 @@ from ensemble_runtime.config.rules import installed_rules, rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.util.columns import match_columns
 from ensemble_runtime.util.model_files import identify_unsupported
-from ensemble_runtime.util.tables import DataError
 
 _SOURCE_FILES = frozenset({"MLmodel", "config.pbtxt"})
 """Files that make their folder an MLflow model or a Triton model."""
@@ -404,12 +403,9 @@ def read_sample_table(file: Path, text_format: TextFormat, labels: str | None) -
     Raises:
         DataError: The file is unreadable or is not a table, or it has no column `labels`.
     """
-    parsed = read_rows(file, text_format)
-    if isinstance(parsed, ImageFolder) or "" in parsed or all(array.ndim != 1 for array in parsed.values()):
-        raise DataError(f"--data: {file} has no named columns; expected a table such as CSV, Parquet or JSON records")
-    excluded = match_columns([labels], parsed) if labels else []
-    columns = {name: array for name, array in parsed.items() if array.ndim == 1 and name not in excluded}
-    return {name: describe_column(name, array) for name, array in columns.items()}
+    columns = read_typed_rows(file, text_format)
+    excluded = match_columns([labels], columns) if labels else []
+    return {name: describe_column(name, *column) for name, column in columns.items() if name not in excluded}
 
 
 def _tokenizer_source(tokenizer: TokenizerInfo, folder: Path) -> tuple[str, str, ModelFormat]:

@@ -60,6 +60,8 @@ class TypedColumn:
     """The size in bytes of the longest known value."""
     examples: Names = ()
     """Empty if any value of the type is valid."""
+    is_from_sample: bool = False
+    """Whether the examples are the user's data, and not categories that a model records."""
     is_guess: bool = False
 
     def get_example(self, row: int) -> str:
@@ -79,11 +81,13 @@ def name_categories(
         ModelInvalidError: They stay unknown, and the model cannot take their codes instead.
     """
     lists = [use.column.categories for use in uses if use.column.is_text and not use.column.is_damaged]
-    values = {value for own in lists for value in own} | (data.distinct if data else set())
+    values = {value for own in lists for value in own} | (data.distinct if data and not data.is_numeric else set())
     completed = []
     for use in uses:
         if use.column.is_damaged:
             use = _complete_categories(name, use, lists, values, decisions)
+        if use.column.reads_codes:
+            use = _list_sample_categories(name, use, data, decisions)
         if use.column.use is FeatureUse.CODE and not use.column.categories:
             decisions.add(
                 f"{use.model.file}: WARNING: the file does not name the categories of {name}; send their codes from "
@@ -91,6 +95,21 @@ def name_categories(
             )
         completed.append(use)
     return completed
+
+
+def _list_sample_categories(name: str, use: ColumnUse, data: SampleColumn | None, decisions: Decisions) -> ColumnUse:
+    """Assume that a `category` of training had the values of `--data`, sorted as pandas does."""
+    if data is None or not data.distinct:
+        raise ModelInvalidError(
+            f"{use.model.file} reads the codes of the categories of '{name}', which it does not record; pass --data "
+            "SAMPLE.csv with all categories of training"
+        )
+    decisions.add(
+        f"{use.model.file} reads the codes of '{name}', whose categories are taken to be the sorted values of --data; "
+        "override: the member's `categories`",
+        is_guess=True,
+    )
+    return replace(use, listed_categories=tuple(sorted(data.distinct, key=float if data.is_numeric else str)))
 
 
 def _complete_categories(
@@ -133,7 +152,9 @@ def decide_column(name: str, uses: Sequence[ColumnUse], data: SampleColumn | Non
     is_guess = any(use.column.is_guess for use in deciding)
     takes_text = any(use.column.is_text for use in deciding)
     examples = _choose_examples([use.column for use in readers if use.column.is_text == takes_text])
-    return replace(column, examples=examples, is_guess=is_guess)
+    has_categories = any(use.column.categories for use in uses)
+    is_from_sample = data is not None and not has_categories and not set(examples).isdisjoint(data.values + data.texts)
+    return replace(column, examples=examples, is_from_sample=is_from_sample, is_guess=is_guess)
 
 
 def _require_compatible(name: str, uses: Sequence[ColumnUse], data: SampleColumn | None, decisions: Decisions) -> None:

@@ -51,6 +51,9 @@ def build_table_inputs(
         for use in uses:
             if use.listed_categories:
                 categories[use.model.file][name] = use.listed_categories
+    if _is_plain_numbers(models, columns):
+        # The gateway would check each integer and Boolean, although no prediction depends on that.
+        columns = [replace(column, type=ColumnType.FLOAT) for column in columns]
     tensors = _build_tensors(models, columns)
     _report_columns(tensors, columns, names.evidence, decisions)
     order = tuple(name for _, own in tensors for name in (column.name for column in own))
@@ -63,6 +66,13 @@ def build_table_inputs(
                 is_guess=model.signature.class_name is None,
             )
     return TableInputs(tuple(tensor for tensor, _ in tensors), subsets, [categories[model.file] for model in models])
+
+
+def _is_plain_numbers(models: Sequence[InspectedModel], columns: Sequence[TypedColumn]) -> bool:
+    """Return whether all columns are numeric, and all models only compute with them."""
+    uses = {feature.use for model in models for feature in list_features(model)}
+    has_python = any(model.signature.class_name for model in models)
+    return uses <= {FeatureUse.NUMBER, FeatureUse.UNUSED} and not has_python and not any(x.is_text for x in columns)
 
 
 def _collect_uses(models: Sequence[InspectedModel], per_model: Sequence[Names]) -> dict[str, list[ColumnUse]]:
@@ -151,6 +161,8 @@ def _report_columns(
             decisions.add(f"input '{tensor.name}': text columns {listed}; evidence: the models' features")
         else:
             decisions.add(f"input '{tensor.name}': columns {listed}; evidence: {evidence}; override: --columns A,B,...")
+    if any(column.is_from_sample for column in columns):
+        decisions.add("the inputs' `examples` hold values from --data, on which members are warmed up and profiled")
     guessed = [f"{column.name} ({column.type})" for column in columns if column.is_guess]
     if guessed:
         decisions.add(

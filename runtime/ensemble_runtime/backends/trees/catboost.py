@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from itertools import compress
+from itertools import chain, compress
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +29,9 @@ _BOOLEAN_SPELLINGS = (("True", "False"), ("true", "false"), ("TRUE", "FALSE"), (
 """How a Boolean may have reached CatBoost. It converts a `bool` to the last pair."""
 _NULL_SPELLINGS = ("", "nan")
 """CatBoost rejects a missing category. These are the results of `fillna("")` and `astype(str)`."""
+_INTEGERS = tuple(map(str, range(6)))
+_INTEGRAL_FLOATS = tuple(f"{text}.0" for text in _INTEGERS)
+"""What `astype(str)` makes of integers with a missing value."""
 _UNSEEN = "a category that no model has seen"
 
 
@@ -80,12 +83,14 @@ def _read_features(model: Any) -> list[Feature]:
     for i in model.get_text_feature_indices():
         features[i] = Feature(names[i], FeatureUse.TEXT)
     for i, known in _find_known_spellings(model).items():
-        features[i] = Feature(names[i], FeatureUse.HASHED, spellings=_choose_spellings(known))
+        features[i] = Feature(
+            names[i], FeatureUse.HASHED, spellings=_choose_spellings(known), integer_suffix=_choose_suffix(known)
+        )
     return features
 
 
 def _find_known_spellings(model: Any) -> dict[int, set[str]]:
-    """Return for each categorical feature the spellings of Booleans and null that the model has learned.
+    """Return the spellings of Booleans, small integers and null that each categorical feature knows.
 
     The file holds only hashes. A value is known if it leads to other leaves than an unseen one.
     """
@@ -95,7 +100,7 @@ def _find_known_spellings(model: Any) -> dict[int, set[str]]:
     if not categorical:
         return {}
     texts = model.get_text_feature_indices()
-    candidates = [*_NULL_SPELLINGS, *(text for pair in _BOOLEAN_SPELLINGS for text in pair)]
+    candidates = [*_NULL_SPELLINGS, *chain(*_BOOLEAN_SPELLINGS, _INTEGERS, _INTEGRAL_FLOATS)]
     rows = np.zeros((len(categorical), 1 + len(candidates), len(model.feature_names_)), object)
     rows[:, :, [*categorical, *texts]] = _UNSEEN
     for block, feature in zip(rows, categorical, strict=True):
@@ -121,3 +126,11 @@ def _choose_spellings(known: set[str]) -> dict[str, str]:
     if "nan" in known and "" not in known:
         spellings[""] = "nan"
     return spellings
+
+
+def _choose_suffix(known: set[str]) -> str | None:
+    """Return how the model knows integers, unless it knows both spellings or neither."""
+    knows_floats = bool(known.intersection(_INTEGRAL_FLOATS))
+    if knows_floats == bool(known.intersection(_INTEGERS)):
+        return None
+    return ".0" if knows_floats else ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -37,6 +38,7 @@ _NULL = -1
 _UNKNOWN = -2
 """The code of a value that is not a category."""
 _MAX_LISTED = 8
+_INTEGER = re.compile(r"-?[0-9]+(\.0)?")
 
 
 @dataclass(frozen=True)
@@ -56,6 +58,8 @@ class Feature:
     """What stood for a missing string in training."""
     spellings: Mapping[str, str] = field(default_factory=dict)
     """For hashed categories, how the model knows the Booleans and null."""
+    integer_suffix: str | None = None
+    """For hashed categories, ".0" if the model knows integers as floats, "" if as integers; None if it is unknown."""
     hint: Feature | None = None
     """How a column of this name is used after the user's own code, which may have changed it."""
 
@@ -123,7 +127,7 @@ class _CategoryIndex:
         return np.array([known.get(x, _UNKNOWN if x == x else _NULL) for x in elements.tolist()])
 
     def _find_other(self, element: bytes) -> int:
-        text = element.decode()
+        text = element.decode(errors="replace")
         if self._column.type is None and text.lower() in MISSING_VALUES:
             return _NULL
         try:
@@ -171,8 +175,11 @@ class FeatureReader:
     @property
     def is_plain_number(self) -> bool:
         """Whether the model takes the elements as they are."""
-        is_number = self.feature.use in (FeatureUse.NUMBER, FeatureUse.CODE) and not self.categories
-        return is_number and not self.column.is_text
+        if self.column.is_text or self.categories:
+            return False
+        if self.feature.use is FeatureUse.UNKNOWN:
+            return self.column.type in (None, ColumnType.FLOAT)
+        return self.feature.use in (FeatureUse.NUMBER, FeatureUse.CODE, FeatureUse.UNUSED)
 
     @property
     def depends_on_dtype(self) -> bool:
@@ -266,6 +273,9 @@ class FeatureReader:
             texts = [element.decode() for element in elements.tolist()]
         else:
             texts = [_spell_number(number, self.column.type) for number in elements.tolist()]
+        suffix = self.feature.integer_suffix
+        if suffix is not None:
+            texts = [text.removesuffix(".0") + suffix if _INTEGER.fullmatch(text) else text for text in texts]
         spellings = self.feature.spellings
         return np.array([spellings.get(text, text) for text in texts] if spellings else texts, object)
 
@@ -329,12 +339,21 @@ class FeatureTable:
             matrix[:, i] = reader.read_for_matrix(reader.column.select(tables))
         return matrix
 
+    @cached_property
+    def _labels(self) -> Any:
+        import pandas
+
+        return pandas.Index(self._names) if isinstance(self._names[0], str) else None
+
     def map_frames(self, function: Callable[[Any], Array], inputs: Sequence[Array]) -> Array:
-        """Apply a function to the features as a DataFrame, whose columns are numbered if the model has no names."""
+        """Apply a function to the features as a DataFrame, or as an array if they are floats without names."""
         import pandas
 
         if not self._converted:  # one block is much faster to build and to read
-            return function(pandas.DataFrame(self.to_matrix(inputs), columns=self._names))
+            matrix = self.to_matrix(inputs)
+            # The user's code may write to it, while other members read the same shared memory.
+            matrix = matrix.copy() if self._is_passed_through else matrix
+            return function(matrix if self._labels is None else pandas.DataFrame(matrix, columns=self._labels))
 
         def apply(tables: Sequence[Array]) -> list[Array]:
             columns = [reader.read_for_frame(reader.column.select(tables)) for reader in self.readers]

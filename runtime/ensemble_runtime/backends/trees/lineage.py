@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import compress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -42,6 +43,7 @@ class _Source(NamedTuple):
 
     feature: int
     is_unchanged: bool
+    is_imputed: bool = False
 
 
 _Sources = list[_Source | None]
@@ -159,7 +161,7 @@ class _Tracer:
         kind = type(step).__name__
         if hasattr(step, "_transformer_to_input_indices"):
             return self._visit_column_transformer(step, sources)
-        if kind == "FunctionTransformer":
+        if kind == "FunctionTransformer" and not isinstance(step.func, np.ufunc):
             return sources if step.func is None else self._visit_own_code(sources)
         if kind == "SimpleImputer":
             return self._visit_imputer(step, sources)
@@ -211,7 +213,7 @@ class _Tracer:
         elif step.statistics_.dtype != object:
             self._record(sources, None)
         is_kept = [value == value or step.keep_empty_features for value in step.statistics_.tolist()]
-        kept: _Sources = [source for source, keeps in zip(sources, is_kept, strict=False) if keeps]
+        kept: _Sources = [source and source._replace(is_imputed=True) for source in compress(sources, is_kept)]
         indicators = 0 if step.indicator_ is None else len(step.indicator_.features_)
         return kept + [None] * indicators
 
@@ -222,7 +224,13 @@ class _Tracer:
             self._visit_own_code(sources)
             return
         for source, feature in zip(sources, features, strict=True):
-            if source is not None:
+            if source is None:
+                continue
+            # These uses spell a null as a string, which would hide it from the imputer.
+            if source.is_imputed and feature.use in (FeatureUse.HASHED, FeatureUse.TEXT):
+                self._visit_own_code([source])
+                self.hints[source.feature].append(feature)
+            else:
                 (self.uses if source.is_unchanged else self.hints)[source.feature].append(feature)
 
 

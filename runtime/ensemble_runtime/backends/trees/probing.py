@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import combinations, islice, product
+from itertools import chain, combinations, islice, product
 
 import numpy as np
 
@@ -20,10 +20,15 @@ from ensemble_runtime.util.columns import find_columns
 from ensemble_runtime.util.synthetic_tables import DEFAULT_EXAMPLES
 
 Columns = list[ColumnSignature]
+_Changes = Mapping[int, tuple[ColumnType, Sequence[str]]]
+"""Another type and other examples, by the position of a column."""
 
 _ROWS = 3
 _MAX_TRIALS = 200
+_MAX_SHIFT = 8
+"""The codes that are tried for one category, since a tree may treat neighboring codes alike."""
 _DATES = (ColumnType.DATE, ColumnType.TIMESTAMP)
+_NUMBERS = (ColumnType.FLOAT, ColumnType.INTEGER, ColumnType.BOOLEAN)
 _TEXT = (ColumnType.STRING, DEFAULT_EXAMPLES[ColumnType.STRING])
 _DATE_AS_TEXT = (ColumnType.STRING, DEFAULT_EXAMPLES[ColumnType.DATE])
 _TIMESTAMP = (ColumnType.TIMESTAMP, DEFAULT_EXAMPLES[ColumnType.TIMESTAMP])
@@ -37,6 +42,13 @@ _ALTERNATIVES = (
     (ColumnType.CATEGORY, DEFAULT_EXAMPLES[ColumnType.CATEGORY]),
 )
 """The types and values to try for a column that the user's own code reads, most common first."""
+_REINTERPRETATIONS = (
+    (_DATES, ColumnType.STRING),
+    ((ColumnType.STRING,), ColumnType.CATEGORY),
+    ((ColumnType.CATEGORY,), ColumnType.STRING),
+    (_NUMBERS, ColumnType.STRING),
+)
+"""A file of rows does not show whether dates and digits were strings in training, or strings a `category`."""
 _SYNTHETIC_NUMBERS = ("0", "1", "-0.7")
 """Stand for the numbers of warm-up and profiling, if an input has no `examples`."""
 
@@ -74,6 +86,8 @@ def _describe_unknown_column(column: ColumnSignature, hint: Feature, data: Sampl
     has_categories = bool(hint.categories or hint.damaged_categories)
     if data is not None:
         column = _with_type(column, data.type, _list_values(data))
+        if data.is_category:
+            return column.model_copy(update={"type": ColumnType.CATEGORY})
     elif has_categories:
         column = _with_categories(column, hint).model_copy(update={"categories": (), "is_guess": True})
     elif hint.use in (FeatureUse.TEXT, FeatureUse.HASHED):
@@ -113,11 +127,14 @@ def _list_values(data: SampleColumn | None) -> tuple[str, ...]:
     return () if data is None else tuple(islice(filter(None, data.values), _ROWS))
 
 
-def run_columns(estimator: Estimator, columns: Columns, numbers: Array) -> Array:
+def run_columns(
+    estimator: Estimator, columns: Columns, numbers: Array, listed: Mapping[str, Sequence[str]] | None = None
+) -> Array:
     """Run a model without a manifest, on the examples of its columns.
 
     Args:
         numbers: The values of the numeric columns that have no examples, of shape (rows, columns).
+        listed: The member's `categories`.
 
     Returns:
         The predictions, of shape (rows, outputs).
@@ -125,7 +142,7 @@ def run_columns(estimator: Estimator, columns: Columns, numbers: Array) -> Array
     specs, arrays = make_example_inputs(columns, numbers)
     names = name_columns(columns)
     categories = {name: column.categories for name, column in zip(names, columns, strict=True) if column.is_damaged}
-    member = Member.model_construct(name="model", columns=names, categories=categories)
+    member = Member.model_construct(name="model", columns=names, categories={**categories, **(listed or {})})
     output = TensorSpec(name=estimator.output, datatype=Datatype.FP32, shape=(-1,))
     return TabularModel(estimator, member, specs, [output]).predict(arrays)[0]
 
@@ -142,10 +159,11 @@ def probe_columns(estimator: Estimator, sample: Sequence[SampleColumn] = ()) -> 
     if not columns:
         raise ModelInvalidError("the model does not record its columns; pass --data SAMPLE.csv with only its features")
     trials = _Trials(estimator)
-    for candidate in islice(_list_candidates(estimator, columns), _MAX_TRIALS):
+    for candidate in islice(_list_candidates(estimator, columns, sample), _MAX_TRIALS):
         working = trials.keep_valid_rows(candidate)
         if working is not None:
-            return _drop_needless_examples(trials, _recognize_dates(trials, working))
+            working = _find_code_readers(estimator, _recognize_dates(trials, working))
+            return _drop_needless_examples(trials, working)
     rows = "the rows of --data" if sample else "synthetic rows"
     remedy = "compare them with the rows of training" if sample else "pass --data SAMPLE.csv with rows of training"
     raise ModelInvalidError(f"the model fails on {rows}: {trials.first_error}; {remedy}")
@@ -188,38 +206,46 @@ def _select_rows(columns: Columns, rows: Sequence[int]) -> Columns:
     return selected
 
 
-def _list_candidates(estimator: Estimator, columns: Columns) -> Iterator[Columns]:
+def _list_candidates(estimator: Estimator, columns: Columns, sample: Sequence[SampleColumn]) -> Iterator[Columns]:
     """Yield the columns, and then with other types for more and more of those that the user's own code reads."""
     yield columns
-    present = {column.name for column in columns}
-    dropped = [x.name for x in estimator.features if x.use is FeatureUse.UNUSED and x.name not in present]
+    by_name = {column.name: column for column in columns}
+    dropped = [x.name for x in estimator.features if x.use is FeatureUse.UNUSED and x.name not in by_name]
+    for name in dropped:
+        by_name[name] = _with_type(ColumnSignature(name=name, use=FeatureUse.UNKNOWN, is_guess=True), *_TEXT)
     if dropped:  # an earlier step may check that they exist
-        by_name = {name: ColumnSignature(name=name, use=FeatureUse.UNKNOWN, is_guess=True) for name in dropped}
-        by_name = {name: _with_type(column, *_TEXT) for name, column in by_name.items()}
-        by_name |= {column.name: column for column in columns}
         yield [by_name[feature.name] for feature in estimator.features]
-    doubtful = [i for i, column in enumerate(columns) if column.use in (FeatureUse.UNKNOWN, FeatureUse.CODE)]
-    doubtful = [i for i in doubtful if not columns[i].categories]
-    # A file of rows does not show whether dates and digits were strings in training, or strings a `category`.
-    from_data = [i for i in doubtful if not columns[i].is_guess]
-    for old_types, new_type in ((_DATES, ColumnType.STRING), ((ColumnType.STRING,), ColumnType.CATEGORY)):
-        changed = [i for i in from_data if columns[i].type in old_types]
-        for group in (changed, *([i] for i in changed)) if changed else ():
-            yield _change_types(columns, {i: (new_type, columns[i].examples) for i in group})
-    for i in from_data:
-        if not columns[i].is_text:
-            yield _change_types(columns, {i: (ColumnType.STRING, columns[i].examples)})
-    guessed = [i for i in doubtful if columns[i].is_guess]
-    for alternative in _ALTERNATIVES:
-        for i in guessed:
-            yield _change_types(columns, {i: alternative})
+    for changes in chain(_reinterpret_sample(columns, sample), _vary_guesses(columns)):
+        yield _change_types(columns, changes)
+
+
+def _reinterpret_sample(columns: Columns, sample: Sequence[SampleColumn]) -> Iterator[_Changes]:
+    """Yield other types that the values of `--data` may have had in training: for all such columns, then for each."""
+    by_name = {column.name: column for column in sample}
+    matches = find_columns([column.name for column in columns if column.use is FeatureUse.UNKNOWN], by_name)
+    for old_types, new_type in _REINTERPRETATIONS:
+        changes = {
+            i: (new_type, tuple(islice(filter(None, by_name[matches[column.name]].texts), _ROWS)))
+            for i, column in enumerate(columns)
+            if column.name in matches and column.type in old_types
+        }
+        if len(changes) > 1 and old_types != _NUMBERS:  # digits are rarely all strings
+            yield changes
+        yield from ({i: change} for i, change in changes.items())
+
+
+def _vary_guesses(columns: Columns) -> Iterator[_Changes]:
+    """Yield other types for one guessed column, then for two, and so on."""
+    guessed = [i for i, column in enumerate(columns) if column.is_guess]
+    for alternative, i in product(_ALTERNATIVES, guessed):
+        yield {i: alternative}
     for count in range(2, len(guessed) + 1):
         for group in combinations(guessed, count):
             for alternatives in product((_TEXT, _TIMESTAMP), repeat=count):
-                yield _change_types(columns, dict(zip(group, alternatives, strict=True)))
+                yield dict(zip(group, alternatives, strict=True))
 
 
-def _change_types(columns: Columns, changes: Mapping[int, tuple[ColumnType, Sequence[str]]]) -> Columns:
+def _change_types(columns: Columns, changes: _Changes) -> Columns:
     return [_with_type(column, *changes[i]) if i in changes else column for i, column in enumerate(columns)]
 
 
@@ -233,6 +259,27 @@ def _recognize_dates(trials: _Trials, columns: Columns) -> Columns:
             as_timestamp = _change_types(columns, {i: _TIMESTAMP})
             columns = as_timestamp if trials.can_run(as_timestamp) else _change_types(columns, {i: _DATE_AS_TEXT})
     return columns
+
+
+def _find_code_readers(estimator: Estimator, columns: Columns) -> Columns:
+    """Mark the columns whose codes the user's code reads: another list of categories changes its predictions."""
+    return [
+        column.model_copy(update={"reads_codes": True}) if _reads_codes(estimator, columns, column) else column
+        for column in columns
+    ]
+
+
+def _reads_codes(estimator: Estimator, columns: Columns, column: ColumnSignature) -> bool:
+    if column.type is not ColumnType.CATEGORY or column.use is not FeatureUse.UNKNOWN or not column.examples:
+        return False
+    numbers = np.ones((1, len(columns)))
+    others = [str(-1 - number) for number in range(_MAX_SHIFT)]
+    lists = [[*others[:shift], column.examples[0]] for shift in range(_MAX_SHIFT + 1)]
+    try:
+        results = [run_columns(estimator, columns, numbers, {column.name: own}) for own in lists]
+    except Exception:  # a booster rejects the other categories, so it finds its own by name
+        return False
+    return not all(np.allclose(result, results[0]) for result in results)
 
 
 def _drop_needless_examples(trials: _Trials, columns: Columns) -> Columns:

@@ -142,18 +142,18 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
     parts = list(_walk(model, set()))
     _check_trees(parts)
     _limit_threads(parts, threads)
-    is_chain = isinstance(model, Pipeline) and len(model) > 1
-    last = model[-1] if isinstance(model, Pipeline) else model
+    last = _find_last_step(model)
     method = _choose_method(model, last)
     names = find_feature_names(model)
     features = trace_features(model, names, partial(_read_booster_features, threads=threads))
-    convert = partial(_convert_frame, features=features)
+    convert: Callable[[Any], Any] = np.asarray if _needs_array(features) else identity
     if not names and _takes_texts(getattr(model, method)):
         features = [Feature("", FeatureUse.TEXT)]
         convert = _to_texts
 
     def bind(name: str) -> Callable[[Any], Array]:
-        return lambda frame: _to_array(getattr(model, name)(convert(frame)))
+        predict = getattr(model, name)
+        return lambda frame: _to_array(predict(convert(frame)))
 
     # What a pipeline computes from a rounded value cannot be foreseen.
     estimator = Estimator(
@@ -165,16 +165,26 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
         # Earlier releases served the labels under this name.
         labels = replace(estimator, predict=bind("predict"), predict_frame=bind("predict"), output_name="prediction")
         return replace(estimator, alternative=labels)
-    if not _is_forest(last):
+    steps = [step for _, step in model.steps] if isinstance(model, Pipeline) else [model]
+    if not _is_forest(steps[-1]):
         return estimator
-    return _expose_forest(estimator, model[:-1] if is_chain else None, last, method, convert)
+    return _expose_forest(estimator, model[:-1] if len(steps) > 1 else None, last, method, convert)
+
+
+def _find_last_step(model: Any) -> Any:
+    """Return the estimator at the end of nested pipelines and searches."""
+    from sklearn.pipeline import Pipeline
+
+    if isinstance(model, Pipeline):
+        return _find_last_step(model[-1])
+    return _find_last_step(model.best_estimator_) if hasattr(model, "best_estimator_") else model
 
 
 def _is_fitted(model: Any) -> bool:
     from sklearn.exceptions import NotFittedError
     from sklearn.utils.validation import check_is_fitted
 
-    last = model.steps[-1][1] if hasattr(model, "steps") else model
+    last = _find_last_step(model)
     if not is_from_library(last, "sklearn"):  # other classes need not follow the conventions
         return True
     try:
@@ -222,9 +232,13 @@ def _read_booster_features(step: Any, threads: int) -> Sequence[Feature] | None:
 
 
 def _is_classifier(model: Any) -> bool:
-    from sklearn.base import is_classifier
+    from sklearn.base import ClassifierMixin, is_classifier
 
-    return hasattr(model, "predict_proba") if not hasattr(model, "get_params") else bool(is_classifier(model))
+    last = _find_last_step(model)
+    if is_from_library(last, "sklearn"):
+        return bool(is_classifier(last))
+    # The user's own class need not have scikit-learn's tags.
+    return hasattr(last, "predict_proba") or isinstance(last, ClassifierMixin)
 
 
 def _is_outlier_detector(model: Any) -> bool:
@@ -260,11 +274,9 @@ def _to_texts(frame: Any) -> Any:
     return frame.iloc[:, 0]
 
 
-def _convert_frame(frame: Any, features: Sequence[Feature]) -> Any:
-    """Return an array for a model that was trained without names, unless it needs the dtype `category`."""
-    if not features or features[0].name or any(feature.use is FeatureUse.CODE for feature in features):
-        return frame
-    return frame.to_numpy()
+def _needs_array(features: Sequence[Feature]) -> bool:
+    """Return whether a model was trained without names. Only a DataFrame has the dtype `category`, though."""
+    return bool(features) and not features[0].name and all(x.use is not FeatureUse.CODE for x in features)
 
 
 def _to_array(values: Any) -> Array:
