@@ -39,7 +39,14 @@ def _is_trusted_claim(state: ClusterState, claim: ClaimUsage, foreign: Collectio
     if not claim.shared and not claim.pod:
         return False
     keys = [(claim.namespace, name) for name in (claim.users if claim.shared else (claim.pod,))]
-    return not any(key in foreign or (key in state.pods and state.pods[key].own is None) for key in keys)
+    users = {key: state.pods[key].own for key in keys if key in state.pods}
+    strangers = [pod for key, pod in users.items() if pod is None or key in foreign]
+    if not strangers:
+        return True
+    # The pods of a deleted ensemble outlive it for a moment, which must not cost the other sharers their GPU. A forger
+    # gains nothing from this: the genuine sharer keeps other namespaces off the GPU.
+    has_genuine_user = len(strangers) < len(users)
+    return has_genuine_user and all(pod is not None and pod.uid in claim.owners for pod in strangers)
 
 
 def _find_displaced_shares(state: ClusterState) -> set[ObjectKey]:

@@ -430,3 +430,15 @@ def test_shared_gpu_counts_once_against_the_quota_of_its_device_class(resource, 
     cluster.apply("d")
     cluster.settle()
     assert cluster.groups() == ["abd", "c"][:gpus]
+
+
+@pytest.mark.parametrize("is_owner", [True, False])
+def test_lingering_pod_of_a_deleted_sharer_does_not_move_the_others(is_owner):
+    cluster = started("ab")
+    ((gpu, _),) = cluster.devices().items()
+    owners = frozenset(pod["metadata"]["uid"] for pod in cluster.pods.values() if is_owner)
+    devices = frozenset({("gpu.nvidia.com", "x", gpu)})
+    claim = ClaimUsage("n", "gpu", True, devices, shared=True, users=frozenset(cluster.pods), owners=owners)
+    cluster.claims["n", "gpu"] = claim
+    del cluster.ensembles["a"]
+    assert (cluster.settle() == []) is is_owner
