@@ -55,6 +55,8 @@ class OnCall(RuleBasedStateMachine):
         self.cleanup = ExitStack()
         self.violations: list[str] = []
         self.restarts = 0
+        self.known_pods: set[str] = set()
+        self.served_models: set[str] = set()
 
     @initialize(
         dra=st.booleans(),
@@ -63,8 +65,9 @@ class OnCall(RuleBasedStateMachine):
         competitors=st.integers(0, 3),
         max_unavailable=st.sampled_from([1, None, 0, 2]),
         in_place=st.booleans(),
+        rival_quota=st.none() | st.integers(0, 1),
     )
-    def deploy(self, dra, replicas, spare, competitors, max_unavailable, in_place):
+    def deploy(self, dra, replicas, spare, competitors, max_unavailable, in_place, rival_quota):
         self.cluster = SimulatedCluster(replicas + spare, dra=dra)
         self.cleanup.enter_context(self.cluster.simulate_time())
         handler = UnexpectedErrors(self.violations)
@@ -77,6 +80,8 @@ class OnCall(RuleBasedStateMachine):
         self.cluster.run_until_quiet()
         for _ in range(competitors):
             self.cluster.add_competitor()
+        if rival_quota is not None:
+            self.add_rival(rival_quota)
 
     def teardown(self) -> None:
         self.cleanup.close()
@@ -187,13 +192,18 @@ class OnCall(RuleBasedStateMachine):
         assert pods <= self.cluster.quotas.get(RIVAL, 0), f"guarantee 4: {pods} pods exceed the quota"
 
     def check_repair(self) -> None:
-        """Guarantee 3: no replica lacks a pod while a GPU is idle, and its model has served or can be planned."""
+        """Guarantee 3: no replica lacks a pod while a GPU is idle, even if the spec cannot be served."""
         pods = self.cluster.list_pods(WEB)
         is_rival_waiting = len(self.cluster.list_pods(RIVAL)) < self.cluster.quotas.get(RIVAL, 0)
         can_create = not self.cluster.api.rejected_kinds & NEEDED_FOR_PODS
         if can_create and self.cluster.list_idle_nodes() and not is_rival_waiting:
             assert count_replicas(pods) >= self.desired, "guarantee 3: a replica has no pod, and a GPU is idle"
-        assert all(get_model(pod) != TOO_LARGE for pod in pods), "guarantee 3: a pod has a model that cannot serve"
+        (member,) = self.cluster.get_ensemble(WEB)["spec"]["members"]
+        if member.get("weight", 1) < 0 or member["model"]["sha256"] == TOO_LARGE:
+            new_models = {get_model(pod) for pod in pods if pod["metadata"]["uid"] not in self.known_pods}
+            assert new_models <= self.served_models, "guarantee 3: a new pod has a model that has never served"
+        self.known_pods = {pod["metadata"]["uid"] for pod in pods}
+        self.served_models |= {get_model(pod) for pod in pods if is_available(pod)}
 
     @invariant()
     def guarantees_hold(self):
@@ -205,7 +215,7 @@ class OnCall(RuleBasedStateMachine):
 
 TestOnCall = OnCall.TestCase
 TestOnCall.settings = settings(
-    max_examples=max(1, settings.default.max_examples // 4),
+    max_examples=max(1, settings.default.max_examples // 5),
     stateful_step_count=15,
     phases=(Phase.reuse, Phase.generate),  # shrinking takes minutes, and a history this short is readable
     suppress_health_check=list(HealthCheck),

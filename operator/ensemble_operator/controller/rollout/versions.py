@@ -157,9 +157,10 @@ class VersionSelector:
 
     def _offer_candidate(self, candidate: Candidate, good: ServedSpec) -> Selection:
         """Keep the last good spec serving beside a candidate. A restart does not wait for the analysis."""
-        is_approved = candidate.state.approved or self._find_promoted_record() is not None
+        # A stored candidate has been through this, unless an earlier release stored it. An upgrade restarts nothing.
+        is_new = candidate.state.phase is None
         is_restarted = candidate.spec.restarted_at not in (None, good.spec.restarted_at)
-        if is_restarted and candidate.analysis is not None and not is_approved:
+        if is_new and is_restarted and candidate.analysis is not None:
             pending = PendingSpec(candidate.spec, candidate.digests, RolloutState())
             return _with_desired(self._restart(good, candidate.spec.restarted_at), pending)
         return _with_desired(self._keep_serving(good), candidate)

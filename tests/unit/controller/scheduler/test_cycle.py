@@ -711,6 +711,19 @@ def test_invalid_static_inventory_freezes_the_ensemble(scheduler):
     assert decision.outcome is Outcome.FREEZE and "inventory" in decision.blocker.message
 
 
+def test_lost_pod_is_replanned_with_the_last_valid_static_inventory(scheduler):
+    def decide(text, *bodies):
+        static = {("n", "inventory"): {"nodes.yaml": text}}
+        state = cluster_state(ensemble(), profile(), node(), *bodies, static_inventory=static)
+        return scheduler(state, time.monotonic() + 20).ensembles["n", "digits"]
+
+    first = decide("[]")
+    decision = decide("- name: [broken", stored_revision(ensemble(), first, 1))
+
+    assert decision.outcome is Outcome.FALL_BACK and "inventory" in decision.blocker.message
+    assert decision.placement.plans[0].digest == first.placement.plans[0].digest
+
+
 def test_changed_gpu_reserve_keeps_running_plans(scheduler):
     """The GPU memory in the pod's annotation then differs from the inventory's."""
     body = ensemble(devices={"kinds": ["GPU"], "max": 1})
