@@ -122,26 +122,36 @@ class _Column:
 
     def to_texts(self, max_bytes: int | None) -> Array:
         """Return the spelling of each value."""
-        spell = _SPELLERS[self._type]
-        texts = np.full(len(self._values), "", object)
+        texts = []
+        spellings: dict[str, str] = {}  # categories and dates repeat
         for position, value in enumerate(self._list_values()):
-            if _is_null(value):
+            if not isinstance(value, str):
+                texts.append(self._spell(position, value, max_bytes))
                 continue
-            try:
-                texts[position] = _check_text(spell(value), max_bytes)
-            except _UnfitValueError as error:
-                raise self._make_error(position, str(error)) from None
-            except UnicodeError:
-                raise self._make_error(position, "text in UTF-8") from None
-            except (ValueError, OverflowError):
-                raise self._make_error(position, _EXPECTED[self._type]) from None
-        return texts
+            if value not in spellings:
+                spellings[value] = self._spell(position, value, max_bytes)
+            texts.append(spellings[value])
+        return np.array(texts, object)
+
+    def _spell(self, position: int, value: object, max_bytes: int | None) -> str:
+        if _is_null(value):
+            return ""
+        try:
+            return _check_text(_SPELLERS[self._type](value), max_bytes)
+        except _UnfitValueError as error:
+            raise self._make_error(position, str(error)) from None
+        except UnicodeError:
+            raise self._make_error(position, "text in UTF-8") from None
+        except (ValueError, OverflowError):
+            raise self._make_error(position, _EXPECTED[self._type]) from None
 
     def to_numbers(self, datatype: str) -> Array:
         """Return the values as numbers that `datatype` holds."""
-        is_plain = self._values.dtype.kind in "biuf" and not np.ma.is_masked(self._values)
-        numbers = np.asarray(self._values) if is_plain else self._collect_numbers()
+        is_numeric = self._values.dtype.kind in "biuf"
+        numbers = np.asarray(self._values) if is_numeric else self._collect_numbers()
         floats = numbers.astype(np.float64)
+        if np.ma.is_masked(self._values):
+            floats[np.ma.getmaskarray(self._values)] = np.nan
         is_null = np.isnan(floats)
         self._reject(np.isinf(floats), "a finite number")
         if self._type == "Boolean":

@@ -56,6 +56,13 @@ def test_every_marker_of_a_missing_value_is_null(column_type: str) -> None:
     assert np.isnan(convert("FP64", column_type, markers)).all()
 
 
+def test_a_masked_number_is_null_whatever_it_hides() -> None:
+    column = np.ma.masked_array([1, 2**60], [False, True])
+    np.testing.assert_array_equal(convert("FP64", "Boolean", column), [1, np.nan])
+    with pytest.raises(ColumnValueError, match="null in row 1"):
+        convert("INT64", "Integer", column)
+
+
 def test_numbers_stay_exact() -> None:
     assert convert("FP64", "Category", np.array([2**53 - 1, 1 - 2**53])) == [2**53 - 1, 1 - 2**53]
     assert convert("INT64", "Integer", [2**63 - 1, 2.0, True]) == [2**63 - 1, 2, 1]

@@ -26,7 +26,6 @@ from ensemble_operator.cli.client.server import (
 from ensemble_operator.cli.client.unknown_categories import UnknownCategories, read_unknown_categories
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError
 from ensemble_runtime.config import Datatype, TensorSpec
-from ensemble_runtime.util.columns import convert_typed_input
 from ensemble_runtime.util.unknown_categories import RESPONSE_PARAMETER
 from ensemble_runtime.util.wire_elements import decode_texts, encode_texts, from_bf16, to_bf16
 
@@ -115,7 +114,7 @@ def _validate_input(tensor: TensorMetadata, array: NDArray[Any]) -> NDArray[Any]
     )
     if not fits:
         raise DataError(f"data '{tensor.name}': got shape {list(array.shape)}, expected {['rows', *tensor.shape]}")
-    return _cast(tensor, convert_typed_input(tensor, array))
+    return _cast(tensor, array)
 
 
 def _cast(tensor: TensorMetadata, array: NDArray[np.generic]) -> NDArray[np.generic]:
