@@ -85,6 +85,11 @@ class TensorSignature(Schema):
     )
 
     examples: tuple[str, ...] = Field((), description="For an input, valid values in row-major order.")
+    text_columns: dict[int, str] = Field(
+        {},
+        description="For a table without `features`, the columns that are text, by position, each with a known value. "
+        "The value is empty if the model hashes its categories, so that they may be integers too.",
+    )
     features: tuple[ColumnSignature, ...] = Field(
         (), description="For a table, its columns, if the backend reads them by name and by type from any input."
     )

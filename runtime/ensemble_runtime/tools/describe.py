@@ -11,6 +11,7 @@ import logging
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from pathlib import Path
 from typing import Any
 
@@ -65,8 +66,15 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
 
     Input shapes that a file lacks (a scripted torch model has only names) come from the request or the other files.
     """
-    ALLOW_PICKLE.set(request.allow_pickle)
-    SAMPLE_TABLE.set(request.table)
+    # The opt-in and the rows apply to this request only, so they are set in a context of its own.
+    context = copy_context()
+    context.run(ALLOW_PICKLE.set, request.allow_pickle)
+    context.run(SAMPLE_TABLE.set, request.table)
+    records = _describe_files(request, cache)
+    yield from iter(lambda: context.run(next, records, None), None)
+
+
+def _describe_files(request: DescriptionRequest, cache: Path) -> Iterator[DescribedModel]:
     paths = [_local_path(file, request, cache) for file in request.files]
     found = [_try_read_signature(path) for path in paths]
     known = [signature for signature in found if isinstance(signature, Signature)]

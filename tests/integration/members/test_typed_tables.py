@@ -153,6 +153,12 @@ def test_plain_numbers_stay_in_one_fp32_input_of_floats(tmp_path):
     assert (numbers.datatype, set(served.types.values()), numbers.examples) == (Datatype.FP32, {"Float"}, ())
 
 
+def test_opt_in_ends_with_its_request():
+    init_pickle(linear().fit(FRAME[["debt"]], TARGET))
+    with pytest.raises(ModelInvalidError, match="--allow-pickle"):
+        get_backend("SKLearn").read_signature(Path("model.joblib"))
+
+
 def test_dropped_columns_need_no_type():
     frame = FRAME.assign(customer=[f"C-{i}" for i in range(ROWS)])
     model = linear(compose.make_column_transformer((preprocessing.StandardScaler(), ["debt"]))).fit(frame, TARGET)

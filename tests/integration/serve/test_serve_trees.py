@@ -104,6 +104,14 @@ def test_folder_search_tells_models_from_other_json_and_text(tmp_path: Path) -> 
     assert {file.path for file in find_model_files([str(tmp_path)])[0]} == models
 
 
+def test_text_columns_of_a_plug_in_get_their_own_input(tmp_path: Path) -> None:
+    request = DescriptionRequest(files=(str(save(train("LightGBM", TABLE), tmp_path)),))
+    (model,) = map(require_runnable, describe(request, tmp_path / "cache"))
+    table = model.inputs[0].model_copy(update={"features": (), "text_columns": {1: "Oslo", 4: ""}})
+    _, texts = infer_signature([model.with_input(table)]).inputs
+    assert texts.fields["columns"] == ("city", "zone") and texts.examples[0] == "Oslo"
+
+
 def test_categorical_column_is_numeric_only_if_a_member_needs_that(tmp_path: Path) -> None:
     codes = TABLE.assign(city=TABLE["city"].cat.codes)
     files = [save(train(*pair), tmp_path) for pair in (("CatBoost", TABLE), ("XGBoost", codes), ("LightGBM", TABLE))]

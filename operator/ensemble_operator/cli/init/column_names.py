@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from ensemble_operator.cli.init.decisions import Decisions
 from ensemble_operator.cli.init.evidence import Hints, InspectedModel, Names, most_common, select_by_member
 from ensemble_operator.cli.output import format_names
-from ensemble_runtime.config import Datatype
+from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.util.columns import find_columns, match_columns
@@ -33,10 +33,17 @@ def count_columns(model: InspectedModel) -> int:
 
 
 def list_features(model: InspectedModel) -> Sequence[ColumnSignature]:
-    """Return the columns of a model's only input. Those of a plain tensor all have its datatype."""
+    """Return the columns of a model's only input. Those of a plain tensor have its datatype, except `text_columns`."""
     tensor = model.inputs[0]
-    plain = ColumnSignature(use=FeatureUse.TEXT, is_text=True) if tensor.datatype is Datatype.BYTES else None
-    return tensor.features or [plain or ColumnSignature()] * count_columns(model)
+    if tensor.features:
+        return tensor.features
+    if tensor.datatype is Datatype.BYTES:
+        return [ColumnSignature(use=FeatureUse.TEXT, is_text=True)] * count_columns(model)
+    features = [ColumnSignature()] * count_columns(model)
+    for position, example in tensor.text_columns.items():
+        encoded = ColumnSignature(use=FeatureUse.ENCODED, type=ColumnType.STRING, is_text=True, examples=(example,))
+        features[position] = encoded if example else ColumnSignature(use=FeatureUse.HASHED)
+    return features
 
 
 def may_take_text(column: ColumnSignature) -> bool:
@@ -116,6 +123,12 @@ def _assume_names(model: InspectedModel, others: Sequence[Names], hints: Hints, 
             is_guess=True,
         )
         return names
+    return _select_sample_columns(model, hints, decisions, remedy)
+
+
+def _select_sample_columns(model: InspectedModel, hints: Hints, decisions: Decisions, remedy: str) -> Names:
+    """Return as many columns of `--data` as a model takes, without ids and targets if there are more."""
+    width = count_columns(model)
     usable = _list_usable_columns(model, hints)
     features = tuple(name for name in usable if not _NOT_A_FEATURE.fullmatch(name))
     if len(features) == width:

@@ -159,26 +159,34 @@ def decide_column(name: str, uses: Sequence[ColumnUse], data: SampleColumn | Non
 
 def _require_compatible(name: str, uses: Sequence[ColumnUse], data: SampleColumn | None, decisions: Decisions) -> None:
     numeric = next((use.model.file for use in uses if use.takes_numbers), None)
-    hashed = next((use.model.file for use in uses if use.column.use is FeatureUse.HASHED), None)
-    text = next((use.model.file for use in uses if use.column.is_text), None)
-    has_text_data = data is not None and not data.is_numeric and any(data.values)
     if numeric is None:
         _require_dates_or_strings(name, uses)
         return
-    if text is not None or (hashed is not None and has_text_data):
+    hashed = next((use.model.file for use in uses if use.column.use is FeatureUse.HASHED), None)
+    text = next((use.model.file for use in uses if use.column.is_text), None)
+    if text is not None or (hashed is not None and _find_text(data)):
         raise ModelInvalidError(
             f"incompatible models: {text or hashed} takes the column '{name}' as text, but {numeric} takes numbers; "
             "train both on the same encoding, or give the encoded column another name with --columns MEMBER=A,B,..."
         )
-    if data is not None and has_text_data:
-        example = next(filter(None, data.values))[:40]
-        raise DataError(data.stray_cell or f"--data: column '{name}': got '{example}', but {numeric} takes numbers")
+    _require_numeric_sample(data, numeric)
     if hashed is not None and data is None:
         decisions.add(
             f"{hashed} receives the categorical column '{name}' as integers, as {numeric} does; that is wrong if it "
             "was trained on strings; confirm: --data SAMPLE.csv",
             is_guess=True,
         )
+
+
+def _find_text(data: SampleColumn | None) -> str:
+    """Return a value of a column of `--data` that is not numeric, or the empty string."""
+    return "" if data is None or data.is_numeric else next(filter(None, data.values), "")
+
+
+def _require_numeric_sample(data: SampleColumn | None, file: str) -> None:
+    text = _find_text(data)[:40]
+    if data is not None and text:
+        raise DataError(data.stray_cell or f"--data: column '{data.name}': got '{text}', but {file} takes numbers")
 
 
 def _require_dates_or_strings(name: str, uses: Sequence[ColumnUse]) -> None:
@@ -200,6 +208,11 @@ def _decide_type(name: str, uses: Sequence[ColumnUse], data: SampleColumn | None
     column_type = next((own for own in _PRECEDENCE if own in needed), None)
     if column_type is not None:
         return TypedColumn(name, column_type, any(use.column.is_text for use in uses))
+    return _take_sample_type(name, uses, data)
+
+
+def _take_sample_type(name: str, uses: Sequence[ColumnUse], data: SampleColumn | None) -> TypedColumn:
+    """Return the type of a column for which no model needs a particular one."""
     is_only_hashed = bool(uses) and not any(use.takes_numbers for use in uses)
     if is_only_hashed and (data is None or data.type is not ColumnType.BOOLEAN):
         # As text, 007 keeps its zeros, and an integer of any size its digits.
@@ -221,6 +234,12 @@ def _decide_encoding(column: TypedColumn, uses: Sequence[ColumnUse], data: Sampl
         return replace(column, longest=longest, is_free_text=is_free_text)
     if column.type not in (ColumnType.INTEGER, ColumnType.CATEGORY):
         return column
+    return _decide_integer_encoding(column, uses, known, data)
+
+
+def _decide_integer_encoding(
+    column: TypedColumn, uses: Sequence[ColumnUse], known: Sequence[str], data: SampleColumn | None
+) -> TypedColumn:
     integers = [abs(int(value)) for value in known if value.lstrip("-").isdecimal()]
     largest = max([*integers, data.largest if data and data.is_numeric else 0])
     if largest < _MAX_FP64_INTEGER:

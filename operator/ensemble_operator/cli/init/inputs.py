@@ -153,7 +153,7 @@ def _infer_table(models: Sequence[InspectedModel], hints: Hints, decisions: Deci
     names = name_columns(models, hints, decisions) or _number_columns(models, decisions)
     if names is None:
         return _infer_unnamed_table(models, decisions)
-    if not any(model.inputs[0].features for model in models):
+    if not any(model.inputs[0].features or model.inputs[0].text_columns for model in models):
         return _infer_plain_table(models, names, decisions)
     table = build_table_inputs(models, names, hints, decisions)
     _report_subsets(models, table.columns, decisions)

@@ -32,19 +32,24 @@ def describe_column(name: str, values: NDArray[Any], found_type: ColumnType | No
     column = SampleColumn(
         name=name, type=column_type, is_category=is_category, values=tuple(spelled), texts=tuple(texts)
     )
-    if found_type is None:
-        return column
-    if column.is_numeric and is_category:
+    return column if found_type is None else _summarize_rows(column, values)
+
+
+def _summarize_rows(column: SampleColumn, values: NDArray[Any]) -> SampleColumn:
+    """Add the facts that need all rows: the distinct values, and the largest one."""
+    if column.is_numeric and column.is_category:
         distinct = frozenset(str(value) for value in values.tolist() if value is not None and value == value)
         column = column.model_copy(update={"distinct": distinct})
-    if column_type is ColumnType.INTEGER:
+    if column.type is ColumnType.INTEGER:
         largest = max((abs(value) for value in values.tolist() if isinstance(value, int)), default=0)
         return column.model_copy(update={"largest": largest})
-    if column_type is not ColumnType.STRING:
-        return column
+    return _summarize_strings(column, values) if column.type is ColumnType.STRING else column
+
+
+def _summarize_strings(column: SampleColumn, values: NDArray[Any]) -> SampleColumn:
     distinct = frozenset(value for value in values.tolist() if isinstance(value, str) and value)
     largest = max((len(text.encode(errors="replace")) for text in distinct), default=0)
-    stray_cell = _describe_stray_cell(name, values)
+    stray_cell = _describe_stray_cell(column.name, values)
     return column.model_copy(update={"distinct": distinct, "largest": largest, "stray_cell": stray_cell})
 
 

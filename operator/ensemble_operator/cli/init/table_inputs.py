@@ -13,6 +13,7 @@ from ensemble_operator.cli.init.evidence import Hints, InspectedModel, Names, mo
 from ensemble_operator.cli.init.tensors import EnsembleTensor, merge_tensors, with_fields
 from ensemble_operator.cli.output import format_names
 from ensemble_runtime.config import ColumnType, Datatype
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse
 from ensemble_runtime.util.columns import find_columns, match_columns
@@ -89,7 +90,8 @@ def _collect_uses(models: Sequence[InspectedModel], per_model: Sequence[Names]) 
 def _matches_by_name(model: InspectedModel, names: Names) -> bool:
     """Return whether a model's backend finds these columns in any order."""
     tensor = model.inputs[0]
-    has_own_names = bool(tensor.features) and not tensor.takes_any_columns
+    reads_table = bool(tensor.features) or format_info(model.signature.format).is_tabular
+    has_own_names = reads_table and not tensor.takes_any_columns
     return has_own_names and len(find_columns(model.columns, names)) == len(names)
 
 

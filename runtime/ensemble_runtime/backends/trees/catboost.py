@@ -117,7 +117,7 @@ def _find_known_spellings(model: Any) -> dict[int, set[str]]:
 
 def _choose_spellings(known: set[str]) -> dict[str, str]:
     """Map the other spellings of Booleans and null to those that the model knows."""
-    spellings = {}
+    spellings: dict[str, str] = {}
     learned = next((pair for pair in _BOOLEAN_SPELLINGS if known.intersection(pair)), None)
     if learned is not None:
         for pair in _BOOLEAN_SPELLINGS[:-1]:

@@ -80,7 +80,7 @@ class Feature:
 def is_exact_in_float32(values: Sequence[Any]) -> bool:
     """Return whether FP32 holds each of these numbers."""
     with np.errstate(over="ignore"):
-        return np.array(values, np.float32).tolist() == list(values)
+        return bool(np.array(values, np.float32).tolist() == list(values))
 
 
 class _CategoryIndex:

@@ -243,7 +243,12 @@ def _describe_categories(fitted: Any) -> Feature:
     are_strings = all(isinstance(value, str) for value in categories)
     if not categories or not (are_strings or all(isinstance(value, int | float) for value in categories)):
         return Feature("", FeatureUse.UNKNOWN)
-    null: Any = np.nan
-    if not any(value != value for value in values):
-        null = None if None in values else "" if "" in values else np.nan
-    return Feature("", FeatureUse.ENCODED, categories, null=null)
+    return Feature("", FeatureUse.ENCODED, categories, null=_find_null(values))
+
+
+def _find_null(values: Sequence[Any]) -> Any:
+    """Return the value among an encoder's categories that stood for null in training."""
+    has_nan = any(value != value for value in values)
+    if has_nan:
+        return np.nan
+    return next((null for null in (None, "") if null in values), np.nan)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, combinations, islice, product
+from typing import Any
 
 import numpy as np
 
@@ -142,7 +143,8 @@ def run_columns(
     specs, arrays = make_example_inputs(columns, numbers)
     names = name_columns(columns)
     categories = {name: column.categories for name, column in zip(names, columns, strict=True) if column.is_damaged}
-    member = Member.model_construct(name="model", columns=names, categories={**categories, **(listed or {})})
+    fields: dict[str, Any] = {"columns": names, "categories": {**categories, **(listed or {})}}
+    member = Member.model_construct(name="model", **fields)  # the model is loaded already, and needs no source
     output = TensorSpec(name=estimator.output, datatype=Datatype.FP32, shape=(-1,))
     return TabularModel(estimator, member, specs, [output]).predict(arrays)[0]
 
