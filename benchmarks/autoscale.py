@@ -32,10 +32,10 @@ from ensemble_operator.controller.policy.autoscaling import (
     observe,
 )
 from ensemble_operator.planner import Plan, Problem, make_plan
-from ensemble_operator.planner.latency.pipeline import pipeline
-from ensemble_operator.planner.latency.simulation import poisson
-from ensemble_operator.planner.model.instance import Floats, build
-from ensemble_operator.planner.model.score import score
+from ensemble_operator.planner.latency.pipeline import build_pipeline
+from ensemble_operator.planner.latency.simulation import simulate_open_loop
+from ensemble_operator.planner.model.instance import Floats, build_instance
+from ensemble_operator.planner.model.score import score_matrix
 
 MEMBERS, TARGET_SECONDS, STARTUP_SECONDS, TIMEOUT_SECONDS = 12, 0.5, 60.0, 30.0
 PEAK_GPUS = 16
@@ -60,11 +60,11 @@ class ReplicaModel:
 
     @classmethod
     def of(cls, plan: Plan) -> ReplicaModel:
-        instance = build(plan.problem, every_batch=True)
-        end = score(instance, instance.matrix([list(row) for row in plan.matrix]))
-        cells, goodput = pipeline(instance, end.matrix, end.steady), plan.goodput or 0.0
+        instance = build_instance(plan.problem, every_batch=True)
+        end = score_matrix(instance, instance.matrix([list(row) for row in plan.matrix]))
+        cells, goodput = build_pipeline(instance, end.matrix, end.steady), plan.goodput or 0.0
         rates = np.unique([*(plan.rate * np.array(UTILIZATIONS)), goodput])
-        runs = [poisson(cells, rate=rate, request_rows=1, requests=4000, seed=1).latencies for rate in rates]
+        runs = [simulate_open_loop(cells, rate=rate, request_rows=1, requests=4000, seed=1).latencies for rate in rates]
         in_time = np.minimum.accumulate([(run <= TARGET_SECONDS).mean() for run in runs])
         return cls(plan.rate, goodput, rates, in_time, np.array([run.mean() for run in runs]))
 

@@ -13,11 +13,11 @@ from paced import latencies
 from serving import runtime
 from simulated import INPUT, KIND, Cost, configuration, plan_for
 
-from ensemble_operator.planner.latency.pipeline import Pipeline, pipeline
-from ensemble_operator.planner.latency.queueing import quantile
-from ensemble_operator.planner.latency.simulation import poisson
-from ensemble_operator.planner.model.instance import build
-from ensemble_operator.planner.model.score import score
+from ensemble_operator.planner.latency.pipeline import Pipeline, build_pipeline
+from ensemble_operator.planner.latency.queueing import estimate_latency_quantile
+from ensemble_operator.planner.latency.simulation import simulate_open_loop
+from ensemble_operator.planner.model.instance import build_instance
+from ensemble_operator.planner.model.score import score_matrix
 from ensemble_runtime.config import Hosting
 
 ROWS = 4
@@ -53,9 +53,9 @@ def live(effort: Effort) -> Report:
     model_ratios, played_ratios = [], []
     for case in cases():
         plan = plan_for(case.costs, case.devices)
-        instance = build(plan.problem, every_batch=True)
-        found = score(instance, instance.matrix(plan.matrix))
-        drawn = pipeline(instance, found.matrix, found.steady)
+        instance = build_instance(plan.problem, every_batch=True)
+        found = score_matrix(instance, instance.matrix(plan.matrix))
+        drawn = build_pipeline(instance, found.matrix, found.steady)
         body = np.random.default_rng(0).random((ROWS, *INPUT.shape), dtype=np.float32)
         with runtime(configuration(case.costs, plan, Hosting.PER_CELL)) as (base, _):
             target = infer(base, "heavy", body)
@@ -86,8 +86,8 @@ def live(effort: Effort) -> Report:
 
 def _told(drawn: Pipeline, rate: float, part: float) -> tuple[float, float]:
     """Return the modelled and the simulated latency in seconds."""
-    played = poisson(drawn, rate=rate, request_rows=ROWS, requests=PLAYED)
-    return quantile(drawn, rate=rate, request_rows=ROWS, part=part), played.quantile(part)
+    played = simulate_open_loop(drawn, rate=rate, request_rows=ROWS, requests=PLAYED)
+    return estimate_latency_quantile(drawn, rate=rate, request_rows=ROWS, quantile=part), played.quantile(part)
 
 
 if __name__ == "__main__":

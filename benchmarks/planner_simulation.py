@@ -14,11 +14,11 @@ import numpy as np
 from planner_cases import devices, members, random_problem
 
 from ensemble_operator.planner import Problem
-from ensemble_operator.planner.latency.pipeline import pipeline
-from ensemble_operator.planner.latency.queueing import quantile
-from ensemble_operator.planner.latency.simulation import poisson, saturated
-from ensemble_operator.planner.model.instance import build
-from ensemble_operator.planner.model.score import score
+from ensemble_operator.planner.latency.pipeline import build_pipeline
+from ensemble_operator.planner.latency.queueing import estimate_latency_quantile
+from ensemble_operator.planner.latency.simulation import simulate_closed_loop, simulate_open_loop
+from ensemble_operator.planner.model.instance import build_instance
+from ensemble_operator.planner.model.score import score_matrix
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.errors import OutOfMemoryError
 
@@ -44,17 +44,19 @@ def main() -> None:
             plan = make_plan(problem, evaluations=600)
         except OutOfMemoryError:
             continue
-        instance = build(problem, every_batch=True)
-        found = score(instance, instance.matrix(plan.matrix))
-        drawn = pipeline(instance, found.matrix, found.steady)
-        reached = saturated(drawn, clients=512, request_rows=16, requests=options.requests).rate / plan.rate
+        instance = build_instance(problem, every_batch=True)
+        found = score_matrix(instance, instance.matrix(plan.matrix))
+        drawn = build_pipeline(instance, found.matrix, found.steady)
+        reached = simulate_closed_loop(drawn, clients=512, request_rows=16, requests=options.requests).rate / plan.rate
         pulled.append(reached)
         ratios = []
         for load in (0.2, 0.5, 0.8):
             start = time.perf_counter()
-            guess = quantile(drawn, rate=load * plan.rate, request_rows=4)
+            guess = estimate_latency_quantile(drawn, rate=load * plan.rate, request_rows=4)
             middle = time.perf_counter()
-            played = poisson(drawn, rate=load * plan.rate, request_rows=4, requests=options.requests).quantile(0.99)
+            played = simulate_open_loop(
+                drawn, rate=load * plan.rate, request_rows=4, requests=options.requests
+            ).quantile(0.99)
             spent = [spent[0] + middle - start, spent[1] + time.perf_counter() - middle]
             ratios.append(guess / played)
         model += ratios

@@ -13,8 +13,8 @@ import time
 import numpy as np
 from planner_cases import random_problem
 
-from ensemble_operator.planner.model.instance import build
-from ensemble_operator.planner.search.bound import exact
+from ensemble_operator.planner.model.instance import build_instance
+from ensemble_operator.planner.search.bound import solve_integer_program
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.errors import OutOfMemoryError
 
@@ -38,7 +38,7 @@ def main() -> None:
             print(f"{shape}  does not fit, short of {str(error).rpartition('short of ')[2]}", flush=True)
             continue
         middle = time.perf_counter()
-        proof = exact(build(problem), node_limit=options.nodes, gap=1e-3)
+        proof = solve_integer_program(build_instance(problem), node_limit=options.nodes, gap=1e-3)
         end = time.perf_counter()
         optimum = max(proof.bound, plan.rate)
         gaps.append(100 * (1 - plan.rate / optimum))

@@ -21,8 +21,8 @@ from serving import runtime
 from ensemble_operator.inventory.device import Device as PlannedDevice
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.planner import PlanMember, Problem
-from ensemble_operator.planner.model.instance import build
-from ensemble_operator.planner.model.score import score
+from ensemble_operator.planner.model.instance import build_instance
+from ensemble_operator.planner.model.score import score_matrix
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import Cell, Device, DeviceKind, Hosting, Member, RuntimeConfig, Schema, Serving
@@ -209,8 +209,8 @@ def _random(random: np.random.Generator, devices: int, members: int) -> Batches:
 
 
 def _rate(problem: Problem, batches: Batches) -> float:
-    instance = build(problem, every_batch=True)
-    return score(instance, instance.matrix(batches)).steady.rate
+    instance = build_instance(problem, every_batch=True)
+    return score_matrix(instance, instance.matrix(batches)).steady.rate
 
 
 def _configuration(

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import aiohttp
 
-from ensemble_operator.api.autoscaling import Autoscaling
+from ensemble_operator.api.autoscaling import Autoscaling, Scale
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.status import MAX_SCALING_DECISIONS
 from ensemble_operator.controller.backoff import Backoff
@@ -30,16 +30,10 @@ from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.records import EnsembleRecord, HpaRecord, ManagedPod
 from ensemble_operator.controller.kube.resources import HPAS
 from ensemble_operator.controller.pod_http import create_pod_session, fetch_pod_json
-from ensemble_operator.controller.reconciler import Reconciler
-from ensemble_operator.controller.status.conditions import ScalingReport
-from ensemble_operator.controller.status.events import Event, format_now
-from ensemble_operator.controller.status.observer import is_serving, make_pod_url
-from ensemble_operator.manifests.runtime_config import PORT
-from ensemble_operator.planner.scaling import (
+from ensemble_operator.controller.policy.autoscaling import (
     POLL_SECONDS,
     LoadHistory,
     LoadSample,
-    Scale,
     ScalingOptions,
     choose_scale,
     estimate_gpus,
@@ -47,6 +41,11 @@ from ensemble_operator.planner.scaling import (
     needs_larger_sizes,
     observe,
 )
+from ensemble_operator.controller.reconciler import Reconciler
+from ensemble_operator.controller.status.conditions import ScalingReport
+from ensemble_operator.controller.status.events import Event, format_now
+from ensemble_operator.controller.status.observer import is_serving, make_pod_url
+from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_runtime.config import DeviceKind
 
 _MAX_CONCURRENT = 128

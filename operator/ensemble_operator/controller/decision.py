@@ -11,10 +11,12 @@ from typing import TypeVar
 
 from pydantic import ValidationError
 
+from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.document import spell
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.faults import explain
 from ensemble_operator.controller.kube.records import EnsembleRecord, PodRecord, ProfileRecord, SpecRevisionRecord
+from ensemble_operator.controller.policy.autoscaling import ScalingOptions
 from ensemble_operator.inventory.constraints import VolumeRecord
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import NodeRecord
@@ -24,8 +26,7 @@ from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
 from ensemble_operator.manifests.profiling import RowSize
 from ensemble_operator.manifests.resource_limits import ResourceLimits
 from ensemble_operator.manifests.revision import PodRevision, RolloutFailure, RolloutState, SpecRevision, VersionId
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.scaling import Scale, ScalingOptions
+from ensemble_operator.planner import Plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import Partition
 from ensemble_runtime.config.analysis import Analysis

@@ -22,7 +22,7 @@ from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.pod import build_shared_claim
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner import Plan
 from ensemble_runtime.errors import EnsembleError
 
 logger = logging.getLogger(__name__)

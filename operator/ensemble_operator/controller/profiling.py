@@ -22,7 +22,7 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.profiling import RowSize, build_profiling_objects, parse_profiles, select_profiles
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_operator.planner.pairs import is_pair
+from ensemble_operator.planner.variants.partitioning import is_pair
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import dump_manifest_point, get_key, merge_profiles, parse_model_profiles
 

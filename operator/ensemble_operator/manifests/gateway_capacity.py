@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.planner.model.gateways import carried, gateways_needed
+from ensemble_operator.planner.model.gateways import count_gateways, estimate_gateway_rate
 from ensemble_runtime.config.sizes import row_stride
 
 
 def count_required_gateways(spec: EnsembleSpec, rate: float) -> int:
     """Return the number of gateways needed for a rate in rows/s, at the objective's request size."""
-    return gateways_needed(rate, *_get_request_size(spec))
+    return count_gateways(rate, *_get_request_size(spec))
 
 
 def compute_gateway_rate(spec: EnsembleSpec) -> float:
     """Return the rows per second that the gateways of one replica can read in a cluster."""
-    return spec.serving.gateway_count * carried(*_get_request_size(spec))
+    return spec.serving.gateway_count * estimate_gateway_rate(*_get_request_size(spec))
 
 
 def describe_gateway_bottleneck(spec: EnsembleSpec, rate: float, gateways: int | None = None) -> str | None:
@@ -24,7 +24,7 @@ def describe_gateway_bottleneck(spec: EnsembleSpec, rate: float, gateways: int |
         rate: Rows per second of one replica.
         gateways: The number of gateways per replica. The default is the number used in a cluster.
     """
-    gateways, each = gateways or spec.serving.gateway_count, carried(*_get_request_size(spec))
+    gateways, each = gateways or spec.serving.gateway_count, estimate_gateway_rate(*_get_request_size(spec))
     if gateways * each >= rate:
         return None
     needed, rows = count_required_gateways(spec, rate), spec.objective.request_rows

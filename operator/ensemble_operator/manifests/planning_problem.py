@@ -9,7 +9,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.fusion import equalize_latencies, find_fusion_groups
 from ensemble_operator.planner import OpenStages, Plan, PlanMember, Problem
-from ensemble_operator.planner.variants.fusion_groups import as_one
+from ensemble_operator.planner.variants.fusion_groups import fuse_members
 from ensemble_operator.planner.variants.partitioning import pair_types, possible_pair_types
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable
@@ -166,7 +166,7 @@ def build_problem(
         members.append(PlanMember(member.name, whole, split, loads.get(member.name, 1.0)))
     groups = find_fusion_groups(spec, digests, devices, profiles) if folds else ()
     equalized, objective = equalize_latencies(members, groups), spec.objective
-    fused = (as_one([member for member in equalized if member.name in names]) for names in groups)
+    fused = (fuse_members([member for member in equalized if member.name in names]) for names in groups)
     return Problem(
         tuple(devices),
         equalized,

@@ -50,7 +50,7 @@ from ensemble_operator.manifests.revision import (
 )
 from ensemble_operator.manifests.runtime_config import PORT, build_head_config, build_shard_config, to_runtime_member
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.config.updates import Update, Version
 

@@ -24,7 +24,7 @@ from ensemble_operator.api.objective import Goal
 from ensemble_operator.api.status import RolloutPhase
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object, Owner, append_suffix, dump_without_defaults, hash_json
-from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Member, Schema
 from ensemble_runtime.config.analysis import Verdict
 

@@ -4,29 +4,30 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from functools import partial
+from dataclasses import dataclass
 
 import numpy as np
 
 from ensemble_operator.api.objective import Goal
-from ensemble_operator.planner import objectives
-from ensemble_operator.planner.evaluate import given_plan
-from ensemble_operator.planner.finish import finish
-from ensemble_operator.planner.model.instance import build
+from ensemble_operator.planner._aliases import forward_released_names
+from ensemble_operator.planner.evaluate import build_plan, build_predicted_plan, given_plan
+from ensemble_operator.planner.model.instance import build_instance
 from ensemble_operator.planner.model.plan import Plan
 from ensemble_operator.planner.model.problem import Problem
-from ensemble_operator.planner.model.score import Scored, prune, score
-from ensemble_operator.planner.search.baseline import baseline
-from ensemble_operator.planner.search.bound import exact, relaxed
-from ensemble_operator.planner.search.local import Budget
-from ensemble_operator.planner.search.multi_start import Progress, campaign, initialize_search, settle_if_no_worse
-from ensemble_operator.planner.search.nodes import restrict, widen
-from ensemble_operator.planner.search.worst_fit import pack
-from ensemble_operator.planner.variants import fusion
-from ensemble_operator.planner.variants.cascades import in_stages
-from ensemble_operator.planner.variants.partitioning import compete
+from ensemble_operator.planner.model.score import score_matrix
+from ensemble_operator.planner.search.baseline import build_baseline
+from ensemble_operator.planner.search.bound import solve_relaxation
+from ensemble_operator.planner.search.budget import Budget, Progress
+from ensemble_operator.planner.search.goals.context import SearchContext
+from ensemble_operator.planner.search.goals.fewest_devices import DEVICE_GOALS, solve_for_fewest_devices
+from ensemble_operator.planner.search.goals.latency import solve_for_latency
+from ensemble_operator.planner.search.goals.throughput import solve_for_throughput
+from ensemble_operator.planner.variants.cascades import choose_stages
+from ensemble_operator.planner.variants.fusion import choose_fusion, solve_fused
+from ensemble_operator.planner.variants.partitioning import choose_partitioning
 
 EVALUATIONS = 2_000
+"""The default number of matrices that a search evaluates."""
 
 
 def make_plan(
@@ -56,9 +57,10 @@ def make_plan(
         ManifestError: A member has no profile on any of the devices.
         EnsembleError: No plan meets the objective's rate or p99.
     """
-    return candidates(
+    plans = candidates(
         problem, 1, seed=seed, evaluations=evaluations, exact_nodes=exact_nodes, stop=stop, progress=progress
-    )[0]
+    )
+    return plans[0]
 
 
 def candidates(
@@ -72,72 +74,65 @@ def candidates(
     progress: Callable[[Progress], None] = lambda _: None,
 ) -> list[Plan]:
     """Return up to `count` distinct plans, best first, for live measurement. See `make_plan` for the arguments."""
-    plans = _search(
-        problem, count, seed=seed, evaluations=evaluations, exact_nodes=exact_nodes, stop=stop, progress=progress
-    )
-    return [dataclasses.replace(plan, posed=problem) for plan in plans]
+    planner = _Planner(count, seed, evaluations, exact_nodes, stop, progress)
+    return [dataclasses.replace(plan, posed=problem) for plan in planner.solve(problem)]
 
 
-def _search(
-    problem: Problem,
-    count: int,
-    *,
-    seed: int,
-    evaluations: int,
-    exact_nodes: int,
-    stop: Callable[[], bool],
-    progress: Callable[[Progress], None],
-) -> list[Plan]:
-    if problem.fixed:
-        return [given_plan(problem, problem.running)]
-    recurse = partial(
-        _search,
-        count=count,
-        seed=seed,
-        evaluations=evaluations,
-        exact_nodes=exact_nodes,
-        stop=stop,
-        progress=progress,
-    )
-    if problem.open_stages is not None:
-        return in_stages(problem, recurse, _reevaluate)[:count]
-    if problem.folds:
-        return fusion.compete(problem, recurse)[:count]
-    if problem.folded:
-        return fusion.solve_with_folds(problem, recurse)
-    if any(member.pairs for member in problem.members):
-        return compete(problem, recurse)[:count]
-    whole = build(problem)
-    base = score(whole, baseline(whole, pack(whole)))
-    bound = relaxed(whole).bound
-    budget = Budget(evaluations, stop)
-    random = np.random.default_rng(seed)
-    search = objectives.Search(whole, build(problem, every_batch=True), bound, budget, random, progress)
-    goal = problem.objective.goal
-    if goal in objectives.SPARING:
-        return [_to_plan(base, bound, objectives.fewest_devices(search))]
-    if goal is not Goal.THROUGHPUT:
-        return [_to_plan(base, bound, objectives.solve_for_latency(search))]
-    devices, starts = initialize_search(whole)
-    ends = campaign(restrict(whole, devices), starts, bound, budget, random, progress)
-    found = [base, *(score(whole, widen(whole, devices, end.matrix)) for end in ends)]
-    if exact_nodes:
-        proven = exact(whole, node_limit=exact_nodes)
-        bound = min(bound, proven.bound)
-        found += [score(whole, proven.matrix)] if proven.matrix is not None else []
-    likely = sorted(found, key=lambda s: (-s.score, -s.slack, s.matrix.tobytes()))[: 4 * count]
-    pruned = (settle_if_no_worse(whole, prune(whole, end)) for end in likely)
-    distinct = {end.matrix.tobytes(): end for end in (*pruned, base)}.values()
-    best = sorted(distinct, key=lambda s: (-s.score, -s.slack, s.matrix.tobytes()))
-    return [finish(whole, end, base.steady.rate, bound) for end in best[:count]]
+@dataclass(frozen=True)
+class _Planner:
+    """The arguments of `candidates`, which apply to every variant of the problem."""
+
+    count: int
+    seed: int
+    evaluations: int
+    exact_nodes: int
+    stop: Callable[[], bool]
+    progress: Callable[[Progress], None]
+
+    def solve(self, problem: Problem) -> list[Plan]:
+        """Make one open choice and recurse, until only the matrix remains to be found."""
+        if problem.fixed:
+            return [given_plan(problem, problem.running)]
+        if problem.open_stages is not None:
+            return choose_stages(problem, self.solve, _reevaluate_plan)[: self.count]
+        if problem.folds:
+            return choose_fusion(problem, self.solve)[: self.count]
+        if problem.folded:
+            return solve_fused(problem, self.solve)
+        if any(member.pairs for member in problem.members):
+            return choose_partitioning(problem, self.solve)[: self.count]
+        return self._search_matrices(problem)
+
+    def _search_matrices(self, problem: Problem) -> list[Plan]:
+        instance = build_instance(problem)
+
+        # 1. Fit the members into memory by worst-fit decreasing, or report the shortfall.
+        baseline = score_matrix(instance, build_baseline(instance))
+        baseline_rate = baseline.steady.rate
+
+        # 2. Bound the rate, so that the search knows when to stop.
+        bound = solve_relaxation(instance).bound
+
+        # 3. Improve the matrix for the objective, greedily and by local search.
+        search = SearchContext(
+            whole=instance,
+            fine=build_instance(problem, every_batch=True),
+            bound=bound,
+            budget=Budget(self.evaluations, self.stop),
+            random=np.random.default_rng(self.seed),
+            progress=self.progress,
+        )
+        goal = problem.objective.goal
+        if goal is Goal.THROUGHPUT:
+            matrices, bound = solve_for_throughput(search, baseline, self.count, self.exact_nodes)
+            return [build_plan(instance, scored, baseline_rate, bound) for scored in matrices]
+        prediction = solve_for_fewest_devices(search) if goal in DEVICE_GOALS else solve_for_latency(search)
+        return [build_predicted_plan(prediction, baseline_rate, bound)]
 
 
-def _to_plan(base: Scored, bound: float, result: objectives.Answer) -> Plan:
-    plan = finish(result.instance, result.end, base.steady.rate, bound)
-    return dataclasses.replace(
-        plan, p99_seconds=result.p99_seconds, goodput=result.goodput, fewest_devices=result.fewest_devices
-    )
+def _reevaluate_plan(problem: Problem, plan: Plan) -> Plan:
+    cells = {(device.node, device.name, member): batch_size for device, member, batch_size in plan.cells}
+    return given_plan(problem, cells)
 
 
-def _reevaluate(problem: Problem, plan: Plan) -> Plan:
-    return given_plan(problem, {(device.node, device.name, member): size for device, member, size in plan.cells})
+forward_released_names(__name__)

@@ -7,8 +7,8 @@ from html import escape
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from ensemble_operator.planner import Plan, Saving
-from ensemble_operator.planner.explain import Explanation, OneMore, describe_skipped_fusion
+from ensemble_operator.planner import OneMore, Plan, Saving
+from ensemble_operator.planner.explain import Explanation, describe_skipped_fusion
 from ensemble_operator.reports.html import ACCENT, PRIMARY, bar, chart, figures, html_page, natural, round_figure, table
 
 if TYPE_CHECKING:
@@ -20,13 +20,13 @@ _MAX_TABLE_ROWS = 500
 _REASON = '<div style="min-width:14rem">{}</div>'
 
 
-def heat(share: float) -> str:
+def choose_heat_color(share: float) -> str:
     """Return the heat-map color of a utilization, as #rrggbb."""
     part = min(max(share, 0.0), 1.0)
     return "#" + "".join(f"{round(c + (h - c) * part):02x}" for c, h in zip(_COLD, _HOT, strict=True))
 
 
-def rows(plan: Plan) -> list[tuple[tuple[str, str, str], list[tuple[str, float]], int]]:
+def list_display_rows(plan: Plan) -> list[tuple[tuple[str, str, str], list[tuple[str, float]], int]]:
     """Return the display rows: ((node, device, type), a (batch, share) per member, device count).
 
     With more than 32 devices, those of one type with identical cells are merged into one row.
@@ -47,16 +47,16 @@ def rows(plan: Plan) -> list[tuple[tuple[str, str, str], list[tuple[str, float]]
     return out
 
 
-def terminal(plan: Plan) -> str:
+def render_plan_terminal(plan: Plan) -> str:
     """Render the matrix in Rich markup, with batch sizes colored by their share of the device's time."""
-    body = rows(plan)
+    body = list_display_rows(plan)
     names = [m.name for m in plan.problem.members]
     heads = [f"{name} ({type_})" + (f" ×{count}" if count > 1 else "") for (_, name, type_), _, count in body]
     left = max(map(len, heads))
     width = max(5, *(min(len(n), 12) for n in names)) + 1
     lines = [" " * left + " " + "".join(_escape_markup(f"{n[: width - 1]:>{width}}") for n in names)]
     for head, (_, cells, _) in zip(heads, body, strict=True):
-        drawn = "".join(f"[#ffffff on {heat(s)}]{b or '·':>{width}}[/]" for b, s in cells)
+        drawn = "".join(f"[#ffffff on {choose_heat_color(s)}]{b or '·':>{width}}[/]" for b, s in cells)
         lines.append(f"{_escape_markup(f'{head:<{left}}')} {drawn} {sum(s for _, s in cells):4.0%}")
     return "\n".join(lines)
 
@@ -65,7 +65,7 @@ def _escape_markup(text: str) -> str:
     return text.replace("[", r"\[")
 
 
-def html(
+def render_plan_html(
     plan: Plan,
     explanation: Explanation,
     more: Sequence[OneMore] = (),
@@ -135,13 +135,13 @@ def _key_figures(plan: Plan, measured: float | None, saving: Saving | None) -> I
     if plan.p99_seconds is not None:
         yield "p99 latency", f"{round_figure(plan.p99_seconds * 1000)} ms", "predicted"
     if saving is not None:
-        yield "Members per row", f"{saving.members:.1f} of {saving.of}", saving.told
+        yield "Members per row", f"{saving.members:.1f} of {saving.of}", saving.summary
     yield "Speedup", f"{plan.gain:.2f}×", f"over {round_figure(plan.baseline_rate)} rows/s with one worker per member"
 
 
 def _matrix_table(plan: Plan) -> str:
     lines = []
-    for (node, name, type_), cells, count in rows(plan):
+    for (node, name, type_), cells, count in list_display_rows(plan):
         many = f" ×{count}" if count > 1 else ""
         drawn = (bar(share, f"batch {batch}, {share:.0%}") if batch else "" for batch, share in cells)
         lines.append((f"{escape(f'{node}/{name}{many}')}<small>{escape(type_)}</small>", *drawn))

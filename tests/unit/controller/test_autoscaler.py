@@ -32,7 +32,8 @@ from ensemble_operator.controller.status.events import format_now
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.replica import CONFIG_FILE
 from ensemble_operator.manifests.revision import dump_versioned_fields, restore_spec
-from ensemble_operator.planner import objectives
+from ensemble_operator.planner.latency import prediction
+from ensemble_operator.planner.search.goals import latency as latency_goal
 from support.memory_cluster import Cluster, InProcessScheduler
 from support.sample_objects import ensemble, make_object, node, pool, profile
 from support.testbed.kwok import resource_slice
@@ -45,8 +46,8 @@ ONE_GPU = 650
 
 @pytest.fixture(autouse=True)
 def short_simulations(monkeypatch):
-    monkeypatch.setattr(objectives, "SIMULATED_REQUESTS", 400)
-    monkeypatch.setattr(objectives, "_MAX_LATENCY_EVALUATIONS", 2)
+    monkeypatch.setattr(prediction, "SIMULATED_REQUESTS", 400)
+    monkeypatch.setattr(latency_goal, "_MAX_LATENCY_EVALUATIONS", 2)
 
 
 def autoscaled(members="a", p99=100, *, devices=None, **settings):

@@ -7,12 +7,12 @@ from contextlib import ExitStack
 
 import pytest
 
+from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.status import COMMAND_ANNOTATION
 from ensemble_operator.controller.kube.client import KubeError
 from ensemble_operator.controller.rollout import diff
 from ensemble_operator.controller.status.conditions import ScalingReport
 from ensemble_operator.manifests.revision import FAILURE_ANNOTATION
-from ensemble_operator.planner.scaling import Scale
 from ensemble_runtime.errors import EnsembleError
 from support.simulated_cluster import (
     GOOD,

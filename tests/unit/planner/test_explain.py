@@ -7,10 +7,10 @@ from html.parser import HTMLParser
 import pytest
 from rich.console import Console
 
-from ensemble_operator.planner import Plan, Problem
-from ensemble_operator.planner.explain import Explanation, curve, explain, one_more, what_if
+from ensemble_operator.planner import Plan, Problem, curve, one_more, what_if
+from ensemble_operator.planner.explain import Explanation, explain_plan
 from ensemble_operator.planner.solve import make_plan
-from ensemble_operator.reports.plan import heat, html, terminal
+from ensemble_operator.reports.plan import choose_heat_color, render_plan_html, render_plan_terminal
 from ensemble_runtime.errors import ManifestError
 
 
@@ -21,7 +21,7 @@ def plan(draw: Callable[..., Problem]) -> Plan:
 
 @pytest.fixture(scope="module")
 def explanation(plan: Plan) -> Explanation:
-    return explain(plan)
+    return explain_plan(plan)
 
 
 def test_explanation_covers_every_cell_and_device(plan: Plan, explanation: Explanation) -> None:
@@ -46,7 +46,7 @@ def test_extra_device_never_lowers_rate(plan: Plan) -> None:
 
 
 def test_explanation_can_be_truncated(plan: Plan, explanation: Explanation) -> None:
-    assert explain(plan, cells=2).cells == explanation.cells[:2]
+    assert explain_plan(plan, cells=2).cells == explanation.cells[:2]
     polls = iter([False] * 20)
     assert 1 <= len(one_more(plan, stop=lambda: next(polls, True))) < len({d.type for d in plan.problem.devices})
 
@@ -67,14 +67,14 @@ def test_scaling_curve_is_monotonic(plan: Plan) -> None:
 
 def test_heat_map_shows_every_batch_size(plan: Plan) -> None:
     console = Console(width=200, record=True, file=io.StringIO())
-    console.print(terminal(plan))
+    console.print(render_plan_terminal(plan))
     text = console.export_text()
     for device, _, batch in plan.cells:
         assert any(device.name in line and str(batch) in line for line in text.splitlines())
 
 
 def test_html_is_well_formed_and_self_contained(plan: Plan, explanation: Explanation) -> None:
-    page = html(plan, explanation, points=((1, 10.0), (2, 18.0)))
+    page = render_plan_html(plan, explanation, points=((1, 10.0), (2, 18.0)))
     open_, seen = [], set()
 
     class Reader(HTMLParser):
@@ -98,5 +98,5 @@ def test_html_is_well_formed_and_self_contained(plan: Plan, explanation: Explana
 
 
 def test_heat_colors_differ_and_saturate() -> None:
-    assert heat(0) != heat(0.5) != heat(1)
-    assert heat(1) == heat(1.4)
+    assert choose_heat_color(0) != choose_heat_color(0.5) != choose_heat_color(1)
+    assert choose_heat_color(1) == choose_heat_color(1.4)

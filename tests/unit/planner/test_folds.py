@@ -10,10 +10,21 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.planner import Fold, OpenStages, Plan, PlanMember, Problem, given_plan, with_folds
-from ensemble_operator.planner.explain import curve, describe_skipped_fusion, explain, one_more, what_if
+from ensemble_operator.planner import (
+    Fold,
+    OpenStages,
+    Plan,
+    PlanMember,
+    Problem,
+    curve,
+    given_plan,
+    one_more,
+    what_if,
+    with_folds,
+)
+from ensemble_operator.planner.explain import describe_skipped_fusion, explain_plan
 from ensemble_operator.planner.solve import make_plan
-from ensemble_operator.planner.variants.fusion_groups import as_one
+from ensemble_operator.planner.variants.fusion_groups import fuse_members
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind, Rule
 
@@ -50,7 +61,7 @@ def test_small_members_are_fused_if_faster() -> None:
     assert plan.rate == pytest.approx(2 * 64 / (70e-6 + 64 * 45e-6))
     assert plan.rate > make_plan(replace(case, folds=())).rate
     assert sum(plan.seconds_per_row.values()) == pytest.approx(2 / plan.rate)
-    explanation = explain(plan)
+    explanation = explain_plan(plan)
     assert {use.memory_mib for use in explanation.devices} == {30} and "fold-0, fold-1" in explanation.bottleneck
     assert [(cell.device, cell.member) for cell in explanation.cells] == [(d.name, name) for d, name, _ in plan.cells]
     assert all(
@@ -79,7 +90,7 @@ def folds_of(
         PlanMember(f"fold-{i}", {"cpu-1": replace(alone, points=points)}, load=load)
         for i, load in enumerate(loads or [1.0] * members)
     )
-    whole = as_one(found)
+    whole = fuse_members(found)
     assert whole is not None
     return replace(problem(members, seconds, seconds, cores), members=found, folds=(whole,))
 
@@ -199,7 +210,7 @@ def test_added_member_joins_one_group_without_moves(parts: int, spare: int, lack
     case = replace(folds_of(5 * parts - lacking + 1, parts + spare, (1e-4, 1e-6), 0.02, mib=790), move_cost=0.5)
     new = case.members[place % len(case.members)]
     old = tuple(member for member in case.members if member is not new)
-    before = make_plan(replace(case, members=old, folds=tuple(filter(None, [as_one(old)]))), evaluations=100)
+    before = make_plan(replace(case, members=old, folds=tuple(filter(None, [fuse_members(old)]))), evaluations=100)
     running = {(device.node, device.name, member): batch for device, member, batch in before.cells}
     after = make_plan(replace(case, running=running), evaluations=100)
     assert {cell for cell in after.cells if cell[1] != new.name} <= set(before.cells)  # a cell may have become idle

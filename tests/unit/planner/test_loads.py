@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner import Plan, PlanMember, Problem, given_plan
-from ensemble_operator.planner.explain import explain
-from ensemble_operator.planner.latency.pipeline import Cell, Pipeline, pipeline
-from ensemble_operator.planner.latency.queueing import quantile
-from ensemble_operator.planner.latency.simulation import poisson, saturated
-from ensemble_operator.planner.model.instance import build
-from ensemble_operator.planner.model.score import score
-from ensemble_operator.planner.search.bound import exact
+from ensemble_operator.planner.explain import explain_plan
+from ensemble_operator.planner.latency.pipeline import Cell, Pipeline, build_pipeline
+from ensemble_operator.planner.latency.queueing import estimate_latency_quantile
+from ensemble_operator.planner.latency.simulation import simulate_closed_loop, simulate_open_loop
+from ensemble_operator.planner.model.instance import build_instance
+from ensemble_operator.planner.model.score import score_matrix
+from ensemble_operator.planner.search.bound import solve_integer_program
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
@@ -54,9 +54,9 @@ def equivalent_member(member: PlanMember) -> PlanMember:
 
 
 def drawn(plan: Plan) -> Pipeline:
-    instance = build(plan.problem, every_batch=True)
-    found = score(instance, instance.matrix(plan.matrix))
-    return pipeline(instance, found.matrix, found.steady)
+    instance = build_instance(plan.problem, every_batch=True)
+    found = score_matrix(instance, instance.matrix(plan.matrix))
+    return build_pipeline(instance, found.matrix, found.steady)
 
 
 @settings(max_examples=15, deadline=None)
@@ -72,7 +72,7 @@ def test_load_scales_member_cost(draw: Draw, seed: int) -> None:
     assert plan.rate == pytest.approx(expected.rate, rel=1e-9)
     assert plan.bound == pytest.approx(expected.bound, rel=1e-6)
     served = {member.name: 0.0 for member in problem.members}
-    for cell in explain(plan).cells:
+    for cell in explain_plan(plan).cells:
         served[cell.member] += cell.rate
     assert served == pytest.approx({m.name: plan.rate * m.load for m in problem.members})
 
@@ -84,7 +84,7 @@ def test_cascade_plan_is_near_exact_optimum(draw: Draw, seed: int) -> None:
         plan = make_plan(problem, evaluations=400)
     except OutOfMemoryError:
         return
-    best = exact(build(problem), node_limit=300)
+    best = solve_integer_program(build_instance(problem), node_limit=300)
     assert 0.99 * make_plan(problem, evaluations=1, exact_nodes=300).rate <= plan.rate <= best.bound * (1 + 1e-6)
 
 
@@ -92,7 +92,7 @@ def test_cascade_plan_is_near_exact_optimum(draw: Draw, seed: int) -> None:
 def test_simulated_cascade_throughput_matches_plan(draw: Draw, seed: int) -> None:
     problem = staged(draw(seed, max_devices=6), seed)
     plan = make_plan(problem, evaluations=200)
-    simulated = saturated(drawn(plan), clients=1024, request_rows=16, requests=16_000)
+    simulated = simulate_closed_loop(drawn(plan), clients=1024, request_rows=16, requests=16_000)
     assert simulated.rate == pytest.approx(plan.rate, rel=0.08)
 
 
@@ -102,8 +102,10 @@ def test_simulated_cascade_throughput_matches_plan(draw: Draw, seed: int) -> Non
 def test_cascade_latency_model_approximates_simulation(draw: Draw, seed: int, part: float, rows: int) -> None:
     plan = make_plan(staged(draw(seed, max_devices=6, max_members=6), seed), evaluations=100)
     line = drawn(plan)
-    simulated = poisson(line, rate=part * plan.rate, request_rows=rows, requests=8_000)
-    assert quantile(line, rate=part * plan.rate, request_rows=rows) == pytest.approx(simulated.quantile(0.99), rel=0.5)
+    simulated = simulate_open_loop(line, rate=part * plan.rate, request_rows=rows, requests=8_000)
+    assert estimate_latency_quantile(line, rate=part * plan.rate, request_rows=rows) == pytest.approx(
+        simulated.quantile(0.99), rel=0.5
+    )
 
 
 def test_latency_sums_stages_reached() -> None:
@@ -111,12 +113,14 @@ def test_latency_sums_stages_reached() -> None:
     seconds = (0.01, 0.03, 0.02)
     cells = tuple(Cell(i, i, 8, 1.0, np.full(9, each)) for i, each in enumerate(seconds))
     line = Pipeline(cells, 3, 3, (1.0, 1.0, 0.4))
-    simulated = poisson(line, rate=0.01, request_rows=1, requests=2_000)
+    simulated = simulate_open_loop(line, rate=0.01, request_rows=1, requests=2_000)
     for part, expected in ((0.5, 0.03), (0.7, 0.05)):
         assert simulated.quantile(part) == pytest.approx(expected)
-        assert quantile(line, rate=0.01, request_rows=1, part=part) == pytest.approx(expected, rel=0.02)
+        assert estimate_latency_quantile(line, rate=0.01, request_rows=1, quantile=part) == pytest.approx(
+            expected, rel=0.02
+        )
     assert float((simulated.latencies > 0.04).mean()) == pytest.approx(0.4, abs=0.04)
-    many = poisson(line, rate=0.01, request_rows=8, requests=500)
+    many = simulate_open_loop(line, rate=0.01, request_rows=8, requests=500)
     assert many.quantile(0.1) == pytest.approx(0.05), "of 8 rows one at least goes on"
 
 

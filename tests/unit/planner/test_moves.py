@@ -12,12 +12,13 @@ import pytest
 
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner import PlanMember, Problem
-from ensemble_operator.planner.model.instance import Instance, Matrix, build
-from ensemble_operator.planner.model.score import Scored, score
-from ensemble_operator.planner.search import local as search
-from ensemble_operator.planner.search import multi_start
-from ensemble_operator.planner.search.local import Budget, Move, bounded_greedy, local_search
-from ensemble_operator.planner.search.multi_start import campaign
+from ensemble_operator.planner.model.instance import Instance, Matrix, build_instance
+from ensemble_operator.planner.model.score import ScoredMatrix, score_matrix
+from ensemble_operator.planner.search import greedy, local, multi_start
+from ensemble_operator.planner.search.budget import Budget
+from ensemble_operator.planner.search.greedy import bounded_greedy
+from ensemble_operator.planner.search.local import Move, local_search
+from ensemble_operator.planner.search.multi_start import multi_start_search
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
 
@@ -39,7 +40,7 @@ def make_instance(devices: Sequence[tuple[str, int, str]], costs: Costs, **probl
         )
         for name, by_type in costs.items()
     )
-    return build(Problem(there, members, **problem))
+    return build_instance(Problem(there, members, **problem))
 
 
 def best(instance: Instance) -> float:
@@ -49,7 +50,7 @@ def best(instance: Instance) -> float:
     for choice in itertools.product(*options):
         matrix = np.array(choice, np.int16).reshape(instance.shape)
         if instance.fits(matrix):
-            found = max(found, score(instance, matrix).score)
+            found = max(found, score_matrix(instance, matrix).score)
     return found
 
 
@@ -65,10 +66,10 @@ def kind_of(move: Move) -> str:
             return "move" if move.drop[0][1] == move.seat[0][1] else "takeover"
 
 
-def searched(instance: Instance, start: Start) -> Scored:
+def searched(instance: Instance, start: Start) -> ScoredMatrix:
     matrix = instance.matrix(start)
     assert instance.fits(matrix)
-    return local_search(instance, score(instance, matrix), Budget(1000), np.random.default_rng(0))
+    return local_search(instance, score_matrix(instance, matrix), Budget(1000), np.random.default_rng(0))
 
 
 def one(seconds: float, size: int = 1) -> list[tuple[int, float, int]]:
@@ -127,12 +128,12 @@ def test_each_move_type_is_necessary(case: str, monkeypatch: pytest.MonkeyPatch)
     instance, start = CASES[case]()
     optimum = best(instance)
     assert searched(instance, start).score == pytest.approx(optimum)
-    every = search._moves
+    every = local._generate_moves
 
     def all_others(instance: Instance, matrix: Matrix) -> Iterator[Move]:
         return (move for move in every(instance, matrix) if kind_of(move) != case.removesuffix(" of a replica"))
 
-    monkeypatch.setattr(search, "_moves", all_others)
+    monkeypatch.setattr(local, "_generate_moves", all_others)
     assert searched(instance, start).score < optimum - 0.01
 
 
@@ -141,12 +142,12 @@ def test_batch_size_change_is_necessary(monkeypatch: pytest.MonkeyPatch) -> None
     instance = make_instance([("t", 2, "n")], {"a": {"t": points}})
     start, optimum = instance.matrix(((1,),)), best(instance)
     assert bounded_greedy(instance, start, Budget(100)).score == pytest.approx(optimum)
-    every = search.one_cell_changes
+    every = greedy.generate_neighbors
 
     def only_cells(instance: Instance, matrix: Matrix) -> Iterator[Matrix]:
         return (other for other in every(instance, matrix) if ((other != 0) != (matrix != 0)).any())
 
-    monkeypatch.setattr(search, "one_cell_changes", only_cells)
+    monkeypatch.setattr(greedy, "generate_neighbors", only_cells)
     assert bounded_greedy(instance, start, Budget(100)).score < optimum - 0.01
 
 
@@ -161,7 +162,7 @@ def test_move_can_shrink_batches_to_fit(monkeypatch: pytest.MonkeyPatch) -> None
     def as_it_is(instance: Instance, matrix: Matrix, device: int, share: object) -> bool:
         return bool(instance.bytes_used(matrix)[device] <= instance.capacity[instance.type_of[device]])
 
-    monkeypatch.setattr(search, "refit", as_it_is)
+    monkeypatch.setattr(local, "fit_batch_sizes", as_it_is)
     assert searched(instance, start).score < optimum - 0.01
 
 
@@ -175,23 +176,23 @@ def stuck() -> tuple[Instance, Start]:
     return make_instance([("s", 3, "n"), ("t", 3, "n"), ("t", 4, "n")], costs), ((0, 1, 0), (0, 0, 1), (1, 0, 0))
 
 
-def campaigned(instance: Instance, starts: list[Matrix]) -> float:
-    ends = campaign(instance, starts, math.inf, Budget(400), np.random.default_rng(0), lambda _: None)
+def find_best_score(instance: Instance, starts: list[Matrix]) -> float:
+    ends = multi_start_search(instance, starts, math.inf, Budget(400), np.random.default_rng(0), lambda _: None)
     return max(end.score for end in ends)
 
 
 def test_perturbation_escapes_local_optimum(monkeypatch: pytest.MonkeyPatch) -> None:
     instance, start = stuck()
     starts, optimum = [instance.matrix(start)], best(instance)
-    assert campaigned(instance, starts) == pytest.approx(optimum)
-    monkeypatch.setattr(multi_start, "shake", lambda instance, at, random, strength: at)
-    assert campaigned(instance, starts) < optimum - 0.01
+    assert find_best_score(instance, starts) == pytest.approx(optimum)
+    monkeypatch.setattr(multi_start, "perturb", lambda instance, current, random, strength: current)
+    assert find_best_score(instance, starts) < optimum - 0.01
 
 
 def test_restart_from_other_packing_escapes_local_optimum(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(multi_start, "shake", lambda instance, at, random, strength: at)
+    monkeypatch.setattr(multi_start, "perturb", lambda instance, current, random, strength: current)
     instance, start = stuck()
     first, optimum = instance.matrix(start), best(instance)
     packings = multi_start.initialize_search(instance)[1]
-    assert campaigned(instance, [first]) < optimum - 0.01
-    assert campaigned(instance, [first, *packings]) == pytest.approx(optimum)
+    assert find_best_score(instance, [first]) < optimum - 0.01
+    assert find_best_score(instance, [first, *packings]) == pytest.approx(optimum)

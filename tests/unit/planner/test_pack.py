@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner import PlanMember, Problem
-from ensemble_operator.planner.model.instance import build
-from ensemble_operator.planner.search.worst_fit import exact_fit, pack, worst_fit
+from ensemble_operator.planner.model.instance import build_instance
+from ensemble_operator.planner.search.worst_fit import pack_exactly, pack_members, worst_fit_decreasing
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import ManifestError, OutOfMemoryError
@@ -32,13 +32,13 @@ def crowd(device_mib: list[int], member_mib: list[int], kinds: str = "") -> Prob
 
 
 def test_largest_member_goes_to_device_with_most_free_memory() -> None:
-    matrix = worst_fit(build(crowd([100, 90], [50, 45, 40])))
+    matrix = worst_fit_decreasing(build_instance(crowd([100, 90], [50, 45, 40])))
     assert matrix is not None
     assert matrix.tolist() == [[1, 0, 1], [0, 1, 0]]
 
 
 def test_cpus_are_used_last() -> None:
-    matrix = worst_fit(build(crowd([1000, 60], [50, 40], kinds="cg")))
+    matrix = worst_fit_decreasing(build_instance(crowd([1000, 60], [50, 40], kinds="cg")))
     assert matrix is not None
     gpu, cpu = matrix.tolist()  # the canonical order has GPUs first
     assert (gpu, cpu) == ([1, 0], [0, 1])
@@ -46,26 +46,26 @@ def test_cpus_are_used_last() -> None:
 
 def test_exact_packing_succeeds_where_worst_fit_fails() -> None:
     # Worst-fit-decreasing ends with {5, 3} and {4, 4}, and a 3 that fits nowhere; {4, 3, 3} and {5, 4, 1} fill both.
-    instance = build(crowd([10, 10], [5, 4, 4, 3, 3, 1]))
-    assert worst_fit(instance) is None
-    assert instance.fits(pack(instance))
+    instance = build_instance(crowd([10, 10], [5, 4, 4, 3, 3, 1]))
+    assert worst_fit_decreasing(instance) is None
+    assert instance.fits(pack_members(instance))
 
 
 @pytest.mark.parametrize(("devices", "members", "short"), [([10], [6, 7], 3), ([10, 10], [7, 7, 7], 4)])
 def test_packing_error_reports_shortfall(devices: list[int], members: list[int], short: int) -> None:
     with pytest.raises(OutOfMemoryError, match=rf"short of {short} MiB"):
-        pack(build(crowd(devices, members)))
+        pack_members(build_instance(crowd(devices, members)))
 
 
 def test_oversized_member_is_named_in_error() -> None:
     with pytest.raises(OutOfMemoryError, match=re.escape("member 'm1' needs 30 MiB")):
-        build(crowd([10, 20], [5, 30]))
+        build_instance(crowd([10, 20], [5, 30]))
 
 
 def test_member_without_profile_is_named_in_error() -> None:
     problem = crowd([10], [5])
     with pytest.raises(ManifestError, match="member 'bare': no profile on any of the device types t"):
-        build(Problem(problem.devices, (*problem.members, PlanMember("bare", {}))))
+        build_instance(Problem(problem.devices, (*problem.members, PlanMember("bare", {}))))
 
 
 @settings(max_examples=60, deadline=None)
@@ -75,8 +75,8 @@ def test_perfect_packing_is_always_found(devices: list[int], data: st.DataObject
     for size in devices:
         cuts = sorted(data.draw(st.sets(st.integers(1, size - 1), max_size=3)))
         members += [b - a for a, b in zip([0, *cuts], [*cuts, size], strict=True)]
-    instance = build(crowd(devices, members))
-    matrix = pack(instance)
+    instance = build_instance(crowd(devices, members))
+    matrix = pack_members(instance)
     assert instance.fits(matrix)
     assert (np.count_nonzero(matrix, axis=0) == 1).all()
-    assert instance.fits(exact_fit(instance))
+    assert instance.fits(pack_exactly(instance))

@@ -11,7 +11,7 @@ from ensemble_operator.cli.commands.explain import reconstruct_plan
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner import Plan, PlanMember, Problem
 from ensemble_operator.planner.solve import candidates, make_plan
-from ensemble_operator.planner.variants.partitioning import pair_of, pair_types
+from ensemble_operator.planner.variants.partitioning import find_pair, pair_types
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import OutOfMemoryError
@@ -105,7 +105,7 @@ def test_cpu_set_joins_one_pair_on_its_own_node() -> None:
 def test_cpu_sets_pair_up_without_accelerators() -> None:
     both = (cores(0), cores(1), cores(2))
     assert pair_types(both) == ("cpu-1:cpu-1",)
-    assert pair_of(both, "cpu-1:cpu-1") == (cores(0), cores(1))
+    assert find_pair(both, "cpu-1:cpu-1") == (cores(0), cores(1))
     assert pair_types((gpu(0), *both)) == (PAIR,)
     assert pair_types((gpu(0),)) == ()
 

@@ -5,8 +5,9 @@ from types import ModuleType
 import numpy as np
 
 from ensemble_operator.planner import Problem
-from ensemble_operator.planner.model.instance import build
-from ensemble_operator.planner.model.throughput import solve, steady
+from ensemble_operator.planner.model.instance import build_instance
+from ensemble_operator.planner.model.simplex import solve_throughput_lp
+from ensemble_operator.planner.model.throughput import solve_steady_state
 from ensemble_operator.planner.solve import make_plan
 
 
@@ -18,7 +19,7 @@ def test_large_cluster_plan_is_close_to_bound(cases: ModuleType) -> None:
     problem = Problem(cases.devices(types, per_node=5), cases.members(random, random.uniform(1, 14, 100).tolist()))
     plan = make_plan(problem)
     assert plan.gap < 0.02
-    assert build(problem).fits(build(problem).matrix(plan.matrix))
+    assert build_instance(problem).fits(build_instance(problem).matrix(plan.matrix))
     # Shards are few: each member's cells span fewer nodes than with a scattered placement.
     spans = len({(device.node, member) for device, member, _ in plan.cells})
     assert spans < 0.5 * len(plan.cells)
@@ -27,14 +28,14 @@ def test_large_cluster_plan_is_close_to_bound(cases: ModuleType) -> None:
 def test_aggregating_identical_devices_preserves_steady_state(cases: ModuleType) -> None:
     random = np.random.default_rng(1)
     problem = Problem(cases.devices(["fast-40g"] * 25 + ["slow-16g"] * 15), cases.members(random, [2.0] * 6))
-    instance = build(problem)
+    instance = build_instance(problem)
     matrix = np.where(random.random((40, 6)) < 0.3, 1, 0).astype(np.int16)
     matrix[:6] = np.eye(6, dtype=np.int16)
     matrix[10:20] = matrix[9]
     rows, columns = np.nonzero(matrix)
     cost = instance.seconds[instance.type_of[rows], columns, 0]
-    whole = solve(rows, columns, cost, np.ones(40), np.ones(40), 6)
-    together = steady(instance, matrix)
+    whole = solve_throughput_lp(rows, columns, cost, np.ones(40), np.ones(40), 6)
+    together = solve_steady_state(instance, matrix)
     assert np.isclose(together.seconds, whole.seconds)
     assert np.allclose(np.bincount(together.cell_member, together.work), 1)
     assert (np.bincount(together.cell_device, together.busy) <= 1 + 1e-9).all()

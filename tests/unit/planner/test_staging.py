@@ -11,7 +11,7 @@ import pytest
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner import OpenStages, Plan, PlanMember, Problem, given_plan, with_loads
-from ensemble_operator.planner.sensitivity import saving
+from ensemble_operator.planner.sensitivity import estimate_cascade_saving
 from ensemble_operator.planner.solve import candidates, make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind, Rule
@@ -73,7 +73,7 @@ def test_latency_goal_may_use_single_stage(draw: Draw) -> None:
     problem = draw(2, max_devices=6, max_members=4)
     plan = make_plan(with_open_stages(problem, 0.9, goal=Goal.LATENCY, rate=2), evaluations=20)
     assert first(plan) == {member.name for member in problem.members}
-    assert saving(plan) is None
+    assert estimate_cascade_saving(plan) is None
 
 
 def test_staged_candidates_are_distinct_and_sorted(draw: Draw) -> None:
@@ -85,7 +85,7 @@ def test_staged_candidates_are_distinct_and_sorted(draw: Draw) -> None:
 def test_cascade_gain_is_reported(draw: Draw) -> None:
     problem = draw(2)
     plan = make_plan(with_open_stages(problem), evaluations=100)
-    found = saving(plan)
+    found = estimate_cascade_saving(plan)
     assert found is not None and found.gain is not None and found.without is not None
     assert found.without == pytest.approx(make_plan(problem, evaluations=500).rate, rel=0.01)
     assert found.gain == pytest.approx(plan.rate / found.without) and found.gain > 1
@@ -96,7 +96,7 @@ def test_saving_reports_objective_infeasible_without_cascade(draw: Draw) -> None
     problem = draw(2)
     rate = 1.2 * make_plan(problem).rate
     plan = make_plan(with_open_stages(problem, 0.01, goal=Goal.FEWEST_DEVICES, rate=rate))
-    found = saving(plan)
-    assert found is not None and found.without is None and "no plan meets" in found.told
+    found = estimate_cascade_saving(plan)
+    assert found is not None and found.without is None and "no plan meets" in found.summary
     with pytest.raises(EnsembleError, match="sustains"):
         make_plan(with_open_stages(problem, goal=Goal.FEWEST_DEVICES, rate=100 * rate))

@@ -10,8 +10,9 @@ from scipy.optimize import linprog
 
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner import PlanMember, Problem
-from ensemble_operator.planner.model.instance import build
-from ensemble_operator.planner.model.throughput import Steady, solve, steady
+from ensemble_operator.planner.model.instance import build_instance
+from ensemble_operator.planner.model.simplex import SteadyState, solve_throughput_lp
+from ensemble_operator.planner.model.throughput import solve_steady_state
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
 
@@ -54,23 +55,23 @@ def random_cells(seed: int):
 @given(st.integers(0, 10**6))
 def test_simplex_matches_scipy(seed: int) -> None:
     cells = random_cells(seed)
-    assert solve(*cells).seconds == pytest.approx(general_solver(*cells), rel=1e-6)
+    assert solve_throughput_lp(*cells).seconds == pytest.approx(general_solver(*cells), rel=1e-6)
 
 
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 10**6))
 def test_solution_is_feasible_and_dual_prices_prove_optimality(seed: int) -> None:
     device, member, cost, share, count, members = random_cells(seed)
-    found = solve(device, member, cost, share, count, members)
+    found = solve_throughput_lp(device, member, cost, share, count, members)
     assert np.bincount(member, weights=found.work) == pytest.approx(np.ones(members))
     assert (np.bincount(device, weights=found.busy, minlength=len(share)) <= share + 1e-6).all()
     assert (found.busy <= count[device] + 1e-6).all() and (found.work >= 0).all()
     assert found.member_price.sum() == pytest.approx(found.seconds, rel=1e-6)
 
 
-def one(cost, device, member, devices) -> Steady:
+def one(cost, device, member, devices) -> SteadyState:
     ones = np.ones(devices)
-    return solve(np.array(device), np.array(member), np.array(cost), ones, ones, max(member) + 1)
+    return solve_throughput_lp(np.array(device), np.array(member), np.array(cost), ones, ones, max(member) + 1)
 
 
 def test_single_member_sums_device_rates() -> None:
@@ -93,7 +94,7 @@ SECONDS = {1: 0.02, 4: 0.05, 16: 0.16}
 """Seconds of each member on one core, by batch size. Interference is measured at 4 rows."""
 
 
-def colocated(factor: float, *batches: int, devices: int = 1, kind: DeviceKind = DeviceKind.CPU) -> Steady:
+def colocated(factor: float, *batches: int, devices: int = 1, kind: DeviceKind = DeviceKind.CPU) -> SteadyState:
     """Solve for members a, b, ... co-located on every device at the given batch sizes."""
     names = "abc"[: len(batches)]
     profile = Profile("x", "cpu-1", "FP32", tuple(Point(size, seconds, 1) for size, seconds in SECONDS.items()))
@@ -102,8 +103,8 @@ def colocated(factor: float, *batches: int, devices: int = 1, kind: DeviceKind =
         tuple(PlanMember(name, {"cpu-1": profile}) for name in names),
         interference={("cpu-1", a, b): factor for a, b in combinations(names, 2)},
     )
-    instance = build(problem, every_batch=True)
-    return steady(instance, instance.matrix([batches] * devices))
+    instance = build_instance(problem, every_batch=True)
+    return solve_steady_state(instance, instance.matrix([batches] * devices))
 
 
 @pytest.mark.parametrize("devices", [1, 40])

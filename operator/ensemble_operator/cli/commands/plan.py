@@ -13,8 +13,7 @@ from ensemble_operator.cli.local.planning import PlanningInput, find_best_plans,
 from ensemble_operator.cli.local.serving import PlanTrial, describe_gateway_limit, run_trials
 from ensemble_operator.cli.output import OutputFormat, emit, format_number, note, titled_table
 from ensemble_operator.cli.reports.plan import explanation_document, render_explanation, render_plan, write_plan_html
-from ensemble_operator.planner import Plan
-from ensemble_operator.planner.explain import what_if
+from ensemble_operator.planner import Plan, what_if
 
 _TRIAL_COUNT = 3
 

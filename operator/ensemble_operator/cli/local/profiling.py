@@ -21,7 +21,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 from ensemble_operator.manifests.fusion import can_be_fused
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
-from ensemble_operator.planner.variants.partitioning import pair_of
+from ensemble_operator.planner.variants.partitioning import find_pair
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.store import ProfileStore
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable, build_table, dump_known_point, parse_point
@@ -157,7 +157,7 @@ class Profiler:
         request = {
             "member": dump_config(to_runtime_member(member, want.digest)),
             "inputs": [dump_config(tensor) for tensor in self.spec.inputs],
-            "devices": [dump_config(to_runtime_device(device)) for device in pair_of(self.devices, want.device_type)],
+            "devices": [dump_config(to_runtime_device(device)) for device in find_pair(self.devices, want.device_type)],
             "batchSizes": want.batch_sizes,
             "chart": False,
         }

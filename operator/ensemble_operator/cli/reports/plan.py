@@ -13,11 +13,11 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from ensemble_operator.cli.output import fits_stdout, format_number, has_colour, progress, save_html, titled_table
-from ensemble_operator.planner import Plan, Saving
-from ensemble_operator.planner.explain import Explanation, curve, describe_skipped_fusion, explain, one_more
-from ensemble_operator.planner.sensitivity import saving
+from ensemble_operator.planner import Plan, Saving, curve, one_more
+from ensemble_operator.planner.explain import Explanation, describe_skipped_fusion, explain_plan
+from ensemble_operator.planner.sensitivity import estimate_cascade_saving
 from ensemble_operator.reports.html import natural
-from ensemble_operator.reports.plan import describe_gap, html, terminal
+from ensemble_operator.reports.plan import describe_gap, render_plan_html, render_plan_terminal
 
 _MAX_LINES = 24
 _REPLAN_SECONDS = 5.0
@@ -53,7 +53,7 @@ def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, st
 
 def _render_allocation(plan: Plan) -> RenderableType:
     """Render the matrix as a heat map on a colour terminal, else as a table, or per worker if too wide."""
-    heat = Text.from_markup(terminal(plan))
+    heat = Text.from_markup(render_plan_terminal(plan))
     if has_colour() and fits_stdout(heat):
         title = f"Batch sizes, colored by share of device time; device {plan.bottleneck} is the bottleneck\n\n"
         return Text.assemble((title, "bold"), heat, "\n")
@@ -87,7 +87,7 @@ def _cells_table(plan: Plan) -> RenderableType:
 
 def explanation_document(plan: Plan) -> dict[str, Any]:
     """Return the plan and its explanation as plain data; times are fractions, rates are rows per second."""
-    explanation, cascade_saving = explain(plan), _cascade_saving(plan)
+    explanation, cascade_saving = explain_plan(plan), _cascade_saving(plan)
     return plan.document() | {
         **({} if cascade_saving is None else {"cascade": cascade_saving.document()}),
         "explanation": {
@@ -105,11 +105,11 @@ def render_explanation(plan: Plan, measured: float | None = None, gateway_limit:
 
     `gateway_limit` is the message to show if the gateways are the bottleneck.
     """
-    explanation, cascade_saving = explain(plan, cells=_MAX_LINES), _cascade_saving(plan)
+    explanation, cascade_saving = explain_plan(plan, cells=_MAX_LINES), _cascade_saving(plan)
     return Group(
         render_plan(plan, measured),
         *([f"{'gateway:':<12} {gateway_limit}"] if gateway_limit else []),
-        *([] if cascade_saving is None else [f"{'':<12} {cascade_saving.told}"]),
+        *([] if cascade_saving is None else [f"{'':<12} {cascade_saving.summary}"]),
         "",
         *_reason_tables(explanation, len(plan.cells)),
         *_extra_device_lines(plan),
@@ -121,14 +121,16 @@ def write_plan_html(name: str, plan: Plan, file: Path, measured: float | None, c
     with progress() as bar:
         bar.add_task("explaining", total=None, detail="replanning with more and fewer devices")
         saved, points, more = _cascade_saving(plan), curve(plan.open_problem), one_more(plan)
-        page = html(plan, explain(plan), more, points, measured=measured, change=change, saving=saved, name=name)
+        page = render_plan_html(
+            plan, explain_plan(plan), more, points, measured=measured, change=change, saving=saved, name=name
+        )
     save_html(file, page)
 
 
 def _cascade_saving(plan: Plan) -> Saving | None:
 
     deadline = time.monotonic() + _REPLAN_SECONDS
-    return saving(plan, stop=lambda: time.monotonic() > deadline)
+    return estimate_cascade_saving(plan, stop=lambda: time.monotonic() > deadline)
 
 
 def _reason_tables(explanation: Explanation, workers: int) -> Iterator[RenderableType]:

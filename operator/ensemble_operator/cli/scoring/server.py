@@ -18,7 +18,7 @@ from ensemble_operator.cli.local.serving import RuntimeProcess, find_free_port, 
 from ensemble_operator.cli.manifest_file import read_manifest
 from ensemble_operator.cli.scoring.runtime_log import LogForwarder
 from ensemble_operator.manifests.exposure import configure_shard_serving
-from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Listen, Member, ModelSource, RuntimeConfig, Serving
 from ensemble_runtime.config.serving import MAX_DURATION_MS
 from ensemble_runtime.config.sizes import queue_rows, tensor_bytes

@@ -191,42 +191,66 @@ def choose_scale(history: LoadHistory, options: ScalingOptions, settings: Autosc
     The number of replicas follows the demand. Their size changes only if that serves more of it, or saves enough
     devices to be worth replacing all pods.
     """
-    current, demand, peak = options.scale, history.demand, history.peak_demand
+    current = options.scale
     is_held = history.time < history.hold_until
-    held = limit_replicas(current, settings).replicas if is_held else 0
-    if settings.idle is not None and options.idle_devices:
-        quiet = history.time - history.busy_at
-        is_busy = min(history.rate or 0.0, history.level) > _get_idle_limit(options, settings)
-        if not is_busy and (current.idle or (quiet >= settings.idle.after_seconds and not is_held)):
-            return Scale(settings.min_replicas, options.idle_devices, idle=True)
-
-    def fit(rate: float, devices: int) -> Scale:
-        return limit_replicas(Scale(math.ceil(rate / options.goodput[devices]), devices), settings)
-
-    def count_served(devices: int) -> float:
-        replicas = min(fit(peak, devices).replicas, options.obtainable.get(devices, MAX_REPLICAS))
-        return min(peak, replicas * options.goodput[devices])
-
-    def count_devices(devices: int) -> int:
-        counts = (math.ceil(load * peak / options.goodput[devices]) for load in _SIZE_LOADS)
-        return devices * sum(max(settings.min_replicas, count) for count in counts)
+    held_replicas = limit_replicas(current, settings).replicas if is_held else 0
+    if _should_be_idle(history, options, settings):
+        return Scale(settings.min_replicas, options.idle_devices, idle=True)
 
     size = None if current.idle else current.devices
-    if needs_larger_sizes(history, options, settings):  # a better size must still find free devices in a few seconds
-        scale = fit(demand, size or min(options.goodput))
-        return replace(scale, replicas=max(held, min(scale.replicas, 2 * max(current.replicas, settings.min_replicas))))
-    sizes = [
-        s for s in options.goodput if s == size or options.obtainable.get(s, MAX_REPLICAS) >= settings.min_replicas
-    ]
-    served = {devices: count_served(devices) for devices in sizes or options.goodput}
-    costs = {devices: count_devices(devices) for devices in served}
-    most = max(served.values())
-    fewest = min(costs[devices] for devices in served if served[devices] == most)
-    if size in served and served[size] * _SIZE_TOLERANCE >= most:
-        is_growing = fit(demand, size).replicas > current.replicas
-        if costs[size] <= _SIZE_TOLERANCE * fewest or not (is_growing or (options.is_settled and not is_held)):
-            return replace(current, replicas=max(fit(demand, size).replicas, held))
-    return fit(demand, min(s for s in served if served[s] == most and costs[s] <= _SIZE_TOLERANCE * fewest))
+    if needs_larger_sizes(history, options, settings):
+        # Grow at most twofold, because a better size must still find free devices in a few seconds.
+        scale = _fit_scale(history.demand, size or min(options.goodput), options, settings)
+        max_replicas = 2 * max(current.replicas, settings.min_replicas)
+        return replace(scale, replicas=max(held_replicas, min(scale.replicas, max_replicas)))
+
+    served, costs = _compare_sizes(history.peak_demand, size, options, settings)
+    max_served = max(served.values())
+    best_costs = {devices: costs[devices] for devices in served if served[devices] == max_served}
+    max_cost = _SIZE_TOLERANCE * min(best_costs.values())
+    if size in served and served[size] * _SIZE_TOLERANCE >= max_served:
+        replicas = _fit_scale(history.demand, size, options, settings).replicas
+        can_resize = replicas > current.replicas or (options.is_settled and not is_held)
+        if costs[size] <= max_cost or not can_resize:
+            return replace(current, replicas=max(replicas, held_replicas))
+    best_size = _find_smallest_size(best_costs, max_cost)
+    return _fit_scale(history.demand, best_size, options, settings)
+
+
+def _should_be_idle(history: LoadHistory, options: ScalingOptions, settings: Autoscaling) -> bool:
+    if settings.idle is None or not options.idle_devices:
+        return False
+    is_busy = min(history.rate or 0.0, history.level) > _get_idle_limit(options, settings)
+    if is_busy:
+        return False
+    is_quiet = history.time - history.busy_at >= settings.idle.after_seconds
+    is_held = history.time < history.hold_until
+    return options.scale.idle or (is_quiet and not is_held)
+
+
+def _fit_scale(rate: float, devices: int, options: ScalingOptions, settings: Autoscaling) -> Scale:
+    """Return as many replicas of a size as serve the rate, within the limits of the spec."""
+    return limit_replicas(Scale(math.ceil(rate / options.goodput[devices]), devices), settings)
+
+
+def _compare_sizes(
+    peak: float, current_size: int | None, options: ScalingOptions, settings: Autoscaling
+) -> tuple[dict[int, float], dict[int, int]]:
+    """Return, for each obtainable size, how much of the peak it serves and the devices that it needs around it."""
+    obtainable = {size: options.obtainable.get(size, MAX_REPLICAS) for size in options.goodput}
+    sizes = [size for size in options.goodput if size == current_size or obtainable[size] >= settings.min_replicas]
+    served = {}
+    costs = {}
+    for size in sizes or options.goodput:
+        goodput = options.goodput[size]
+        replicas = min(_fit_scale(peak, size, options, settings).replicas, obtainable[size])
+        served[size] = min(peak, replicas * goodput)
+        costs[size] = size * sum(max(settings.min_replicas, math.ceil(load * peak / goodput)) for load in _SIZE_LOADS)
+    return served, costs
+
+
+def _find_smallest_size(costs: Mapping[int, int], max_cost: float) -> int:
+    return min(size for size, cost in costs.items() if cost <= max_cost)
 
 
 def needs_larger_sizes(history: LoadHistory, options: ScalingOptions, settings: Autoscaling) -> bool:

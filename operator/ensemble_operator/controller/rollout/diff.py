@@ -65,7 +65,7 @@ from ensemble_operator.manifests.services import (
     build_shards_service,
 )
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Serving, Tls
 from ensemble_runtime.errors import EnsembleError
 

@@ -37,7 +37,7 @@ from ensemble_operator.manifests.revision import (
     hash_spec_revision,
     hash_version,
 )
-from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.analysis import Analysis, judge, pool
 from ensemble_runtime.config.analysis import Outcome as AnalysisOutcome

@@ -42,12 +42,9 @@ from ensemble_operator.manifests.planning_problem import build_problem, with_sta
 from ensemble_operator.manifests.profiling import RowSize, is_measured, select_profiles
 from ensemble_operator.manifests.replica import compute_gpu_pod_memory
 from ensemble_operator.manifests.revision import SpecRevision, VersionId, hash_spec_revision, hash_version
-from ensemble_operator.planner.folds import with_folds
-from ensemble_operator.planner.pairs import is_pair, with_pairs
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import Fold, Problem
+from ensemble_operator.planner import Fold, Plan, Problem, with_folds, with_loads, with_pairs
 from ensemble_operator.planner.solve import make_plan
-from ensemble_operator.planner.staging import with_loads
+from ensemble_operator.planner.variants.partitioning import is_pair
 from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError

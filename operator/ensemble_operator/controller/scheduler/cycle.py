@@ -90,7 +90,7 @@ from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
 from ensemble_operator.inventory.usage import PriorityClass
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
 from ensemble_operator.manifests.prediction_log import list_log_claims
-from ensemble_operator.planner.problem import Problem
+from ensemble_operator.planner import Problem
 from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.gpu_support import CudaBuild

@@ -38,8 +38,7 @@ from ensemble_operator.manifests.fusion import has_single_gpu_process
 from ensemble_operator.manifests.prediction_log import compute_uploader_requests, compute_writer_bytes
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, TORCH_BYTES, compute_extra_gateway_millis
 from ensemble_operator.manifests.revision import PodRevision, SpecRevision
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import Problem
+from ensemble_operator.planner import Plan, Problem
 from ensemble_runtime.config import DeviceKind
 
 _MAX_ATTEMPTS = 3

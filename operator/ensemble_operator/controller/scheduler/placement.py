@@ -17,7 +17,7 @@ from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.planner import Plan, PlanMember, Problem
-from ensemble_operator.planner.variants.fusion_groups import as_one
+from ensemble_operator.planner.variants.fusion_groups import fuse_members
 from ensemble_operator.profiles.profile import Profile
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
@@ -105,7 +105,7 @@ def restrict_to_gpus(request: DeviceRequest, index: int) -> DeviceRequest:
 
 def _with_members(request: DeviceRequest, members: tuple[PlanMember, ...]) -> DeviceRequest:
     alike = ([member for member in members if member.name in fold.members] for fold in request.problem.folds)
-    folds = tuple(filter(None, map(as_one, alike)))
+    folds = tuple(filter(None, map(fuse_members, alike)))
     return replace(request, problem=replace(request.problem, members=members, folds=folds))
 
 

@@ -30,7 +30,7 @@ from ensemble_operator.manifests.fusion import add_missing_fusion_costs
 from ensemble_operator.manifests.objects import make_profiling_name
 from ensemble_operator.manifests.profiling import RowSize, hash_profiling_inputs, is_measured, lacks_row_size
 from ensemble_operator.manifests.resources import TORCH_BYTES
-from ensemble_operator.planner.pairs import pair_type, possible_pair_types
+from ensemble_operator.planner.variants.partitioning import pair_type, possible_pair_types
 from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES

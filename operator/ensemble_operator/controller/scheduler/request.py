@@ -11,8 +11,7 @@ from ensemble_operator.controller.rollout.strategy import Slot
 from ensemble_operator.inventory.constraints import NodeConstraints
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.usage import PriorityClass
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import PlanMember, Problem
+from ensemble_operator.planner import Plan, PlanMember, Problem
 
 RunningCells = Mapping[tuple[str, str, str], int]
 """Batch size by node, device and member."""

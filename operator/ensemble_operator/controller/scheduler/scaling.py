@@ -17,9 +17,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import count, islice
 
-from ensemble_operator.api.autoscaling import Autoscaling
+from ensemble_operator.api.autoscaling import Autoscaling, Scale
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Objective
+from ensemble_operator.controller.policy.autoscaling import ScalingOptions, limit_replicas, list_replica_sizes
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.scheduler.demand import Demand
 from ensemble_operator.controller.scheduler.ledger import Ledger, sum_offers
@@ -28,8 +29,7 @@ from ensemble_operator.controller.scheduler.profiles import AvailableDevices
 from ensemble_operator.controller.scheduler.request import DeviceRequest
 from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.manifests.gateway_capacity import compute_gateway_rate
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.scaling import Scale, ScalingOptions, limit_replicas, list_replica_sizes
+from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeVar
 
+from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.remedies import unadvised
 from ensemble_operator.api.status import MAX_SCALING_DECISIONS, UNDECIDED_PHASES, ConditionType, RolloutPhase
@@ -26,8 +27,7 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.gateway_capacity import describe_gateway_bottleneck
 from ensemble_operator.manifests.objects import Owner, hash_json
 from ensemble_operator.manifests.services import make_endpoint_url
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.scaling import Scale
+from ensemble_operator.planner import Plan
 
 ConditionStatus = Literal["True", "False", "Unknown"]
 

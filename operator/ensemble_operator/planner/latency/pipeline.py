@@ -8,7 +8,8 @@ from functools import cached_property
 import numpy as np
 
 from ensemble_operator.planner.model.instance import Floats, Instance, Matrix
-from ensemble_operator.planner.model.throughput import Steady, lost, time_capacity
+from ensemble_operator.planner.model.simplex import SteadyState
+from ensemble_operator.planner.model.throughput import compute_switching_seconds, compute_time_capacity
 
 
 @dataclass(frozen=True)
@@ -40,30 +41,41 @@ class Pipeline:
     def stages(self) -> tuple[tuple[float, frozenset[int]], ...]:
         """The cascade stages in order, each as (fraction of rows that reach it, members)."""
         loads = self.loads or (1.0,) * self.members
-        return tuple((load, _members_with_load(loads, load)) for load in sorted(set(loads), reverse=True))
+        stages: dict[float, set[int]] = {}
+        for member, load in enumerate(loads):
+            stages.setdefault(load, set()).add(member)
+        return tuple((load, frozenset(stages[load])) for load in sorted(stages, reverse=True))
 
 
-def _members_with_load(loads: tuple[float, ...], load: float) -> frozenset[int]:
-    return frozenset(member for member, own in enumerate(loads) if own == load)
-
-
-def pipeline(instance: Instance, matrix: Matrix, state: Steady) -> Pipeline:
+def build_pipeline(instance: Instance, matrix: Matrix, state: SteadyState) -> Pipeline:
     """Build the pipeline of a matrix in its steady state.
 
     Batch durations are scaled by the measured interference between co-located members. Small batches are most accurate
     if the instance was built with `every_batch`.
     """
+    devices, members = matrix.shape
     copying = np.zeros(instance.seconds.shape) if instance.copying is None else instance.copying
-    share, later = time_capacity(instance, matrix), lost(instance, matrix, instance.type_of)
-    loads = np.broadcast_to(instance.load, matrix.shape[1])
+    time_capacity = compute_time_capacity(instance, matrix)
+    switching_seconds = compute_switching_seconds(instance, matrix, instance.type_of)
     cells = []
-    for d, m, part in zip(state.cell_device, state.cell_member, state.work, strict=True):
-        kind, option = instance.type_of[d], matrix[d, m] - 1
-        known = range(int(instance.options[kind, m]))
-        points = sorted((int(instance.batch[kind, m, k]), float(instance.seconds[kind, m, k])) for k in known)
-        rows, each = np.array(points).T
-        each = each / loads[m]
-        limit = int(instance.batch[kind, m, option])
-        seconds = (np.interp(np.arange(limit + 1), rows, rows * each) + later[d, m]) / share[d]
-        cells.append(Cell(int(d), int(m), limit, float(part), seconds, float(copying[kind, m, option])))
-    return Pipeline(tuple(cells), len(matrix), matrix.shape[1], tuple(loads.tolist()))
+    for device, member, work in zip(state.cell_device, state.cell_member, state.work, strict=True):
+        type_ = instance.type_of[device]
+        option = matrix[device, member] - 1
+        limit = int(instance.batch[type_, member, option])
+        sizes, row_seconds = tabulate_row_seconds(instance, type_, member)
+        batch_seconds = np.interp(np.arange(limit + 1), sizes, sizes * row_seconds)
+        seconds = (batch_seconds + switching_seconds[device, member]) / time_capacity[device]
+        cells.append(Cell(int(device), int(member), limit, float(work), seconds, float(copying[type_, member, option])))
+    loads = np.broadcast_to(instance.load, members)
+    return Pipeline(tuple(cells), devices, members, tuple(loads.tolist()))
+
+
+def tabulate_row_seconds(instance: Instance, type_: int, member: int) -> tuple[Floats, Floats]:
+    """Return a member's batch sizes on a type, in increasing order, and the seconds per row that reaches it."""
+    options = instance.options[type_, member]
+    sizes = instance.batch[type_, member, :options].astype(np.float64)
+    seconds = instance.seconds[type_, member, :options]
+    by_size = np.lexsort((seconds, sizes))
+    # An instance without loads has a single 1 for all members.
+    load = instance.load[member if len(instance.load) > 1 else 0]
+    return sizes[by_size], seconds[by_size] / load

@@ -1,10 +1,9 @@
-"""A discrete-event simulation of the pipeline, against which the latency model is validated."""
+"""A discrete-event simulation of the pipeline, which gives the latencies that a plan reports."""
 
 from __future__ import annotations
 
 import heapq
 from bisect import bisect_right
-from collections import Counter
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -14,7 +13,7 @@ from ensemble_operator.planner.model.instance import Floats
 
 
 @dataclass(frozen=True)
-class Played:
+class SimulationResult:
     """The result of a simulation, excluding the first tenth of the requests as warm-up."""
 
     latencies: Floats
@@ -27,8 +26,10 @@ class Played:
         return float(np.quantile(self.latencies, part))
 
 
-def poisson(pipeline: Pipeline, *, rate: float, request_rows: int, requests: int, seed: int = 0) -> Played:
-    """Simulate an open loop with Poisson arrivals.
+def simulate_open_loop(
+    pipeline: Pipeline, *, rate: float, request_rows: int, requests: int, seed: int = 0
+) -> SimulationResult:
+    """Simulate Poisson arrivals.
 
     Args:
         pipeline: Cells and devices.
@@ -39,24 +40,27 @@ def poisson(pipeline: Pipeline, *, rate: float, request_rows: int, requests: int
     """
     random = np.random.default_rng(seed)
     arrivals = np.cumsum(random.exponential(request_rows / rate, requests))
-    return _Simulation(pipeline, request_rows, random).run(arrivals.tolist(), clients=0)
+    return _Simulation(pipeline, request_rows, random).run(arrivals.tolist(), requests)
 
 
-def saturated(pipeline: Pipeline, *, clients: int, request_rows: int, requests: int, seed: int = 0) -> Played:
-    """Simulate a closed loop, in which each client sends its next request when it receives a response."""
+def simulate_closed_loop(
+    pipeline: Pipeline, *, clients: int, request_rows: int, requests: int, seed: int = 0
+) -> SimulationResult:
+    """Simulate clients that each send their next request when they receive a response."""
     random = np.random.default_rng(seed)
-    return _Simulation(pipeline, request_rows, random).run([0.0] * min(clients, requests), clients=requests)
+    arrivals = [0.0] * min(clients, requests)
+    return _Simulation(pipeline, request_rows, random).run(arrivals, requests)
 
 
 @dataclass(slots=True)
 class _Queue:
     """All entries so far for the members of a stage that split requests alike. Each member has its own position."""
 
-    segment: int
-    """Maximum rows per entry."""
+    max_entry_rows: int
     members: int
     requests: list[int] = field(default_factory=list)
-    rows: list[int] = field(default_factory=lambda: [0])
+    """By entry: its request."""
+    offsets: list[int] = field(default_factory=lambda: [0])
     """The total rows before each entry, and after the last."""
 
 
@@ -67,79 +71,102 @@ class _Simulation:
     """
 
     def __init__(self, pipeline: Pipeline, request_rows: int, random: np.random.Generator) -> None:
-        self.cells, self.rows, self.stages, self.random = pipeline.cells, request_rows, pipeline.stages, random
-        self.seconds = [cell.seconds.tolist() for cell in self.cells]
-        self.queue: dict[int, _Queue] = {}
-        self.of_stage: list[list[_Queue]] = []
-        for _, members in self.stages:
-            segments = {m: min(request_rows, *(c.limit for c in self.cells if c.member == m)) for m in members}
-            queues = {segment: _Queue(segment, count) for segment, count in Counter(segments.values()).items()}
-            self.queue |= {member: queues[segment] for member, segment in segments.items()}
-            self.of_stage.append(list(queues.values()))
-        self.head = [0] * pipeline.members
-        """By member: its first waiting entry."""
-        self.hosts = [{c.device for c in self.cells if c.member == member} for member in range(pipeline.members)]
-        self.of_device = [
-            [(i, c.member, self.queue[c.member].rows) for i, c in enumerate(self.cells) if c.device == device]
-            for device in range(pipeline.devices)
-        ]
-        self.idle = dict.fromkeys(device for device, cells in enumerate(self.of_device) if cells)
-        """Idle devices, longest idle first."""
-        self.held: list[list[int]] = [[] for _ in self.cells]
-        self.left: list[int] = []
-        """By request: entries still pending in its current stage, summed over members."""
-        self.at: list[tuple[int, int]] = []
-        """By request: its next stage, and the row count of the previous stage."""
-        self.ends: list[tuple[float, int]] = []
-        """Heap of (completion time, cell) for the running batches."""
+        self.cells = pipeline.cells
+        self.stages = pipeline.stages
+        self.request_rows = request_rows
+        self.random = random
+        self.batch_seconds = [cell.seconds.tolist() for cell in self.cells]
 
-    def run(self, arrivals: list[float], *, clients: int) -> Played:
-        """Run until all requests complete. Each completion issues a new request until there are `clients` in total."""
-        arrived, completed = list(arrivals), [0.0] * len(arrivals)
-        next_arrival = 0
-        while next_arrival < len(arrived) or self.ends:
-            if next_arrival < len(arrived) and (not self.ends or arrived[next_arrival] <= self.ends[0][0]):
-                now, copying, done = arrived[next_arrival], 0.0, [next_arrival]
-                self.left.append(0)
-                self.at.append((0, self.rows))
-                next_arrival += 1
+        self.member_queue: dict[int, _Queue] = {}
+        self.stage_queues = [self._create_queues(members) for _, members in self.stages]
+        self.position = [0] * pipeline.members
+        """By member: its first waiting entry."""
+
+        self.member_devices: list[set[int]] = [set() for _ in range(pipeline.members)]
+        self.device_cells: dict[int, list[tuple[int, int, list[int]]]] = {}
+        """By device: the index, member and queue offsets of each cell."""
+        for index, cell in enumerate(self.cells):
+            self.member_devices[cell.member].add(cell.device)
+            offsets = self.member_queue[cell.member].offsets
+            self.device_cells.setdefault(cell.device, []).append((index, cell.member, offsets))
+
+        self.idle_devices = dict.fromkeys(sorted(self.device_cells))
+        """Longest idle first."""
+        self.batch_requests: list[list[int]] = [[] for _ in self.cells]
+        """By cell: the request of each entry in its running batch."""
+        self.batch_ends: list[tuple[float, int]] = []
+        """Heap of (completion time, cell) for the running batches."""
+        self.pending_entries: list[int] = []
+        """By request: entries still pending in its current stage, summed over members."""
+        self.progress: list[tuple[int, int]] = []
+        """By request: its next stage, and the row count of the previous stage."""
+
+    def run(self, first_arrivals: list[float], requests: int) -> SimulationResult:
+        """Run until all requests complete. Each completion issues a new request until there are `requests` in total."""
+        arrivals = list(first_arrivals)
+        completions = [0.0] * requests
+        batch_ends = self.batch_ends
+        arrived = 0
+        while arrived < len(arrivals) or batch_ends:
+            # 1. Take the next event: an arrival, or the end of a batch.
+            is_arrival = arrived < len(arrivals) and (not batch_ends or arrivals[arrived] <= batch_ends[0][0])
+            if is_arrival:
+                now = arrivals[arrived]
+                copy_seconds = 0.0
+                ready = [arrived]
+                self.pending_entries.append(0)
+                self.progress.append((0, self.request_rows))
+                arrived += 1
             else:
-                now, cell = heapq.heappop(self.ends)
-                copying, done = self.cells[cell].copying, self._complete_batch(cell)
-            for request in done:
-                completed[request] += copying
+                now, cell = heapq.heappop(batch_ends)
+                copy_seconds = self.cells[cell].copying
+                ready = self._complete_batch(cell)
+
+            # 2. Move requests to their next stage, or complete them. Transfers delay the response but not the device.
+            for request in ready:
+                completions[request] += copy_seconds
                 if not self._enqueue(request):
-                    completed[request] += now
-                    if len(arrived) < clients:
-                        arrived.append(now)
-                        completed.append(0.0)
-            # Requests that arrive at the same moment are queued first.
-            if self.idle and (next_arrival == len(arrived) or arrived[next_arrival] > now):
-                for device in list(self.idle):
+                    completions[request] += now
+                    if len(arrivals) < requests:
+                        arrivals.append(now)
+
+            # 3. Start batches, once all requests that arrive at this moment are queued.
+            if self.idle_devices and (arrived == len(arrivals) or arrivals[arrived] > now):
+                for device in list(self.idle_devices):
                     self._start_batch(now, device)
-        first = len(arrived) // 10
-        ends = np.array(completed)
-        spent = float(ends.max()) - float(np.sort(ends)[first])
-        rate = (len(arrived) - first) * self.rows / spent if spent > 0 else float("inf")
-        return Played(ends[first:] - np.array(arrived)[first:], rate)
+        return self._summarize(np.array(arrivals), np.array(completions))
+
+    def _create_queues(self, members: frozenset[int]) -> list[_Queue]:
+        """Create the queues of a stage. An entry must fit into a batch of every cell of its member."""
+        queues: dict[int, _Queue] = {}
+        for member in members:
+            limits = [cell.limit for cell in self.cells if cell.member == member]
+            entry_rows = min(self.request_rows, *limits)
+            queue = queues.setdefault(entry_rows, _Queue(entry_rows, members=0))
+            queue.members += 1
+            self.member_queue[member] = queue
+        return list(queues.values())
 
     def _enqueue(self, request: int) -> bool:
         """Queue a request for its next stage. Return False if none of its rows reaches another stage."""
-        stage, rows = self.at[request]
+        stage, rows = self.progress[request]
         if stage == len(self.stages):
             return False
         load = self.stages[stage][0]
-        before = self.stages[stage - 1][0] if stage else 1.0
-        left = rows if load == before else int(self.random.binomial(rows, load / before))
-        if not left:
+        previous_load = self.stages[stage - 1][0] if stage else 1.0
+        if load != previous_load:
+            rows = int(self.random.binomial(rows, load / previous_load))
+        if not rows:
             return False
-        self.at[request] = stage + 1, left
-        for queue in self.of_stage[stage]:
-            end = queue.rows[-1] + left
-            while (start := queue.rows[-1]) < end:
+        self.progress[request] = (stage + 1, rows)
+        for queue in self.stage_queues[stage]:
+            offset = queue.offsets[-1]
+            end = offset + rows
+            while offset < end:
+                offset += queue.max_entry_rows
                 queue.requests.append(request)
-                queue.rows.append(end if end - start <= queue.segment else start + queue.segment)
-                self.left[request] += queue.members
+                queue.offsets.append(offset if offset < end else end)
+                self.pending_entries[request] += queue.members
         return True
 
     def _start_batch(self, now: float, device: int) -> None:
@@ -147,26 +174,41 @@ class _Simulation:
 
         The batch is filled up to the cell's limit, leaving a fair share for the member's other idle cells.
         """
-        most, chosen = 0, 0
-        for cell, member, rows in self.of_device[device]:
-            if (waiting := rows[-1] - rows[self.head[member]]) > most:
-                most, chosen = waiting, cell
-        if most:
-            worker = self.cells[chosen]
-            queue, first = self.queue[worker.member], self.head[worker.member]
-            idle_cells = len(self.idle.keys() & self.hosts[worker.member])
-            fair = first - (first - len(queue.requests)) // idle_cells
-            end = bisect_right(queue.rows, queue.rows[first] + worker.limit, first, fair + 1) - 1
-            self.head[worker.member], self.held[chosen] = end, queue.requests[first:end]
-            del self.idle[device]
-            heapq.heappush(self.ends, (now + self.seconds[chosen][queue.rows[end] - queue.rows[first]], chosen))
+        most_rows = 0
+        chosen = 0
+        for index, member, offsets in self.device_cells[device]:
+            waiting_rows = offsets[-1] - offsets[self.position[member]]
+            if waiting_rows > most_rows:
+                most_rows = waiting_rows
+                chosen = index
+        if not most_rows:
+            return
+        cell = self.cells[chosen]
+        queue = self.member_queue[cell.member]
+        first = self.position[cell.member]
+        idle_cells = len(self.idle_devices.keys() & self.member_devices[cell.member])
+        fair_entries = (len(queue.requests) - first + idle_cells - 1) // idle_cells
+        end = bisect_right(queue.offsets, queue.offsets[first] + cell.limit, first, first + fair_entries + 1) - 1
+        rows = queue.offsets[end] - queue.offsets[first]
+        self.position[cell.member] = end
+        self.batch_requests[chosen] = queue.requests[first:end]
+        del self.idle_devices[device]
+        heapq.heappush(self.batch_ends, (now + self.batch_seconds[chosen][rows], chosen))
 
     def _complete_batch(self, cell: int) -> list[int]:
         """Complete a batch and return the requests that have finished their stage."""
-        complete, left = [], self.left
-        for request in self.held[cell]:
-            left[request] -= 1
-            if not left[request]:
-                complete.append(request)
-        self.idle[self.cells[cell].device] = None
-        return complete
+        pending_entries = self.pending_entries
+        finished = []
+        for request in self.batch_requests[cell]:
+            pending_entries[request] -= 1
+            if not pending_entries[request]:
+                finished.append(request)
+        self.idle_devices[self.cells[cell].device] = None
+        return finished
+
+    def _summarize(self, arrivals: Floats, completions: Floats) -> SimulationResult:
+        warm_up = len(arrivals) // 10
+        seconds = float(completions.max()) - float(np.sort(completions)[warm_up])
+        rows = (len(arrivals) - warm_up) * self.request_rows
+        rate = rows / seconds if seconds > 0 else float("inf")
+        return SimulationResult(completions[warm_up:] - arrivals[warm_up:], rate)

@@ -12,15 +12,12 @@ GATEWAY_BYTES = 3.9e9
 """Bytes per second of large request bodies that one gateway reads, from the same benchmark."""
 
 
-def carried(row_bytes: int, request_rows: int) -> float:
+def estimate_gateway_rate(row_bytes: int, request_rows: int) -> float:
     """Return the rows per second that one gateway sustains with `request_rows` rows per request."""
     return min(GATEWAY_REQUESTS * request_rows, GATEWAY_BYTES / row_bytes)
 
 
-def gateways_needed(rate: float, row_bytes: int, request_rows: int) -> int:
+def count_gateways(rate: float, row_bytes: int, request_rows: int) -> int:
     """Return the number of gateways that sustain `rate`, capped at the supported maximum."""
-    return max(1, min(MAX_GATEWAYS, math.ceil(rate / carried(row_bytes, request_rows))))
-
-
-# Released alias.
-MOST_GATEWAYS = MAX_GATEWAYS
+    needed = math.ceil(rate / estimate_gateway_rate(row_bytes, request_rows))
+    return max(1, min(MAX_GATEWAYS, needed))

@@ -73,16 +73,17 @@ class Plan:
     def devices(self) -> tuple[Device, ...]:
         """The inventory devices in use, including the second device of each partitioned cell."""
         if not self.problem.companions:
-            return tuple(d for d, row in zip(self.problem.devices, self.matrix, strict=True) if any(row))
-        found: dict[tuple[str, str], Device] = {}
+            return tuple(device for device, row in zip(self.problem.devices, self.matrix, strict=True) if any(row))
+        used: dict[tuple[str, str], Device] = {}
         for device, member, _ in self.cells:
-            key, second = (device.node, device.name), self.second(device, member)
-            pair = self.problem.companions.get(key)
-            plain = device.type.removesuffix(f":{pair.type}") if pair else device.type
-            found.setdefault(key, dataclasses.replace(device, type=plain))
+            # A paired device has the composite type of its pair, which the inventory does not know.
+            companion = self.problem.companions.get((device.node, device.name))
+            inventory_type = device.type.removesuffix(f":{companion.type}") if companion else device.type
+            used.setdefault((device.node, device.name), dataclasses.replace(device, type=inventory_type))
+            second = self.second(device, member)
             if second is not None:
-                found[second.node, second.name] = second
-        return tuple(found.values())
+                used[second.node, second.name] = second
+        return tuple(used.values())
 
     def second(self, device: Device, member: str) -> Device | None:
         """Return the second device of a member's cell, or None if the cell is not partitioned."""
@@ -96,9 +97,10 @@ class Plan:
     @property
     def stages(self) -> tuple[tuple[float, tuple[str, ...]], ...]:
         """The cascade stages, each as (fraction of rows that reach it, members). Without a cascade there is one."""
-        members = self.problem.members
-        shares = sorted({member.load for member in members}, reverse=True)
-        return tuple((share, tuple(m.name for m in members if m.load == share)) for share in shares)
+        stages: dict[float, list[str]] = {}
+        for member in self.problem.members:
+            stages.setdefault(member.load, []).append(member.name)
+        return tuple((load, tuple(stages[load])) for load in sorted(stages, reverse=True))
 
     @property
     def seconds_per_row(self) -> dict[str, float]:
@@ -124,17 +126,15 @@ class Plan:
         A GPU is identified by its UUID if known, because its name can be reused. A device on a node that is not
         provisioned yet is identified by slot and type, so the digest stays the same when the node appears as expected.
         """
-        cells = sorted(
-            (
-                _location_key(device),
-                device.identity,
-                member,
-                batch,
-                *([second.name] if (second := self.second(device, member)) else []),
-            )
-            for device, member, batch in self.cells
-        )
-        return hashlib.sha256(json.dumps(cells, separators=(",", ":")).encode()).hexdigest()[:16]
+        cells = []
+        for device, member, batch in self.cells:
+            cell = [_format_location(device), device.identity, member, batch]
+            second = self.second(device, member)
+            if second is not None:
+                cell.append(second.name)
+            cells.append(cell)
+        text = json.dumps(sorted(cells), separators=(",", ":"))
+        return hashlib.sha256(text.encode()).hexdigest()[:16]
 
     def document(self) -> dict[str, Any]:
         """Return the plan as plain data for `-o json` and the status, with rates in rows per second."""
@@ -149,37 +149,38 @@ class Plan:
             "fewestDevices": self.fewest_devices,
             "price": self.price or None,
         }
-        return {
-            "digest": self.digest,
-            **{name: _round(value) for name, value in figures.items() if value is not None},
-            "bottleneck": {"device": self.bottleneck, "member": self.bottleneck_member},
-            "members": [m.name for m in self.problem.members],
-            **({"folds": [list(fold) for fold in self.problem.folded]} if self.problem.folded else {}),
-            "devices": [
-                {
-                    "node": d.node,
-                    "name": d.name,
-                    "type": d.type,
-                    "batches": list(row),
-                    "shares": [_round(s) for s in busy],
-                }
-                for d, row, busy in zip(self.problem.devices, self.matrix, self.shares, strict=True)
-            ],
-        }
+        document: dict[str, Any] = {"digest": self.digest}
+        document |= {name: round_off_noise(value) for name, value in figures.items() if value is not None}
+        document["bottleneck"] = {"device": self.bottleneck, "member": self.bottleneck_member}
+        document["members"] = [member.name for member in self.problem.members]
+        if self.problem.folded:
+            document["folds"] = [list(group) for group in self.problem.folded]
+        document["devices"] = [
+            {
+                "node": device.node,
+                "name": device.name,
+                "type": device.type,
+                "batches": list(batches),
+                "shares": [round_off_noise(share) for share in shares],
+            }
+            for device, batches, shares in zip(self.problem.devices, self.matrix, self.shares, strict=True)
+        ]
+        return document
 
     def canonical_json(self) -> str:
         """Return the document as JSON that is byte-identical for equal plans."""
         return json.dumps(self.document(), sort_keys=True, separators=(",", ":"))
 
 
-def worth(plan: Plan) -> tuple[float, ...]:
+def rank_by_objective(plan: Plan) -> tuple[float, ...]:
     """Return a sort key that ranks plans by their objective; higher is better."""
     goal = plan.problem.objective.goal
     if goal is Goal.LOWEST_COST:
         return -plan.price, -float(len(plan.devices)), plan.rate
     if goal is Goal.FEWEST_DEVICES:
         used = {(device.node, device.name) for device, _, _ in plan.cells}
-        return (-float(len(used) + len(used & set(plan.problem.companions))), plan.rate)
+        paired = used & set(plan.problem.companions)
+        return -float(len(used) + len(paired)), plan.rate
     if goal is Goal.GOODPUT:
         return plan.goodput or 0.0, plan.rate
     if goal is Goal.LATENCY:
@@ -187,10 +188,11 @@ def worth(plan: Plan) -> tuple[float, ...]:
     return (plan.rate,)
 
 
-def _location_key(device: Device) -> str:
-    where = get_pod_group(device)
-    return where if where == device.node else f"{where}:{device.type}"
-
-
-def _round(value: float) -> float:
+def round_off_noise(value: float) -> float:
+    """Round to nine significant digits, so that floating-point noise does not make equal plans differ."""
     return float(f"{value:.9g}")
+
+
+def _format_location(device: Device) -> str:
+    pod_group = get_pod_group(device)
+    return pod_group if pod_group == device.node else f"{pod_group}:{device.type}"

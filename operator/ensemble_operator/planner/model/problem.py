@@ -22,14 +22,14 @@ class PlanMember:
     profiles: Mapping[str, Profile]
     """Profiles by device type, with permitted batch sizes only. An absent type cannot run the member."""
     pairs: Mapping[str, Profile] = field(default_factory=dict)
-    """Profiles by type of device pair that the member can be partitioned over (see `pairs`)."""
+    """Profiles by type of device pair that the member can be partitioned over (see `variants.partitioning`)."""
     load: float = 1.0
     """Fraction of the ensemble's rows that reach the member. Members with equal load form a cascade stage."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fold:
-    """A fused group: members of one architecture, and their combined cost on each device type (see `folds`)."""
+    """A fused group: members of one architecture, and their joint cost by device type (see `variants.fusion`)."""
 
     members: tuple[str, ...]
     profiles: Mapping[str, Profile]
@@ -84,9 +84,9 @@ class Problem:
             raise ManifestError(f"devices: got {len(self.devices)}, expected 1 to {MAX_DEVICES}")
         if not 1 <= len(self.members) <= MAX_MEMBERS:
             raise ManifestError(f"members: got {len(self.members)}, expected 1 to {MAX_MEMBERS}")
-        if len({(d.node, d.name) for d in self.devices}) != len(self.devices):
+        if len({(device.node, device.name) for device in self.devices}) != len(self.devices):
             raise ManifestError("devices: two devices of one node share a name; names must be unique within a node")
-        if len({m.name for m in self.members}) != len(self.members):
+        if len({member.name for member in self.members}) != len(self.members):
             raise ManifestError("members: names must be unique")
         for member in self.members:
             if not 0 < member.load <= 1:

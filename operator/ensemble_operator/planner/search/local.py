@@ -1,199 +1,162 @@
-"""Matrix search: the paper's bounded greedy over single-cell changes, followed by iterated local search.
+"""Local search with moves of several cells, and the perturbation that lets it leave a local optimum.
 
-The local search moves, copies, drops and swaps cells, re-optimizes the batch sizes of each affected device, and
-perturbs the best matrix at a local optimum. Weak duality prunes most moves: the dual prices of the current steady state
-bound a changed matrix's score in microseconds.
+A move adds, relocates, replaces, drops or swaps cells, and then re-optimizes the batch sizes of each affected device.
+Weak duality prunes most moves before they are evaluated.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Iterator
+from dataclasses import dataclass
 
 import numpy as np
 
-from ensemble_operator.planner.model.instance import Floats, Instance, Matrix
-from ensemble_operator.planner.model.score import Scored, costs, score
-from ensemble_operator.planner.model.throughput import time_capacity
-from ensemble_operator.planner.search.knapsack import refit
+from ensemble_operator.planner.model.instance import Bools, Floats, Instance, Matrix
+from ensemble_operator.planner.model.score import ScoredMatrix, score_matrix
+from ensemble_operator.planner.search.bound import bound_score
+from ensemble_operator.planner.search.budget import Budget
+from ensemble_operator.planner.search.knapsack import fit_batch_sizes
 
+_MAX_PERTURBATION_ATTEMPTS = 50
+_MIN_WORK = 1e-3
+"""The work assumed for an idle cell, so that it too gets a fast batch size if memory allows."""
 
-@dataclass
-class Budget:
-    """A search budget: a number of matrix evaluations, and a `stop` callback."""
-
-    evaluations: int
-    stop: Callable[[], bool] = lambda: False
-    spent: int = field(default=0, init=False)
-
-    def left(self) -> bool:
-        """Return whether the search may continue."""
-        return self.spent < self.evaluations and not self.stop()
-
-    def spend(self) -> None:
-        self.spent += 1
-
-
-def bounded_greedy(instance: Instance, start: Matrix, budget: Budget, *, neighbours: int = 512) -> Scored:
-    """Apply the best single-cell change until none raises the rate (the second step of paper A).
-
-    Args:
-        start: A feasible matrix.
-        neighbours: Maximum changes to evaluate per round, most promising first.
-
-    Returns:
-        The final matrix, which is never worse than `start`.
-    """
-    best = score(instance, start)
-    while budget.left():
-        found = best
-        changes = sorted(one_cell_changes(instance, best.matrix), key=lambda m: -score_bound(instance, best, m))
-        for matrix in changes[:neighbours]:
-            if score_bound(instance, best, matrix) <= found.score or not budget.left():
-                break
-            budget.spend()
-            outcome = score(instance, matrix)
-            found = outcome if outcome.beats(found) else found
-        if found is best:
-            return best
-        best = found
-    return best
-
-
-def one_cell_changes(instance: Instance, matrix: Matrix) -> Iterator[Matrix]:
-    """Yield every feasible matrix that differs in one cell."""
-    free = instance.capacity[instance.type_of] - instance.bytes_used(matrix)
-    alone = (matrix != 0).sum(axis=0) == 1
-    for d, m in np.ndindex(*matrix.shape):
-        t, now = instance.type_of[d], matrix[d, m]
-        space = free[d] + (instance.memory[t, m, now - 1] if now else 0)
-        for option in range(1 if now and alone[m] else 0, int(instance.options[t, m]) + 1):
-            if option != now and (option == 0 or instance.memory[t, m, option - 1] <= space):
-                changed = matrix.copy()
-                changed[d, m] = option
-                yield changed
-
-
-def score_bound(instance: Instance, at: Scored, matrix: Matrix) -> float:
-    """Bound a matrix's score from above by weak duality, using the dual prices of `at`."""
-    price = at.steady.device_price
-    rows, columns = np.nonzero(matrix)
-    cost = instance.seconds[instance.type_of[rows], columns, matrix[rows, columns] - 1] * price[rows]
-    member = np.full(matrix.shape[1], np.inf)
-    np.minimum.at(member, columns, cost)
-    time = float((time_capacity(instance, matrix) * price).sum()) if instance.interferes else float(price.sum())
-    least = float(member.sum()) / time if time > 0 else 0.0
-    return (-math.log(least) if least > 0 else math.inf) - costs(instance, matrix)
-
-
-def local_search(instance: Instance, start: Scored, budget: Budget, random: np.random.Generator) -> Scored:
-    """Descend by first improvement until no move helps."""
-    at = start
-    while budget.left():
-        better = _first_improvement(instance, at, budget, random)
-        if better is None:
-            return at
-        at = better
-    return at
-
-
-def _first_improvement(instance: Instance, at: Scored, budget: Budget, random: np.random.Generator) -> Scored | None:
-    work = np.zeros(instance.shape)
-    work[at.steady.cell_device, at.steady.cell_member] = at.steady.work
-    seen: set[bytes] = set()
-    moves = list(_moves(instance, at.matrix))
-    for i in random.permutation(len(moves)):
-        if not budget.left():
-            return None
-        matrix, touched = _apply_move(instance, at.matrix, moves[i])
-        if score_bound(instance, at, matrix) <= at.score:
-            continue
-        # With tight memory most moves do not fit, and checking that costs as much as an evaluation.
-        budget.spend()
-        if not _refit_devices(instance, matrix, touched, work, moves[i]):
-            continue
-        key = _symmetry_key(instance, matrix)
-        if key in seen or score_bound(instance, at, matrix) <= at.score:
-            continue
-        seen.add(key)
-        outcome = score(instance, matrix)
-        if outcome.beats(at):
-            return outcome
-    return None
+_Position = tuple[int, int]
+"""A device and a member."""
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """A change of the matrix: cells to drop and to add, as (device, member)."""
+    """A change of the matrix."""
 
-    drop: tuple[tuple[int, int], ...]
-    seat: tuple[tuple[int, int], ...]
+    drop: tuple[_Position, ...]
+    """The cells to remove."""
+    seat: tuple[_Position, ...]
+    """The cells to add."""
 
-
-def _moves(instance: Instance, matrix: Matrix) -> Iterator[Move]:
-    able = instance.options[instance.type_of] > 0
-    cells = [(int(d), int(m)) for d, m in zip(*matrix.nonzero(), strict=True)]
-    several = (matrix != 0).sum(axis=0) > 1
-    empty = [(int(d), int(m)) for d, m in zip(*((matrix == 0) & able).nonzero(), strict=True)]
-    for d, m in empty:
-        yield Move((), ((d, m),))
-        for e, n in cells:
-            if n == m:
-                yield Move(((e, m),), ((d, m),))
-            elif e == d and several[n]:
-                yield Move(((d, n),), ((d, m),))
-            elif n > m or e == d or (matrix[e, m] == 0 and able[e, m] and matrix[d, n] == 0):
-                continue
-    for d, m in cells:
-        if several[m]:
-            yield Move(((d, m),), ())
-        for e, n in cells:
-            if e > d and n != m and not matrix[d, n] and not matrix[e, m] and able[d, n] and able[e, m]:
-                yield Move(((d, m), (e, n)), ((d, n), (e, m)))
+    @property
+    def devices(self) -> list[int]:
+        """The affected devices."""
+        return sorted({device for device, _ in self.drop + self.seat})
 
 
-def _apply_move(instance: Instance, matrix: Matrix, move: Move) -> tuple[Matrix, list[int]]:
-    """Apply a move. Return the matrix and the affected devices, set to their fastest options, which may not fit."""
-    changed = matrix.copy()
-    for d, m in move.drop:
-        changed[d, m] = 0
-    for d, m in move.seat:
-        changed[d, m] = 1
-    touched = sorted({d for d, _ in move.drop + move.seat})
-    fastest = instance.options[instance.type_of[touched]]
-    changed[touched] = np.where(changed[touched] != 0, fastest, 0)
-    return changed, touched
+def local_search(instance: Instance, start: ScoredMatrix, budget: Budget, random: np.random.Generator) -> ScoredMatrix:
+    """Descend by first improvement until no move helps."""
+    current = start
+    while budget.can_continue():
+        improved = _find_first_improvement(instance, current, budget, random)
+        if improved is None:
+            break
+        current = improved
+    return current
 
 
-def _refit_devices(instance: Instance, seated: Matrix, touched: list[int], work: Floats, move: Move) -> bool:
+def perturb(instance: Instance, current: ScoredMatrix, random: np.random.Generator, strength: int) -> ScoredMatrix:
+    """Apply `strength` random moves that fit, whether or not they help."""
+    matrix = current.matrix
+    for _ in range(strength):
+        moves = list(_generate_moves(instance, matrix))
+        even_work = (matrix != 0) / np.count_nonzero(matrix, axis=0)
+        for index in random.permutation(len(moves))[:_MAX_PERTURBATION_ATTEMPTS]:
+            moved = _apply_move(instance, matrix, moves[index])
+            if _fit_affected_devices(instance, moved, moves[index], even_work):
+                matrix = moved
+                break
+    return score_matrix(instance, matrix)
+
+
+def _find_first_improvement(
+    instance: Instance, current: ScoredMatrix, budget: Budget, random: np.random.Generator
+) -> ScoredMatrix | None:
+    """Try the moves in random order, and return the first result that beats `current`."""
+    work = current.steady.work_matrix
+    evaluated: set[bytes] = set()
+    moves = list(_generate_moves(instance, current.matrix))
+    for index in random.permutation(len(moves)):
+        if not budget.can_continue():
+            return None
+        matrix = _apply_move(instance, current.matrix, moves[index])
+        if bound_score(instance, current, matrix) <= current.score:
+            continue
+        # With tight memory most moves do not fit, and checking that costs as much as an evaluation.
+        budget.spend()
+        if not _fit_affected_devices(instance, matrix, moves[index], work):
+            continue
+        key = _build_symmetry_key(instance, matrix)
+        if key in evaluated or bound_score(instance, current, matrix) <= current.score:
+            continue
+        evaluated.add(key)
+        candidate = score_matrix(instance, matrix)
+        if candidate.beats(current):
+            return candidate
+    return None
+
+
+def _generate_moves(instance: Instance, matrix: Matrix) -> Iterator[Move]:
+    """Yield every move that leaves each member a cell. Memory is not checked."""
+    is_vacant = (matrix == 0) & (instance.options[instance.type_of] > 0)
+    is_replicated = np.count_nonzero(matrix, axis=0) > 1
+    cells = _list_positions(matrix != 0)
+    for vacancy in _list_positions(is_vacant):
+        yield from _generate_additions(vacancy, cells, is_replicated)
+    for cell in cells:
+        _, member = cell
+        if is_replicated[member]:
+            yield Move(drop=(cell,), seat=())
+        yield from _generate_swaps(cell, cells, is_vacant)
+
+
+def _generate_additions(vacancy: _Position, cells: list[_Position], is_replicated: Bools) -> Iterator[Move]:
+    """Yield the moves that fill a vacancy: with a new cell, by relocating one, or by replacing one on the device."""
+    device, member = vacancy
+    yield Move(drop=(), seat=(vacancy,))
+    for cell in cells:
+        other_device, other_member = cell
+        can_relocate = other_member == member
+        can_replace = other_device == device and is_replicated[other_member]
+        if can_relocate or can_replace:
+            yield Move(drop=(cell,), seat=(vacancy,))
+
+
+def _generate_swaps(cell: _Position, cells: list[_Position], is_vacant: Bools) -> Iterator[Move]:
+    """Yield the moves that exchange the members of this cell and of a cell on a later device."""
+    device, member = cell
+    for other in cells:
+        other_device, other_member = other
+        if other_device > device and is_vacant[device, other_member] and is_vacant[other_device, member]:
+            yield Move(drop=(cell, other), seat=((device, other_member), (other_device, member)))
+
+
+def _list_positions(mask: Bools) -> list[_Position]:
+    devices, members = mask.nonzero()
+    return list(zip(devices.tolist(), members.tolist(), strict=True))
+
+
+def _apply_move(instance: Instance, matrix: Matrix, move: Move) -> Matrix:
+    """Return the moved matrix. The affected devices get their fastest options, which may not fit."""
+    moved = matrix.copy()
+    for position in move.drop:
+        moved[position] = 0
+    for position in move.seat:
+        moved[position] = 1
+    devices = move.devices
+    fastest = instance.options[instance.type_of[devices]]
+    moved[devices] = np.where(moved[devices] != 0, fastest, 0)
+    return moved
+
+
+def _fit_affected_devices(instance: Instance, moved: Matrix, move: Move, work: Floats) -> bool:
     """Re-optimize the affected devices' batch sizes in place, and return whether they fit."""
-    share = work.copy()
-    for d, m in move.seat:
-        given = sum(work[e, m] for e, n in move.drop if n == m)
-        share[d, m] = given if given > 0 else 1.0 / np.count_nonzero(seated[:, m])
-    return all(refit(instance, seated, d, np.maximum(share[d], 1e-3)) for d in touched)
+    expected_work = work.copy()
+    for device, member in move.seat:
+        # A relocated cell keeps its work. An additional one is assumed to get an equal share.
+        inherited = sum(work[dropped] for dropped in move.drop if dropped[1] == member)
+        expected_work[device, member] = inherited if inherited > 0 else 1.0 / np.count_nonzero(moved[:, member])
+    expected_work = np.maximum(expected_work, _MIN_WORK)
+    return all(fit_batch_sizes(instance, moved, device, expected_work[device]) for device in move.devices)
 
 
-def _symmetry_key(instance: Instance, matrix: Matrix) -> bytes:
+def _build_symmetry_key(instance: Instance, matrix: Matrix) -> bytes:
     """Return a key that is invariant under permutations of identical devices on a node."""
     order = np.lexsort((*matrix.T, instance.node_of, instance.type_of))
     return matrix[order].tobytes()
-
-
-def shake(instance: Instance, at: Scored, random: np.random.Generator, strength: int) -> Scored:
-    """Perturb the matrix with `strength` random moves."""
-    matrix = at.matrix
-    for _ in range(strength):
-        moves = list(_moves(instance, matrix))
-        for i in random.permutation(len(moves))[:50]:
-            work = (matrix != 0) / np.count_nonzero(matrix, axis=0)
-            changed, touched = _apply_move(instance, matrix, moves[i])
-            if _refit_devices(instance, changed, touched, work, moves[i]):
-                matrix = changed
-                break
-    return score(instance, matrix)
-
-
-# Released aliases.
-promise = score_bound

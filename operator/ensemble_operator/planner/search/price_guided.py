@@ -1,4 +1,4 @@
-"""Price-guided improvement of matrices that are too large for a full neighborhood search.
+"""Price-guided improvement, which also works on matrices that are too large for a full neighborhood search.
 
 A cell of member m on device d can help only if its time, at the device's dual price, costs less than the member's
 price. The difference is the marginal saving per row. Devices with identical type and cells are represented by one, and
@@ -12,85 +12,94 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 from ensemble_operator.planner.model.instance import Floats, Instance, Ints, Matrix
-from ensemble_operator.planner.model.score import Scored, score
-from ensemble_operator.planner.search.knapsack import refit
-from ensemble_operator.planner.search.local import Budget
+from ensemble_operator.planner.model.score import ScoredMatrix, score_matrix
+from ensemble_operator.planner.model.simplex import SteadyState
+from ensemble_operator.planner.search.budget import Budget
+from ensemble_operator.planner.search.knapsack import fit_batch_sizes
 
 _MAX_CANDIDATES = 12
+"""Changes of each kind that are evaluated in one step."""
+_NOMINAL_TIME = 1.05
+"""A device's idle time is counted from slightly more than full time, so that busy devices remain candidates."""
 
 
-def mend(instance: Instance, start: Scored, budget: Budget, enough: Callable[[Scored], bool]) -> Scored:
-    """Add cells or reassign whole devices while the score improves, until `enough` accepts the result."""
-    at = start
-    while budget.left() and not enough(at):
-        better = None
-        for matrix in _promising_changes(instance, at):
-            if not budget.left():
-                break
-            budget.spend()
-            outcome = score(instance, matrix)
-            if outcome.beats(at):
-                better = outcome
-                break
-        if better is None:
-            return at
-        at = better
-    return at
+def improve_by_prices(
+    instance: Instance, start: ScoredMatrix, budget: Budget, is_good_enough: Callable[[ScoredMatrix], bool]
+) -> ScoredMatrix:
+    """Add cells or reassign whole devices while the score improves, until the result is good enough."""
+    current = start
+    while budget.can_continue() and not is_good_enough(current):
+        improved = _find_first_improvement(instance, current, budget)
+        if improved is None:
+            break
+        current = improved
+    return current
 
 
-def _promising_changes(instance: Instance, at: Scored) -> Iterator[Matrix]:
-    """Yield the most promising changes: add a cell, reassign a device, or add a cell by shrinking other batches."""
-    matrix, state = at.matrix, at.steady
-    devices = _representative_devices(instance, matrix)
-    kinds, occupied = instance.type_of[devices], matrix[devices] != 0
-    free = (instance.capacity[instance.type_of] - instance.bytes_used(matrix))[devices]
-    busy = np.bincount(state.cell_device, weights=state.busy, minlength=len(matrix))[devices]
-    price = state.device_price[devices][:, None]
-    idle = (1.05 - np.minimum(busy, 1.0))[:, None]
-
-    # The largest option that fits in the free memory; options are sorted by memory.
-    fitting = np.where(occupied, 0, (instance.memory[kinds] <= free[:, None, None]).sum(axis=2))
-    adds = _marginal_saving(instance, kinds, fitting, price, state.member_price) * idle
-    for i, m in _top_entries(adds):
-        yield _with_cell(matrix, devices[i], m, int(fitting[i, m]), alone=False)
-
-    only_cell = occupied & ((matrix != 0).sum(axis=0) == 1)
-    fastest = np.where(occupied & (occupied.sum(axis=1) == 1)[:, None], 0, instance.options[kinds])
-    reassignments = _marginal_saving(instance, kinds, fastest, price, state.member_price)
-    for i, m in _top_entries(np.where(only_cell.sum(axis=1)[:, None] == only_cell, reassignments, 0.0)):
-        yield _with_cell(matrix, devices[i], m, int(fastest[i, m]), alone=True)
-
-    work = np.zeros(matrix.shape)
-    work[state.cell_device, state.cell_member] = state.work
-    for i, m in _top_entries(np.where(occupied, 0.0, reassignments) * idle):
-        d, share = devices[i], work[devices[i]].copy()
-        tighter = _with_cell(matrix, d, m, 1, alone=False)
-        share[m] = idle[i, 0] * state.seconds / instance.seconds[kinds[i], m, fastest[i, m] - 1]
-        if refit(instance, tighter, int(d), share):
-            yield tighter
+def _find_first_improvement(instance: Instance, current: ScoredMatrix, budget: Budget) -> ScoredMatrix | None:
+    for matrix in _generate_promising_changes(instance, current):
+        if not budget.can_continue():
+            return None
+        budget.spend()
+        candidate = score_matrix(instance, matrix)
+        if candidate.beats(current):
+            return candidate
+    return None
 
 
-def _with_cell(matrix: Matrix, device: int, member: int, option: int, *, alone: bool) -> Matrix:
-    changed = matrix.copy()
-    if alone:
-        changed[device] = 0
-    changed[device, member] = option
-    return changed
+def _generate_promising_changes(instance: Instance, current: ScoredMatrix) -> Iterator[Matrix]:
+    """Yield three kinds of changes, each in order of its expected saving."""
+    matrix = current.matrix
+    state = current.steady
+    # The arrays below have one row for each of these devices.
+    devices = instance.list_distinct_devices(matrix)
+    types = instance.type_of[devices]
+    is_occupied = matrix[devices] != 0
+    idle_time = _NOMINAL_TIME - np.minimum(state.utilization[devices, None], 1.0)
+
+    # 1. Add a cell at the largest option that fits into the free memory. Options are sorted by memory.
+    free = instance.bytes_free(matrix)[devices]
+    largest = (instance.memory[types] <= free[:, None, None]).sum(axis=2)
+    largest[is_occupied] = 0
+    saving = _compute_marginal_saving(instance, state, devices, largest)
+    for row, member in _list_top_entries(saving * idle_time):
+        changed = matrix.copy()
+        changed[devices[row], member] = largest[row, member]
+        yield changed
+
+    # 2. Dedicate a device to one member, unless another member would lose its only cell.
+    is_dedicated = is_occupied & (is_occupied.sum(axis=1, keepdims=True) == 1)
+    fastest = np.where(is_dedicated, 0, instance.options[types])
+    saving = _compute_marginal_saving(instance, state, devices, fastest)
+    is_only_cell = is_occupied & (np.count_nonzero(matrix, axis=0) == 1)
+    members_unserved = is_only_cell.sum(axis=1, keepdims=True) - is_only_cell
+    for row, member in _list_top_entries(np.where(members_unserved == 0, saving, 0.0)):
+        changed = matrix.copy()
+        changed[devices[row]] = 0
+        changed[devices[row], member] = fastest[row, member]
+        yield changed
+
+    # 3. Add a cell, and free memory for it by shrinking the device's other batches.
+    for row, member in _list_top_entries(np.where(is_occupied, 0.0, saving) * idle_time):
+        device = int(devices[row])
+        changed = matrix.copy()
+        changed[device, member] = 1
+        row_seconds = instance.seconds[types[row], member, fastest[row, member] - 1]
+        work = state.work_matrix[device]
+        work[member] = idle_time[row, 0] * state.seconds / row_seconds
+        if fit_batch_sizes(instance, changed, device, work):
+            yield changed
 
 
-def _representative_devices(instance: Instance, matrix: Matrix) -> Ints:
-    keyed = np.column_stack([instance.type_of, matrix])
-    return np.sort(np.unique(keyed, axis=0, return_index=True)[1])
+def _compute_marginal_saving(instance: Instance, state: SteadyState, devices: Ints, entries: Ints) -> Floats:
+    """Return the saving per unit of time given to a new cell with these matrix entries, shape (devices, M)."""
+    members = np.arange(entries.shape[1])
+    seconds = instance.seconds[instance.type_of[devices, None], members, np.maximum(entries - 1, 0)]
+    saving = state.member_price / seconds - state.device_price[devices, None]
+    return np.where(entries > 0, np.maximum(saving, 0.0), 0.0)
 
 
-def _marginal_saving(instance: Instance, kinds: Ints, option: Ints, price: Floats, worth: Floats) -> Floats:
-    """Return the saving per unit of time given to a new cell, shape (devices, M); 0 if there is no option."""
-    columns = np.arange(option.shape[1])
-    seconds = instance.seconds[kinds[:, None], columns, np.maximum(option - 1, 0)]
-    saving = np.where(option > 0, worth / seconds - price, 0.0)
-    return np.maximum(saving, 0.0)
-
-
-def _top_entries(value: Floats) -> list[tuple[int, int]]:
-    order = np.argsort(-value, axis=None, kind="stable")[:_MAX_CANDIDATES]
-    return [(int(i), int(m)) for i, m in zip(*np.unravel_index(order, value.shape), strict=True) if value[i, m] > 0]
+def _list_top_entries(values: Floats) -> list[tuple[int, int]]:
+    """Return the (row, column) of the largest positive values, largest first."""
+    largest = np.argsort(-values, axis=None, kind="stable")[:_MAX_CANDIDATES]
+    return [divmod(int(index), values.shape[1]) for index in largest if values.flat[index] > 0]

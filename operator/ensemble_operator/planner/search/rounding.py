@@ -8,46 +8,64 @@ from __future__ import annotations
 
 import numpy as np
 
-from ensemble_operator.planner.model.instance import Floats, Instance, Ints, Matrix
-from ensemble_operator.planner.search.bound import Relaxed
-from ensemble_operator.planner.search.knapsack import refit
+from ensemble_operator.planner.model.instance import Bools, Floats, Instance, Matrix
+from ensemble_operator.planner.search.bound import Relaxation
+from ensemble_operator.planner.search.knapsack import fit_batch_sizes
 from ensemble_operator.planner.search.worst_fit import place_unserved_members
 
+_MIN_TIME_SHARE = 1e-3
+"""A smaller share of a device's time does not get a cell."""
 
-def rounded(instance: Instance, ideal: Relaxed) -> Matrix | None:
+
+def round_relaxation(instance: Instance, relaxation: Relaxation) -> Matrix | None:
     """Round the relaxation to a matrix, or return None if the remainders do not fit on the remaining devices."""
+    members = np.arange(instance.shape[1])
+    dedicated = np.floor(relaxation.time + 1e-9).astype(np.int64)
+    remainders = relaxation.time - dedicated
     matrix = np.zeros(instance.shape, np.int16)
-    left = ideal.time - np.floor(ideal.time + 1e-9)
-    for kind in range(len(instance.capacity)):
-        devices = np.flatnonzero(instance.type_of == kind)
-        whole = np.floor(ideal.time[kind] + 1e-9).astype(np.int64)
-        owners = np.repeat(np.arange(len(whole)), whole)[: len(devices)]
-        matrix[devices[: len(owners)], owners] = instance.options[kind, owners]
-        _pack_remainders(instance, matrix, devices[len(owners) :], left[kind], kind)
+    for type_ in range(len(instance.capacity)):
+        devices = np.flatnonzero(instance.type_of == type_)
+        owners = np.repeat(members, dedicated[type_])[: len(devices)]
+        matrix[devices[: len(owners)], owners] = instance.options[type_, owners]
+
+        shared_devices = devices[len(owners) :]
+        time_shares = _pack_remainders(instance, type_, len(shared_devices), remainders[type_])
+        best_seconds = instance.seconds[type_, members, np.maximum(instance.options[type_] - 1, 0)]
+        for device, shares in zip(shared_devices, time_shares, strict=True):
+            matrix[device] = shares > 0
+            # At the best batch size, the time share is proportional to rows times seconds per row.
+            work = np.where(shares > 0, shares / best_seconds, 0.0)
+            fit_batch_sizes(instance, matrix, int(device), work)
     return matrix if place_unserved_members(instance, matrix) else None
 
 
-def _pack_remainders(instance: Instance, matrix: Matrix, devices: Ints, left: Floats, kind: int) -> None:
-    """Pack fractional devices, largest first, splitting any that exceeds a device's remaining time."""
-    if not len(devices):
-        return
-    time, space = np.ones(len(devices)), np.full(len(devices), instance.capacity[kind])
-    work = np.zeros((len(devices), len(left)))
-    for m in np.argsort(-left, kind="stable"):
-        rest, need = float(left[m]), instance.memory[kind, m, 0]
-        while rest > 1e-3:
-            # Best fit: the fullest device that holds the whole share leaves emptier ones for larger shares.
-            fits = (space >= need) & (time > 1e-3) & (work[:, m] == 0)
+def _pack_remainders(instance: Instance, type_: int, devices: int, remainders: Floats) -> Floats:
+    """Pack fractions of a device, largest first, and return the time shares, shape (devices, M).
+
+    A fraction that exceeds the free time of every device is split.
+    """
+    free_time = np.ones(devices)
+    free_bytes = np.full(devices, instance.capacity[type_])
+    time_shares = np.zeros((devices, len(remainders)))
+    for member in np.argsort(-remainders, kind="stable"):
+        remainder = float(remainders[member])
+        needed_bytes = instance.memory[type_, member, 0]
+        while remainder > _MIN_TIME_SHARE:
+            fits = (free_bytes >= needed_bytes) & (free_time > _MIN_TIME_SHARE) & (time_shares[:, member] == 0)
             if not fits.any():
                 break
-            whole = fits & (time >= rest)
-            d = int(np.argmin(np.where(whole, time, np.inf)) if whole.any() else np.argmax(np.where(fits, time, -1)))
-            part = min(rest, float(time[d]))
-            work[d, m], rest = part, rest - part
-            time[d] -= part
-            space[d] -= need
-    for i, d in enumerate(devices):
-        matrix[d] = work[i] > 0
-        # At the best batch size, the time share is proportional to rows times seconds per row.
-        fastest = instance.seconds[kind, np.arange(len(left)), np.maximum(instance.options[kind] - 1, 0)]
-        refit(instance, matrix, int(d), np.where(work[i] > 0, work[i] / fastest, 0.0))
+            device = _choose_best_fit(free_time, fits, remainder)
+            share = min(remainder, float(free_time[device]))
+            time_shares[device, member] = share
+            remainder -= share
+            free_time[device] -= share
+            free_bytes[device] -= needed_bytes
+    return time_shares
+
+
+def _choose_best_fit(free_time: Floats, fits: Bools, share: float) -> int:
+    """Return the fullest device that holds the whole share, to keep emptier ones for others; else the emptiest."""
+    holds_share = fits & (free_time >= share)
+    if holds_share.any():
+        return int(np.argmin(np.where(holds_share, free_time, np.inf)))
+    return int(np.argmax(np.where(fits, free_time, -1)))

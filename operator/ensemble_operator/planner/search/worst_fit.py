@@ -1,60 +1,58 @@
-"""Bin packing: an initial matrix with one cell per member and no device over its memory.
+"""Step 1 of the paper: bin packing finds a matrix with one cell per member and no device over its memory.
 
-Worst-fit decreasing, as in the paper, puts the largest member first on the device with the most free memory, GPUs
-before CPUs. If that heuristic fails, an integer program finds a packing or reports the shortfall in MiB.
+Worst-fit decreasing takes the largest member first, and puts it on the device with the most free memory, GPUs before
+CPUs. If that heuristic fails, an integer program finds a packing or reports the shortfall in MiB.
 """
 
 from __future__ import annotations
 
+from typing import Any, NoReturn
+
 import numpy as np
 
-from ensemble_operator.planner.model.instance import Instance, Ints, Matrix, mib
+from ensemble_operator.planner.model.instance import UNAVAILABLE_BYTES, Instance, Ints, Matrix, to_mib
 from ensemble_runtime.errors import OutOfMemoryError
 
-EXACT_PACK_NODES = 20_000
+MAX_PACKING_NODES = 20_000
+"""Branch-and-bound nodes of the integer program."""
 
 
-def pack(instance: Instance) -> Matrix:
+def pack_members(instance: Instance) -> Matrix:
     """Return a matrix with one cell per member at its smallest option, if any packing exists.
 
     Raises:
         OutOfMemoryError: The members do not fit; the message states the shortfall.
     """
-    found = worst_fit(instance)
-    return found if found is not None else exact_fit(instance)
-
-
-def worst_fit(instance: Instance, *, level: int = 0) -> Matrix | None:
-    """Pack by worst-fit decreasing, at each member's option `level` or its largest option.
-
-    Returns:
-        The matrix, or None if the heuristic fails.
-    """
-    matrix = np.zeros(instance.shape, np.int16)
-    free = instance.capacity[instance.type_of].copy()
-    cpu = instance.is_cpu[instance.type_of]
-    size, option = _option_sizes(instance, level)
-    able = size < 2**62
-    for m in np.argsort(-np.where(able, size, 0).max(axis=0), kind="stable"):
-        need = size[instance.type_of, m]
-        fits = need <= free
-        gpu = fits & ~cpu
-        choice = gpu if gpu.any() else fits
-        if not choice.any():
-            return None
-        d = int(np.argmax(np.where(choice, free, -1)))
-        matrix[d, m] = option[instance.type_of[d], m] + 1
-        free[d] -= need[d]
+    matrix = worst_fit_decreasing(instance)
+    if matrix is None:
+        return pack_exactly(instance)
     return matrix
 
 
-def _option_sizes(instance: Instance, level: int) -> tuple[Ints, Ints]:
-    """Return the bytes and the option at `level`, both (T, M); 2**62 bytes if the type cannot run the member."""
-    option = np.clip(instance.options - 1, 0, level)
-    return np.take_along_axis(instance.memory, option[..., None], axis=2)[..., 0], option
+def worst_fit_decreasing(instance: Instance, *, option: int = 0) -> Matrix | None:
+    """Pack every member at the given option, or at its largest if it has fewer. Return None if one does not fit."""
+    options = np.clip(instance.options - 1, 0, option)
+    cell_bytes = np.take_along_axis(instance.memory, options[..., None], axis=2)[..., 0]
+    member_bytes = np.where(cell_bytes < UNAVAILABLE_BYTES, cell_bytes, 0).max(axis=0)
+    largest_first = np.argsort(-member_bytes, kind="stable")
+
+    matrix = np.zeros(instance.shape, np.int16)
+    free = instance.capacity[instance.type_of]
+    is_gpu = ~instance.is_cpu[instance.type_of]
+    for member in largest_first:
+        needed = cell_bytes[instance.type_of, member]
+        fits = needed <= free
+        if not fits.any():
+            return None
+        fits_gpu = fits & is_gpu
+        eligible = fits_gpu if fits_gpu.any() else fits
+        emptiest = int(np.argmax(np.where(eligible, free, -1)))
+        matrix[emptiest, member] = options[instance.type_of[emptiest], member] + 1
+        free[emptiest] -= needed[emptiest]
+    return matrix
 
 
-def exact_fit(instance: Instance) -> Matrix:
+def pack_exactly(instance: Instance) -> Matrix:
     """Pack with an integer program that minimizes the memory overcommitment.
 
     Raises:
@@ -63,47 +61,56 @@ def exact_fit(instance: Instance) -> Matrix:
     from scipy.optimize import Bounds, LinearConstraint, milp
     from scipy.sparse import coo_array, hstack
 
-    size, option = _option_sizes(instance, 0)
-    rows, columns = np.nonzero(instance.options[instance.type_of] > 0)
-    need = np.array([mib(int(b)) for b in size[instance.type_of[rows], columns]], np.float64)
     devices, members = instance.shape
-    n, ones = len(rows), np.ones(len(rows))
-    once = coo_array((ones, (columns, np.arange(n))), shape=(members, n + devices))
-    used = coo_array((need, (rows, np.arange(n))), shape=(devices, n))
-    over = hstack([used, coo_array((-np.ones(devices), (np.arange(devices), np.arange(devices))))])
-    have = instance.capacity[instance.type_of] // 2**20
+    cell_device, cell_member = np.nonzero(instance.options[instance.type_of] > 0)
+    cell_bytes = instance.memory[instance.type_of[cell_device], cell_member, 0]
+    cell_mib = np.array([to_mib(int(count)) for count in cell_bytes], np.float64)
+    device_mib = instance.capacity[instance.type_of] // 2**20
+    cells = len(cell_device)
+
+    # The variables are an indicator for each cell, then the overcommitted MiB of each device.
+    is_indicator = np.concatenate([np.ones(cells), np.zeros(devices)])
+    cells_of_member = coo_array((np.ones(cells), (cell_member, np.arange(cells))), shape=(members, cells + devices))
+    used = coo_array((cell_mib, (cell_device, np.arange(cells))), shape=(devices, cells))
+    overcommitted = coo_array((-np.ones(devices), (np.arange(devices), np.arange(devices))))
     result = milp(
-        np.concatenate([np.zeros(n), np.ones(devices)]),
-        constraints=[LinearConstraint(once, 1, 1), LinearConstraint(over, -np.inf, have)],
-        integrality=np.concatenate([np.ones(n), np.zeros(devices)]),
-        bounds=Bounds(np.zeros(n + devices), np.concatenate([np.ones(n), np.full(devices, np.inf)])),
-        options={"node_limit": EXACT_PACK_NODES},
+        1 - is_indicator,
+        constraints=[
+            LinearConstraint(cells_of_member, 1, 1),
+            LinearConstraint(hstack([used, overcommitted]), -np.inf, device_mib),
+        ],
+        integrality=is_indicator,
+        bounds=Bounds(np.zeros(cells + devices), np.where(is_indicator, 1.0, np.inf)),
+        options={"node_limit": MAX_PACKING_NODES},
     )
     if result.x is None or result.fun > 0.5:
-        proven = result.status == 0
-        short = f"{round(result.fun)} MiB" if result.x is not None else "an unknown amount"
-        total = sum(mib(int(b)) for b in np.where(instance.options > 0, size, 2**62).min(axis=0))
-        raise OutOfMemoryError(
-            f"the members do not fit: they need {total} MiB at their smallest batch sizes, the {devices} devices have "
-            f"{int(have.sum())} MiB; the best packing {'' if proven else 'found '}is short of {short}. Add a device, "
-            "allow smaller batch sizes, or remove a member"
-        )
+        _raise_shortfall(instance, result, device_mib)
+    is_chosen = result.x[:cells] > 0.5
     matrix = np.zeros(instance.shape, np.int16)
-    chosen = result.x[:n] > 0.5
-    matrix[rows[chosen], columns[chosen]] = option[instance.type_of[rows], columns][chosen] + 1
+    matrix[cell_device[is_chosen], cell_member[is_chosen]] = 1
     return matrix
 
 
 def place_unserved_members(instance: Instance, matrix: Matrix) -> bool:
     """Place each member without a cell on the fastest device that fits its smallest option; False if none does."""
-    for m in np.flatnonzero((matrix == 0).all(axis=0)):
-        free = instance.capacity[instance.type_of] - instance.bytes_used(matrix)
-        fits = instance.memory[instance.type_of, m, 0] <= free
+    for member in np.flatnonzero((matrix == 0).all(axis=0)):
+        fits = instance.memory[instance.type_of, member, 0] <= instance.bytes_free(matrix)
         if not fits.any():
             return False
-        matrix[int(np.argmin(np.where(fits, instance.seconds[instance.type_of, m, 0], np.inf))), m] = 1
+        seconds = instance.seconds[instance.type_of, member, 0]
+        fastest = int(np.argmin(np.where(fits, seconds, np.inf)))
+        matrix[fastest, member] = 1
     return True
 
 
-# Released aliases.
-serve_the_rest = place_unserved_members
+def _raise_shortfall(instance: Instance, result: Any, device_mib: Ints) -> NoReturn:
+    member_bytes = instance.memory[:, :, 0].min(axis=0)
+    needed_mib = sum(to_mib(int(count)) for count in member_bytes)
+    is_optimal = result.status == 0
+    packing = "the best packing" if is_optimal else "the best packing found"
+    shortfall = "an unknown amount" if result.x is None else f"{round(result.fun)} MiB"
+    raise OutOfMemoryError(
+        f"the members do not fit: they need {needed_mib} MiB at their smallest batch sizes, the {len(device_mib)} "
+        f"devices have {int(device_mib.sum())} MiB; {packing} is short of {shortfall}. Add a device, "
+        "allow smaller batch sizes, or remove a member"
+    )

@@ -20,75 +20,102 @@ _DISPATCH_SECONDS = 300e-6
 """
 
 
-def columns_of(cells: Mapping[tuple[str, str, str], int]) -> Columns:
+def group_cells_by_member(cells: Mapping[tuple[str, str, str], int]) -> Columns:
     """Group cells, given as (node, device, member) -> batch size, by member."""
     columns: dict[str, set[tuple[str, str, int]]] = {}
-    for (node, device, member), size in cells.items():
-        columns.setdefault(member, set()).add((node, device, size))
+    for (node, device, member), batch_size in cells.items():
+        columns.setdefault(member, set()).add((node, device, batch_size))
     return {member: frozenset(column) for member, column in columns.items()}
 
 
-def to_try(problem: Problem, running: Columns) -> list[list[Fold]]:
+def list_candidate_groups(problem: Problem, running: Columns) -> list[list[Fold]]:
     """Return the candidate fused groups of each architecture. A group never spans cascade stages.
 
     Running groups are kept unless fewer groups suffice, so that adding or removing a member changes only one group.
     """
-    return [parts for fold in problem.folds if (parts := list(_split_group(problem, fold, running)))]
+    candidates = [list(_split_architecture(problem, fold, running)) for fold in problem.folds]
+    return [groups for groups in candidates if groups]
 
 
-def members_named(problem: Problem, names: Collection[str]) -> list[PlanMember]:
+def select_members(problem: Problem, names: Collection[str]) -> list[PlanMember]:
     """Return the named members in the problem's order."""
     return [member for member in problem.members if member.name in names]
 
 
-def as_one(members: Sequence[PlanMember]) -> Fold | None:
+def fuse_members(members: Sequence[PlanMember]) -> Fold | None:
     """Return the fused group of same-architecture members, or None if no profile point gives its cost."""
-    names, first = tuple(member.name for member in members), members[0]
-    costs = {type_: _fused_points([member.profiles.get(type_) for member in members]) for type_ in first.profiles}
-    known = {
-        type_: dataclasses.replace(first.profiles[type_], points=points) for type_, points in costs.items() if points
-    }
-    return Fold(names, known) if known and len(names) > 1 else None
+    fused_profiles = {}
+    for type_, first_profile in members[0].profiles.items():
+        profiles = [member.profiles.get(type_) for member in members]
+        points = [_fuse_points(profiles, point.batch_size) for point in first_profile.points]
+        measured = tuple(point for point in points if point is not None)
+        if measured:
+            fused_profiles[type_] = dataclasses.replace(first_profile, points=measured)
+    if len(members) < 2 or not fused_profiles:
+        return None
+    return Fold(tuple(member.name for member in members), fused_profiles)
 
 
-def _fused_points(profiles: Sequence[Profile | None]) -> tuple[Point, ...]:
-    """Return the profile points of the fused group.
+def is_slower_for_single_rows(problem: Problem, members: Sequence[PlanMember], groups: Sequence[Fold]) -> bool:
+    """Return whether a single row takes longer in these fused groups than with the members spread over the devices."""
+    for type_ in groups[0].profiles:
+        devices = sum(device.type == type_ for device in problem.devices)
+        if not devices:
+            continue
+        fused_seconds = _estimate_single_row_seconds(_list_smallest_points(groups, type_), devices)
+        unfused_seconds = _estimate_single_row_seconds(_list_smallest_points(members, type_), devices)
+        if fused_seconds > unfused_seconds:
+            return True
+    return False
+
+
+def _fuse_points(profiles: Sequence[Profile | None], batch_size: int) -> Point | None:
+    """Return the fused group's cost at a batch size, or None if a member's marginal time was not measured.
 
     A batch takes the first member's time plus the marginal time of each other member. Inputs are uploaded once, and the
     device context is shared.
     """
     points = []
-    for point in profiles[0].points if profiles[0] else ():
-        measured = [known for own in profiles if own and (known := own.at(point.batch_size)) and known.further_seconds]
-        if len(measured) == len(profiles):
-            seconds = point.seconds + sum(other.further_seconds for other in measured[1:])
-            context = min(known.context_bytes for known in measured)
-            points.append(
-                Point(
-                    point.batch_size,
-                    seconds,
-                    context + sum(known.memory_bytes - context for known in measured),
-                    upload_seconds=max(known.upload_seconds for known in measured),
-                    download_seconds=sum(known.download_seconds for known in measured),
-                    context_bytes=context,
-                )
-            )
-    return tuple(points)
+    for profile in profiles:
+        point = profile.at(batch_size) if profile else None
+        if point is None or not point.further_seconds:
+            return None
+        points.append(point)
+    context_bytes = min(point.context_bytes for point in points)
+    return Point(
+        batch_size,
+        seconds=points[0].seconds + sum(point.further_seconds for point in points[1:]),
+        memory_bytes=context_bytes + sum(point.memory_bytes - context_bytes for point in points),
+        upload_seconds=max(point.upload_seconds for point in points),
+        download_seconds=sum(point.download_seconds for point in points),
+        context_bytes=context_bytes,
+    )
 
 
-def _split_group(problem: Problem, fold: Fold, running: Columns) -> Iterator[Fold]:
-    members = members_named(problem, fold.members)
-    for load in sorted({member.load for member in members}, reverse=True):
+def _split_architecture(problem: Problem, fold: Fold, running: Columns) -> Iterator[Fold]:
+    """Yield the candidate itself if it is feasible, and otherwise subgroups of each of its stages."""
+    members = select_members(problem, fold.members)
+    loads = sorted({member.load for member in members}, reverse=True)
+    if len(loads) == 1 and _is_feasible(problem, members, [fold]):
+        yield fold
+        return
+    for load in loads:
         stage = [member for member in members if member.load == load]
-        if len(stage) == len(members) and _is_feasible(problem, members, [fold]):
-            yield fold
-            continue
-        even, groups = _fewest_groups(problem, [stage]), _running_groups(stage, running)
-        kept = _fewest_groups(problem, groups) if 1 < len(groups) <= len(even) else []
-        yield from kept if 0 < len(kept) <= len(even) else even
+        yield from _split_stage(problem, stage, running)
 
 
-def _running_groups(members: Sequence[PlanMember], running: Columns) -> list[list[PlanMember]]:
+def _split_stage(problem: Problem, members: Sequence[PlanMember], running: Columns) -> list[Fold]:
+    """Return the running groups if they are as few as those of an even split, and otherwise the even split."""
+    even_groups = _split_until_feasible(problem, [members])
+    running_groups = _find_running_groups(members, running)
+    if 1 < len(running_groups) <= len(even_groups):
+        kept_groups = _split_until_feasible(problem, running_groups)
+        if 0 < len(kept_groups) <= len(even_groups):
+            return kept_groups
+    return even_groups
+
+
+def _find_running_groups(members: Sequence[PlanMember], running: Columns) -> list[list[PlanMember]]:
     """Group members that have identical running cells. A new member joins the smallest group."""
     groups: dict[object, set[str]] = {}
     for member in members:
@@ -100,49 +127,49 @@ def _running_groups(members: Sequence[PlanMember], running: Columns) -> list[lis
     return [[member for member in members if member.name in names] for names in groups.values()]
 
 
-def _fewest_groups(problem: Problem, groups: Sequence[Sequence[PlanMember]]) -> list[Fold]:
+def _split_until_feasible(problem: Problem, groups: Sequence[Sequence[PlanMember]]) -> list[Fold]:
     """Split the groups into the fewest feasible fused groups of at least two members; empty if there are none."""
-    members, counts = [member for group in groups for member in group], [1] * len(groups)
-    while all(len(group) >= 2 * count for group, count in zip(groups, counts, strict=True)):
-        parts = [
-            as_one(group[begin:end])
-            for group, count in zip(groups, counts, strict=True)
-            for begin, end in pairwise(len(group) * i // count for i in range(count + 1))
-        ]
-        if _is_feasible(problem, members, parts):
-            return list(filter(None, parts))
-        counts[max(range(len(groups)), key=lambda i: len(groups[i]) / counts[i])] += 1
-    return []
+    members = [member for group in groups for member in group]
+    part_counts = [1] * len(groups)
+    while True:
+        parts = []
+        for group, count in zip(groups, part_counts, strict=True):
+            if len(group) < 2 * count:
+                return []
+            parts += _split_evenly(group, count)
+        fused = [fuse_members(part) for part in parts]
+        folds = [fold for fold in fused if fold is not None]
+        if len(folds) == len(parts) and _is_feasible(problem, members, folds):
+            return folds
+        with_largest_parts = max(range(len(groups)), key=lambda index: len(groups[index]) / part_counts[index])
+        part_counts[with_largest_parts] += 1
 
 
-def _is_feasible(problem: Problem, members: Sequence[PlanMember], parts: Sequence[Fold | None]) -> bool:
+def _split_evenly(members: Sequence[PlanMember], count: int) -> list[Sequence[PlanMember]]:
+    boundaries = [len(members) * index // count for index in range(count + 1)]
+    return [members[start:end] for start, end in pairwise(boundaries)]
+
+
+def _is_feasible(problem: Problem, members: Sequence[PlanMember], groups: Sequence[Fold]) -> bool:
     """Return whether each group fits on a device and, online, a single row is no slower than without fusion."""
-    known = [part for part in parts if part is not None]
-    if len(known) < len(parts):
-        return False
-    for type_ in known[0].profiles:
-        devices = [device for device in problem.devices if device.type == type_]
-        if not devices:
+    for type_ in groups[0].profiles:
+        device_bytes = [device.memory_bytes for device in problem.devices if device.type == type_]
+        if not device_bytes:
             continue
-        least = [part.profiles[type_].points[0] for part in known if type_ in part.profiles]
-        if len(least) < len(known) or max(p.memory_bytes for p in least) > max(d.memory_bytes for d in devices):
+        group_bytes = [point.memory_bytes for point in _list_smallest_points(groups, type_)]
+        has_all_profiles = len(group_bytes) == len(groups)
+        if not has_all_profiles or max(group_bytes) > max(device_bytes):
             return False
-    return problem.is_offline or not slows_single_rows(problem, members, known)
+    return problem.is_offline or not is_slower_for_single_rows(problem, members, groups)
 
 
-def slows_single_rows(problem: Problem, members: Sequence[PlanMember], parts: Sequence[Fold]) -> bool:
-    """Return whether a single row takes longer in these fused groups than with the members spread over the devices."""
-    for type_ in parts[0].profiles:
-        devices = sum(device.type == type_ for device in problem.devices)
-        fused = [part.profiles[type_].points[0] for part in parts if type_ in part.profiles]
-        own = [member.profiles[type_].points[0] for member in members if type_ in member.profiles]
-        if devices and _single_row_seconds(fused, devices) > _single_row_seconds(own, devices):
-            return True
-    return False
+def _list_smallest_points(models: Sequence[PlanMember | Fold], type_: str) -> list[Point]:
+    """Return the point with the smallest batch size of each member or group that has a profile for the type."""
+    return [model.profiles[type_].points[0] for model in models if type_ in model.profiles]
 
 
-def _single_row_seconds(points: Sequence[Point], devices: int) -> float:
+def _estimate_single_row_seconds(points: Sequence[Point], devices: int) -> float:
     """Return the seconds that `devices` devices need to run one batch of each point."""
-    turns = math.ceil(len(points) / devices)
-    seconds = sorted((point.whole_seconds for point in points), reverse=True)
-    return sum(seconds[:turns]) + _DISPATCH_SECONDS * (turns - 1)
+    rounds = math.ceil(len(points) / devices)
+    slowest_first = sorted((point.whole_seconds for point in points), reverse=True)
+    return sum(slowest_first[:rounds]) + _DISPATCH_SECONDS * (rounds - 1)

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.cli.commands.inventory import show_inventory
 from ensemble_operator.cli.output import OutputFormat
@@ -23,7 +24,6 @@ from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.inventory.slices import parse_slice
 from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
 from ensemble_operator.manifests import labels
-from ensemble_operator.planner.scaling import Scale
 from support.sample_objects import A100, IMAGES, cluster_state, ensemble, make_object, node, profile
 from support.testbed.kwok import resource_slice
 

@@ -31,8 +31,7 @@ from ensemble_operator.inventory.usage import MANAGED_BY, MANAGER
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.revision import RolloutFailure
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.problem import PlanMember, Problem
+from ensemble_operator.planner import Plan, PlanMember, Problem
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import VerificationError
