@@ -81,7 +81,10 @@ def _infer_type(values: NDArray[Any]) -> ColumnType | None:
         return ColumnType.TIMESTAMP
     if not all(isinstance(value, str) for value in present):
         return None
-    texts = {text for text in present if text.lower() not in MISSING_VALUES}
+    return _infer_text_type({text for text in present if text.lower() not in MISSING_VALUES})
+
+
+def _infer_text_type(texts: set[str]) -> ColumnType:
     if texts and all(map(_DATE.fullmatch, texts)):
         return ColumnType.DATE
     return ColumnType.TIMESTAMP if texts and all(map(_TIMESTAMP.fullmatch, texts)) else ColumnType.STRING

@@ -141,7 +141,7 @@ def _find_files(
     pending = list(entries.items())
     while pending:
         name, info = pending.pop()
-        if "/." in name[len(root) :] or f"{name}/".startswith(excluded) or name.endswith(_IGNORED):
+        if _is_ignored(name, root, excluded):
             continue
         if info.get("islink") and filesystem.isfile(name):
             info = filesystem.info(name)
@@ -150,7 +150,7 @@ def _find_files(
         elif info["type"] == "directory":
             if "file" in filesystem.protocol and not os.access(name, os.R_OK | os.X_OK):  # fsspec lists it as empty
                 raise StorageError(f"{name}: the folder cannot be read; check its permissions")
-        elif info.get("islink") and filesystem.isdir(name) and not _overlaps(name, listed_folders):
+        elif info.get("islink") and filesystem.isdir(name) and not _is_overlapping(name, listed_folders):
             listed_folders.append(os.path.realpath(name))
             below = filesystem.find(name, withdirs=True, detail=True)
             pending += [entry for entry in below.items() if entry[0] != name]
@@ -159,7 +159,17 @@ def _find_files(
     return files, others
 
 
-def _overlaps(link: str, folders: Sequence[str]) -> bool:
+def _is_ignored(path: str, root: str, excluded: tuple[str, ...]) -> bool:
+    is_hidden = "/." in path[len(root) :]
+    return is_hidden or f"{path}/".startswith(excluded) or path.endswith(_IGNORED)
+
+
+def _is_metadata(path: str, root: str) -> bool:
+    """Spark and Arrow skip names that begin with an underscore, except for partitions."""
+    return any(part.startswith("_") and "=" not in part for part in path[len(root) :].split("/"))
+
+
+def _is_overlapping(link: str, folders: Sequence[str]) -> bool:
     """Return whether a link leads into or above a listed folder, so that following it would repeat files."""
     target = Path(link).resolve()
     return any(target.is_relative_to(folder) or Path(folder).is_relative_to(target) for folder in folders)
@@ -169,28 +179,27 @@ def _choose_files(
     pattern: str, root: str, files: Sequence[DataFile], others: Sequence[str], matched: set[str], warn: Warn
 ) -> list[DataFile]:
     """Return the images, or else the tables. Report the other files, and reject those that seem to be data too."""
-
-    def is_metadata(path: str) -> bool:
-        """Spark and Arrow skip names that begin with an underscore, except for partitions."""
-        return any(part.startswith("_") and "=" not in part for part in path[len(root) :].split("/"))
-
     images = [file for file in files if file.is_image]
-    tables = [x for x in files if not is_metadata(x.path) and (x.path in matched or is_table_name(x.path))]
-    chosen = images or tables
+    candidates = (file for file in files if not _is_metadata(file.path, root))
+    chosen = images or [file for file in candidates if file.path in matched or is_table_name(file.path)]
     skipped = sorted({*others, *(file.path for file in files)} - {file.path for file in chosen})
-    if images:
-        image_suffixes = (*_UNSUPPORTED_IMAGES, *import_pillow().registered_extensions())
-        unread = [path for path in skipped if path.lower().endswith(image_suffixes)]
-    else:
-        unread = [path for path in skipped if may_hold_rows(path) and not is_metadata(path)]
-    if unread:
-        raise DataError(
-            f"--data: {pattern}: cannot read {format_names(path[len(root) + 1 :] for path in unread)}; convert or "
-            "remove these files, or select the others with a glob"
-        )
+    _reject_unread_data(pattern, root, skipped, has_images=bool(images))
     if not chosen:
         raise DataError(f"--data: {pattern}: no images or data files match; check the path")
     if skipped:
         names = format_names(path[len(root) + 1 :] for path in skipped)
         warn(f"{pattern}: reading the {'images' if images else 'data files'}, and skipping {names}")
     return chosen
+
+
+def _reject_unread_data(pattern: str, root: str, skipped: Sequence[str], *, has_images: bool) -> None:
+    if has_images:
+        image_suffixes = (*_UNSUPPORTED_IMAGES, *import_pillow().registered_extensions())
+        unread = [path for path in skipped if path.lower().endswith(image_suffixes)]
+    else:
+        unread = [path for path in skipped if may_hold_rows(path) and not _is_metadata(path, root)]
+    if unread:
+        raise DataError(
+            f"--data: {pattern}: cannot read {format_names(path[len(root) + 1 :] for path in unread)}; convert or "
+            "remove these files, or select the others with a glob"
+        )

@@ -110,7 +110,8 @@ def _concatenate_arrays(name: str, arrays: Sequence[Array]) -> Array:
     kinds = {array.dtype.kind for array in arrays}
     if len(kinds) == 1:
         has_masks = any(np.ma.isMaskedArray(array) for array in arrays)
-        joined: Array = np.ma.concatenate(arrays) if has_masks else np.concatenate(arrays)
+        concatenate: Any = np.ma.concatenate if has_masks else np.concatenate
+        joined: Array = concatenate(arrays)
         return joined
     # NumPy would round large integers to floats only because some piece is all NaN.
     values = [value if value == value else None for array in arrays for value in array.ravel().tolist()]

@@ -159,8 +159,7 @@ class CsvRecords:
         if repeated:
             raise DataError(f"{self._source}: two columns are named '{repeated[0]}'; rename one")
         names: list[str | None] = [text or f"column {i + 1}" for i, text in enumerate(texts)]
-        first_column = [record.cells[0].strip() for record in below if record.width]
-        if not texts[0] and first_column == [str(i) for i in range(len(first_column))]:
+        if not texts[0] and _is_pandas_index(below):
             names[0] = None
         return names
 
@@ -228,3 +227,9 @@ def _is_number(cell: str) -> bool:
 def _is_index_sequence(texts: list[str]) -> bool:
     """Return whether the column names are 0, 1, 2 ... or 1, 2, 3 ..."""
     return any(texts == [str(i + start) for i in range(len(texts))] for start in (0, 1))
+
+
+def _is_pandas_index(records: Sequence[Record]) -> bool:
+    """Return whether the first column counts the rows from 0."""
+    cells = [record.cells[0].strip() for record in records if record.width]
+    return cells == [str(i) for i in range(len(cells))]

@@ -127,7 +127,8 @@ class CsvReader(TableReader):
         cells = (self._records.get_exact_cell(record, self._indices[name]) for record in records)
         return ["" if cell in _PANDAS_NULLS else cell for cell in cells]
 
-    def _convert_records(self, records: list[Record], first_row: int, selection: Selection, *, is_last: bool) -> Batch:
+    def _number_records(self, records: Sequence[Record], first_row: int) -> tuple[dict[int, Record], dict[int, str]]:
+        """Return the complete records, and the reason for each of the others, by row number."""
         complete: dict[int, Record] = {}
         errors: dict[int, str] = {}
         for row, record in enumerate(records, first_row):
@@ -135,7 +136,10 @@ class CsvReader(TableReader):
                 complete[row] = record
             else:
                 errors[row] = f"line {record.line} has {len(record.cells)} cells, the header has {self._width}"
+        return complete, errors
 
+    def _convert_records(self, records: list[Record], first_row: int, selection: Selection, *, is_last: bool) -> Batch:
+        complete, errors = self._number_records(records, first_row)
         texts = {name: self._get_cells(list(complete.values()), name, selection) for name in selection.columns}
         numeric = {name: cells for name, cells in texts.items() if not selection.is_text(name)}
         decimal = self._decimal or self._detect_decimal_mark(list(complete.values()), numeric, selection)

@@ -42,7 +42,7 @@ _JPEG_XMP = b"http://ns.adobe.com/xap/1.0/\0"
 _MAX_JPEG_SEGMENTS = 2**10
 _HEADER_BYTES = 2**16
 _DECODER_ERRORS = (OSError, ValueError, SyntaxError, TypeError, LookupError, ArithmeticError, EOFError, RuntimeError)
-"""What Pillow's plug-ins raise for damaged files."""
+"""The exceptions that Pillow's plug-ins raise for damaged files."""
 
 
 @dataclass(frozen=True, slots=True)

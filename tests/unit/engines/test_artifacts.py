@@ -44,6 +44,14 @@ def test_truncated_entry_is_a_miss(model, length):
     assert cache.read("a") is None
 
 
+def test_damaged_entry_is_reported_once(model, caplog):
+    cache = ArtifactCache(model)
+    cache.write("a", b"compiled")
+    os.truncate(*list_entries(model), 9)
+    assert cache.read("a") is None and cache.read("a") is None
+    assert caplog.text.count("damaged") == 1
+
+
 def test_oldest_unused_entry_is_evicted(model):
     (cache := ArtifactCache(model)).write("in use", LARGE)
     held = cache.read("in use")

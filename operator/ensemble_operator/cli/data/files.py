@@ -115,14 +115,14 @@ def read_bytes(file: Path) -> bytes:
         raise DataError(f"{file}: {error.strerror or error}") from error
 
 
-def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = (), warn: Warn | None = None) -> None:
+def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = (), warn: Warn = note) -> None:
     """Write outputs in the format of the file's suffix: .csv, .tsv, .parquet, .json, .jsonl, .npy, or else .npz.
 
     Args:
         file: The destination.
         arrays: The outputs, batch axis first. Masked values are saved as missing where the format allows it.
         names: Optional row names, such as image file names.
-        warn: Receives a message if cells are changed. By default, a note is printed.
+        warn: Receives a message if cells are changed.
 
     Raises:
         DataError: The file cannot be written, or its format cannot hold all outputs.
@@ -132,12 +132,7 @@ def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = (), warn: Wa
     try:
         match file.suffix.lower():
             case ".csv" | ".tsv":
-                escaped = _write_table(file, arrays, names, "\t" if file.suffix.lower() == ".tsv" else ",")
-                if escaped:
-                    (warn or note)(
-                        f"{file}: prefixed {escaped} cells with ' so that spreadsheets do not run them as formulas; "
-                        "other formats keep the text"
-                    )
+                _write_table(file, arrays, names, "\t" if file.suffix.lower() == ".tsv" else ",", warn)
             case ".parquet" | ".pq":
                 _write_parquet(file, arrays, names)
             case ".json":
@@ -163,12 +158,8 @@ def _to_records(arrays: Arrays, names: Sequence[str]) -> Iterator[dict[str, Any]
         }
 
 
-def _write_table(file: Path, arrays: Arrays, names: Sequence[str], delimiter: str) -> int:
-    """Write one column per value, named `y`, or `y_0`, `y_1` ... if a row has several. Masked values stay empty.
-
-    Returns:
-        The number of cells that were escaped because they look like formulas.
-    """
+def _write_table(file: Path, arrays: Arrays, names: Sequence[str], delimiter: str, warn: Warn) -> None:
+    """Write one column per value, named `y`, or `y_0`, `y_1` ... if a row has several. Masked values stay empty."""
     import numpy as np
 
     columns: list[list[str]] = [["file", *names]] if names else []
@@ -192,7 +183,11 @@ def _write_table(file: Path, arrays: Arrays, names: Sequence[str], delimiter: st
         csv.writer(opened, delimiter=delimiter, lineterminator="\n", quoting=quoting).writerows(
             zip(*columns, strict=True)
         )
-    return escaped
+    if escaped:
+        warn(
+            f"{file}: prefixed {escaped} cells with ' so that spreadsheets do not run them as formulas; other formats "
+            "keep the text"
+        )
 
 
 def _write_parquet(file: Path, arrays: Arrays, names: Sequence[str]) -> None:

@@ -141,6 +141,12 @@ def _split_file(file: DataFile, files: int) -> list[WorkUnit]:
             total = header[0][0]
         else:
             return [whole] if file.size or whole.format else []
+    return _split_rows(whole, total, groups, files)
+
+
+def _split_rows(whole: WorkUnit, total: int, groups: Sequence[int], files: int) -> list[WorkUnit]:
+    """Split a file of `total` rows, at the ends of its row groups if it has any. `groups` holds their sizes."""
+    (file,) = whole.files
     target = max(1, min(_UNIT_ROWS, total * _UNIT_BYTES // file.size, max(256, total * files // _UNITS)))
     units: list[WorkUnit] = []
     first = rows = start = 0

@@ -36,7 +36,7 @@ PROGRESS_PREFIX = "progress: "
 """Starts the log lines in which a shard reports its totals as JSON."""
 _RECORD = re.compile(r"(\d+)-(\d+)-(\d+)-(\w+)\.jsonl")
 _TEMPORARY_FILE = re.compile(r"\.(?:part-)?(\d+)[-.].*\.tmp")
-"""What `publish` leaves of a part or a record if its process is killed."""
+"""The partial copy of a part or a record, which remains if its process is killed."""
 _NO_PART = "empty"
 
 
