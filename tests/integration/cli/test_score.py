@@ -24,6 +24,7 @@ import psutil
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+import uvloop
 import yaml
 from onnx import TensorProto, helper, numpy_helper
 from PIL import Image
@@ -302,6 +303,15 @@ def test_predict_accepts_arrays_mappings_and_frames(server: OfflineServer) -> No
         assert ensemble.predict(np.full((1, 4), np.nan))["label"].tolist() == [-1]
     with pytest.raises(TypeError, match="load in the worker"):
         pickle.dumps(ensemble)
+
+
+def test_predict_works_under_the_event_loop_policy_of_uvloop(server: OfflineServer) -> None:
+    policy = asyncio.get_event_loop_policy()
+    asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())  # as in a Ray worker
+    try:
+        np.testing.assert_allclose(Ensemble(server).predict(ROWS)["y"], expect(ROWS), atol=1e-6)
+    finally:
+        asyncio.set_event_loop_policy(policy)
 
 
 @pytest.mark.parametrize("rows", [ROWS[0], ROWS[:, :3], ROWS[:0], 5, None, [[1], [1, 2]], {}, {"a": [1]}, ROWS + 1000])

@@ -10,6 +10,7 @@ import asyncio
 import ssl
 from collections.abc import Coroutine, Iterable
 from dataclasses import dataclass
+from typing import cast
 from urllib.parse import urlsplit
 
 from ensemble_operator.cli.client.server import HEADER_LENGTH
@@ -62,8 +63,8 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Keep the transport."""
-        assert isinstance(transport, asyncio.Transport)
-        self._transport = transport
+        # The transports of uvloop, which Ray installs in its workers, are not subclasses of `asyncio.Transport`.
+        self._transport = cast("asyncio.Transport", transport)
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail the pending request."""
