@@ -25,9 +25,9 @@ from ensemble_operator.cli.commands.init import (
     derive_ensemble_name,
     derive_member_names,
     file_uri,
-    find_model_files,
 )
 from ensemble_operator.cli.init.classes import merge_class_orders
+from ensemble_operator.cli.init.discovery import find_model_files
 from ensemble_operator.cli.init.evidence import InspectedModel
 from ensemble_operator.cli.init.manifest import MemberEntry, render_manifest
 from ensemble_operator.cli.init.signature import EnsembleSignature, MemberOverrides, infer_signature

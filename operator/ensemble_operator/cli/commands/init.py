@@ -1,14 +1,13 @@
-"""`ensemblectl init`: finds model files, derives their names and URIs, and prints a manifest."""
+"""`ensemblectl init`: inspects model files, derives their names and URIs, and prints a manifest."""
 
 from __future__ import annotations
 
 import os
 import re
 import sys
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from glob import glob
 from itertools import zip_longest
 from pathlib import Path
 from urllib.parse import quote, unquote, urlsplit
@@ -18,14 +17,14 @@ from pydantic import TypeAdapter, ValidationError
 from ensemble_operator.api.ensemble import ServiceName
 from ensemble_operator.api.manifest import Manifest, load_manifest
 from ensemble_operator.cli.data.files import TextFormat, read_typed_rows
-from ensemble_operator.cli.data.images import natural_key
 from ensemble_operator.cli.init.decisions import Decisions
+from ensemble_operator.cli.init.discovery import ModelFile, find_model_files, find_redirected_stdout, report_skipped
 from ensemble_operator.cli.init.evidence import Hints, InspectedModel, require_runnable
-from ensemble_operator.cli.init.image_graph import ImageGraph, graph_digest, is_image_graph, write_graphs
+from ensemble_operator.cli.init.image_graph import ImageGraph, graph_digest, write_graphs
 from ensemble_operator.cli.init.images import infer_image_signature
 from ensemble_operator.cli.init.manifest import MemberEntry, render_manifest
 from ensemble_operator.cli.init.sample_table import describe_column
-from ensemble_operator.cli.init.signature import infer_signature
+from ensemble_operator.cli.init.signature import EnsembleSignature, infer_signature
 from ensemble_operator.cli.init.tasks import parse_task
 from ensemble_operator.cli.init.text import infer_text_signature
 from ensemble_operator.cli.init.truncation import limit_texts
@@ -34,9 +33,7 @@ from ensemble_operator.cli.options import Normalization
 from ensemble_operator.cli.output import format_names, note, progress
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource, Truncation
-from ensemble_runtime.config.formats import is_model_file, model_suffixes
 from ensemble_runtime.config.model_description import (
-    METADATA_FILES,
     DescribedModel,
     DescriptionRequest,
     ResolvedModel,
@@ -44,130 +41,13 @@ from ensemble_runtime.config.model_description import (
     TokenizerInfo,
 )
 from ensemble_runtime.config.rules import installed_rules, rule_traits
-from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnavailableError
+from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.util.columns import match_columns
-from ensemble_runtime.util.model_files import identify_unsupported
 
-_SOURCE_FILES = frozenset({"MLmodel", "config.pbtxt"})
-"""Files that make their folder an MLflow model or a Triton model."""
-_MAX_SKIPPED_NAMES = 200
 _GENERIC_FOLDER = re.compile(
     r"(models?|weights|checkpoints?|ckpts?|exports?|exported|onnx|folds?|build|dist|out|outputs?|artifacts|tmp|src|data)"
 )
 """Folder names that do not describe the models in them."""
-
-
-@dataclass(frozen=True)
-class ModelFile:
-    """A file that may become a member."""
-
-    path: Path
-    """For a URI, a pseudo-path from which names are derived."""
-    uri: str | None = None
-    is_from_folder: bool = False
-    source: str | None = None
-    """A Triton or MLflow model, an OCI artifact or a Hub file, which `resolve_sources` replaces with its files."""
-    resolved: ResolvedModel | None = None
-    """The facts that such a source declares about this file."""
-
-
-def find_model_files(arguments: Iterable[str]) -> tuple[list[ModelFile], dict[str, list[Path]]]:
-    """Expand files, folders, globs and URIs in the order given; a folder or a glob expands in natural order.
-
-    Returns:
-        The model files, and the skipped files by reason.
-
-    Raises:
-        ModelUnavailableError: A path does not exist, or a folder contains no models.
-    """
-    found: list[ModelFile] = []
-    skipped: dict[str, list[Path]] = defaultdict(list)
-    for text in arguments:
-        if text.startswith(("models:/", "runs:/", "oci://")):
-            found.append(ModelFile(Path("/"), text, source=text))
-            continue
-        if "://" in text:
-            address = urlsplit(text)
-            path = Path("/", address.hostname or "", unquote(address.path).strip("/"))
-            found.append(ModelFile(path, text, source=text if address.scheme == "hf" else None))
-            continue
-        paths = [Path(text)] if Path(text).exists() else sorted(map(Path, glob(text, recursive=True)), key=natural_key)  # noqa: PTH207
-        if not paths:
-            raise ModelUnavailableError(f"{text}: No such file or folder")
-        for path in (path.parent if path.name in _SOURCE_FILES else path for path in paths):
-            if path.suffix == ".pkl":
-                _reject_autogluon(path.parent)
-            found += _search_folder(path, skipped) if path.is_dir() else [ModelFile(path)]
-    files: dict[str | Path, ModelFile] = {}
-    output = _redirected_stdout()
-    for file in found:
-        key = file.uri or file.path.absolute()
-        if key in files:
-            skipped["listed twice"].append(file.path)
-        elif file.uri is None and _is_external_data(file.path, [other.path for other in found]):
-            skipped["external weights of a model"].append(file.path)
-        elif is_image_graph(file.path):
-            skipped["image preprocessing from an earlier run"].append(file.path)
-        elif file.path.resolve() != output:
-            files[key] = file
-    return list(files.values()), skipped
-
-
-def _search_folder(folder: Path, skipped: dict[str, list[Path]]) -> list[ModelFile]:
-    """Return the models in a folder and its subfolders, and add its other entries to `skipped`."""
-    suffixes, output = model_suffixes(), _redirected_stdout()
-    entries: list[Path] = []
-    sources: set[Path] = set()
-    for ancestor in folder.resolve().parents:
-        _reject_autogluon(ancestor)
-    for parent, folders, names in os.walk(folder):
-        here = Path(parent)
-        _reject_autogluon(here)
-        # In a Triton repository, a model needs no configuration of its own.
-        is_versioned = here != folder and any(map(str.isdecimal, folders)) and any(here.parent.glob("*/config.pbtxt"))
-        if is_versioned or _SOURCE_FILES.intersection(names):
-            sources.add(here)
-            folders.clear()
-            continue
-        links = {name for name in folders if (here / name).is_symlink()}  # `os.walk` does not follow them
-        for name in sorted([*folders, *names]):
-            if name.startswith("."):
-                skipped["hidden"].append(here / name)
-            elif name in links:
-                skipped["link to a folder; pass it as an argument"].append(here / name)
-            elif name not in folders:
-                entries.append(here / name)
-        folders[:] = [name for name in folders if not name.startswith(".")]
-    entries.sort(key=natural_key)
-    models = sorted([*filter(is_model_file, entries), *sources], key=natural_key)
-    others = [
-        path
-        for path in entries
-        if path not in models
-        and path.name not in METADATA_FILES
-        and not _is_external_data(path, models)
-        and path.resolve() != output
-    ]
-    kinds = {path: identify_unsupported(path) for path in others[:_MAX_SKIPPED_NAMES] if path.is_file()}
-    convertible = sorted(filter(kinds.get, kinds), key=lambda path: "convert" not in str(kinds[path]))
-    if not models and convertible:
-        raise ModelUnavailableError(f"{folder}: no model found; {convertible[0]}: {kinds[convertible[0]]}")
-    if not models:
-        listed = format_names(str(path.relative_to(folder)) for path in others) or "no files"
-        raise ModelUnavailableError(f"{folder}: no model found; expected {', '.join(suffixes)} files, got {listed}")
-    for path in others:
-        skipped[kinds.get(path) or f"not a supported model file: {', '.join(suffixes)}"].append(path)
-    return [ModelFile(path, None, path != folder, str(path) if path in sources else None) for path in models]
-
-
-def _reject_autogluon(folder: Path) -> None:
-    """Reject an AutoGluon predictor. Some of its models are readable, but they take its encoded features."""
-    names = ("predictor.pkl", "learner.pkl", "models")
-    if all(os.path.exists(folder / name) for name in names):  # noqa: PTH110 - false in a folder without access
-        raise ModelInvalidError(
-            f"{folder}: an AutoGluon predictor, whose models are only parts of it; to serve it, write a Python member "
-            "that calls `TabularPredictor.load`, and pass that file with --allow-code"
-        )
 
 
 def resolve_sources(files: Sequence[ModelFile]) -> tuple[list[ModelFile], list[str]]:
@@ -207,13 +87,6 @@ def _naming_path(file: ModelFile) -> Path:
     return Path(file.source).resolve().parent / file.resolved.name
 
 
-def _is_external_data(path: Path, models: Iterable[Path]) -> bool:
-    """Return whether a file holds another file's weights, as ``x.onnx.data`` does for ``x.onnx``."""
-    return any(
-        path.parent == x.parent and re.fullmatch(rf"{re.escape(x.name)}[._]data[._\d]*", path.name) for x in models
-    )
-
-
 def derive_member_names(files: Sequence[Path]) -> tuple[str, ...]:
     """Derive a unique short name for each file from its stem, adding folders or suffixes if stems collide."""
     steps = [(*path.absolute().parent.parts[1:], path.name.partition(".")[0] or path.stem) for path in files]
@@ -251,15 +124,6 @@ def derive_ensemble_name(files: Sequence[Path]) -> str:
 
 def _slug(text: str, fallback: str) -> str:
     return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:63].strip("-") or fallback
-
-
-def _redirected_stdout() -> Path | None:
-    """Return the YAML file that stdout is redirected to, as in ``ensemblectl init models > x/ensemble.yaml``."""
-    try:
-        path = Path("/proc/self/fd/1").readlink()
-    except OSError:
-        return None
-    return path if path.suffix in (".yaml", ".yml") and path.is_file() else None
 
 
 def file_uri(file: Path, folder: Path) -> str:
@@ -311,69 +175,108 @@ def write_manifest(
         _check_name(name)
     for task in hints.tasks.values():
         parse_task(task)  # fail before the models are loaded
-    files, skipped = find_model_files(arguments)
-    for reason, paths in skipped.items():
-        rest = len(paths) - _MAX_SKIPPED_NAMES
-        listed = ", ".join(map(str, paths[:_MAX_SKIPPED_NAMES])) + (f" and {rest} more" if rest > 0 else "")
-        note(f"skipped {listed} ({reason})")
-    files, source_guesses = resolve_sources(files)
-    if len(files) > MAX_MEMBERS:
-        raise ManifestError(f"got {len(files)} files, expected at most {MAX_MEMBERS} members")
-    models = list(_inspect_models(files, shapes, text, hints)) if files else []
-    if not models:
-        raise ModelInvalidError("; ".join(["none of these files is a usable model", *source_guesses]))
-    files = [file for file, _ in models]
-    output, paths = _redirected_stdout(), list(map(_naming_path, files))
-    folder = output.parent if output else Path.cwd()
-    names = derive_member_names(paths)
-    inspected = [model.model_copy(update={"name": own}) for (_, model), own in zip(models, names, strict=True)]
+    files, models, source_guesses = _collect_models(arguments, shapes, text, hints)
+
     graphs: tuple[ImageGraph, ...] = ()
     truncations: list[Truncation] = []
     if images:
-        signature, graphs = infer_image_signature(inspected, images.size, images.normalize, hints)
+        signature, graphs = infer_image_signature(models, images.size, images.normalize, hints)
     elif text:
-        signature, truncations = limit_texts(infer_text_signature(inspected, shapes, hints), inspected)
+        signature, truncations = limit_texts(infer_text_signature(models, shapes, hints), models)
     else:
-        signature = infer_signature(inspected, hints)
+        signature = infer_signature(models, hints)
+
     decisions = signature.decisions
     decisions.guesses += source_guesses
-    for model in inspected:
-        _report_unread_files(model, hints, decisions)
-    if images is None and len({model.images for model in inspected if model.images}) > 1:
-        decisions.add("the models expect different image preprocessing; pass --image any to apply each model's own")
-    if versions := _find_possible_versions([file.path for file in files if file.is_from_folder]):
-        listed = format_names(map(str, versions))
-        decisions.add(f"{listed} are all members; if they are versions of one model, list the files", is_guess=True)
+    _report_file_findings(files, models, hints, decisions, has_image_input=images is not None)
     if strict and decisions.guesses:
         raise ModelInvalidError("\n".join(f"--strict forbids this guess: {guess}" for guess in decisions.guesses))
-    preprocessors = [(file_uri(folder / graph.file, folder), graph_digest(graph), ModelFormat.ONNX) for graph in graphs]
-    preprocessors += [_tokenizer_source(model.tokenizer, folder) for model in inspected if text and model.tokenizer]
-    members = [
-        MemberEntry(
-            model.name,
-            file.uri or file_uri(file.path, folder),
-            model.signature.format,
-            model.sha256 or "",
-            own,
-            prepare,
-            model.signature.class_name,
-            model.signature.is_pickled,
-            truncation,
-            model.signature.modules,
-        )
-        for model, file, own, prepare, truncation in zip_longest(
-            inspected, files, signature.overrides, preprocessors, truncations
-        )
-    ]
-    architectures = Counter(model.architecture for model in inspected if model.architecture)
-    groups = [count for _, count in architectures.most_common() if count > 1]
-    manifest = render_manifest(name or derive_ensemble_name(paths), signature, members, hints.rule, groups)
+
+    output = find_redirected_stdout()
+    folder = output.parent if output else Path.cwd()
+    members = _build_members(files, models, signature, graphs, truncations, folder)
+    name = name or derive_ensemble_name(list(map(_naming_path, files)))
+    manifest = render_manifest(name, signature, members, hints.rule, _count_shared_architectures(models))
     for line in (*decisions.notes, *(f"WARNING: this is a guess: {guess}" for guess in decisions.guesses)):
         note(line)
     loaded = load_manifest(manifest, folder=str(folder), source="the manifest")  # the rule may not fit these outputs
     write_graphs(graphs, folder)
     verify(loaded)
     sys.stdout.write(manifest)
+
+
+def _collect_models(
+    arguments: Sequence[str], shapes: Mapping[str, Sequence[int]], text: bool, hints: Hints
+) -> tuple[list[ModelFile], list[InspectedModel], list[str]]:
+    """Return the usable files, their named descriptions, and the guesses that resolving their sources made."""
+    files, skipped = find_model_files(arguments)
+    report_skipped(skipped)
+    files, guesses = resolve_sources(files)
+    if len(files) > MAX_MEMBERS:
+        raise ManifestError(f"got {len(files)} files, expected at most {MAX_MEMBERS} members")
+    inspected = list(_inspect_models(files, shapes, text, hints)) if files else []
+    if not inspected:
+        raise ModelInvalidError("; ".join(["none of these files is a usable model", *guesses]))
+    files = [file for file, _ in inspected]
+    names = derive_member_names(list(map(_naming_path, files)))
+    models = [model.model_copy(update={"name": name}) for (_, model), name in zip(inspected, names, strict=True)]
+    return files, models, guesses
+
+
+def _build_members(
+    files: Sequence[ModelFile],
+    models: Sequence[InspectedModel],
+    signature: EnsembleSignature,
+    graphs: Sequence[ImageGraph],
+    truncations: Sequence[Truncation],
+    folder: Path,
+) -> list[MemberEntry]:
+    """Return the members of a manifest in `folder`. Either all have an image graph, or all a truncation, or none."""
+    preprocessors = [(file_uri(folder / graph.file, folder), graph_digest(graph), ModelFormat.ONNX) for graph in graphs]
+    if truncations:
+        preprocessors = [_tokenizer_source(model.tokenizer, folder) for model in models if model.tokenizer]
+    return [
+        MemberEntry(
+            model.name,
+            file.uri or file_uri(file.path, folder),
+            model.signature.format,
+            model.sha256 or "",
+            overrides,
+            prepare,
+            model.signature.class_name,
+            model.signature.is_pickled,
+            truncation,
+            model.signature.modules,
+        )
+        for model, file, overrides, prepare, truncation in zip_longest(
+            models, files, signature.overrides, preprocessors, truncations
+        )
+    ]
+
+
+def _count_shared_architectures(models: Sequence[InspectedModel]) -> list[int]:
+    """Return the size of each group of models that share an architecture, largest first."""
+    architectures = Counter(model.architecture for model in models if model.architecture)
+    return [count for _, count in architectures.most_common() if count > 1]
+
+
+def _report_file_findings(
+    files: Sequence[ModelFile],
+    models: Sequence[InspectedModel],
+    hints: Hints,
+    decisions: Decisions,
+    *,
+    has_image_input: bool,
+) -> None:
+    """Add the notes and guesses that follow from the files' locations and the metadata beside them."""
+    for model in models:
+        _report_unread_files(model, hints, decisions)
+    if not has_image_input and len({model.images for model in models if model.images}) > 1:
+        decisions.add("the models expect different image preprocessing; pass --image any to apply each model's own")
+    versions = _find_possible_versions([file.path for file in files if file.is_from_folder])
+    if versions:
+        listed = format_names(map(str, versions))
+        decisions.add(f"{listed} are all members; if they are versions of one model, list the files", is_guess=True)
 
 
 def _report_unread_files(model: InspectedModel, hints: Hints, decisions: Decisions) -> None:
