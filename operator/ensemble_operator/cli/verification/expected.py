@@ -36,15 +36,7 @@ def pair_with_expected(
     Raises:
         DataError: The predictions fit no output.
     """
-    combined = {name: values for name, values in served.items() if "@" not in name}
-    columns = {name: _find_named_columns(name, specs.get(name), expected) for name in combined}
-    columns = {name: names for name, names in columns.items() if names}
-    if not columns:
-        main = next(
-            (name for name in combined if name not in specs or not specs[name].is_derived), next(iter(combined))
-        )
-        columns = {main: _guess_columns(expected)}
-        warn(f"--expected names no output, so {_describe(columns[main])} compared with '{main}'")
+    columns = _assign_columns(expected, [name for name in served if "@" not in name], specs, warn)
     used = {name for names in columns.values() for name in names}
     unused = [name for name in expected if name not in used and not _ROW_NAME.fullmatch(name)]
     if unused:
@@ -52,8 +44,22 @@ def pair_with_expected(
     pairs = {}
     for name, names in columns.items():
         values = expected[names[0]] if len(names) == 1 else np.stack([expected[column] for column in names], axis=1)
-        pairs[name] = _pair(name, specs.get(name), values, combined[name])
+        pairs[name] = _pair(name, specs.get(name), values, served[name])
     return pairs
+
+
+def _assign_columns(
+    expected: Arrays, outputs: list[str], specs: Mapping[str, TensorSpec], warn: Callable[[str], None]
+) -> dict[str, list[str]]:
+    """Return the user's columns for each output that they name, or else guess those of the main output."""
+    named = {name: _find_named_columns(name, specs.get(name), expected) for name in outputs}
+    if any(named.values()):
+        return {name: columns for name, columns in named.items() if columns}
+    read_from_models = [name for name in outputs if name not in specs or not specs[name].is_derived]
+    main = (read_from_models or outputs)[0]
+    guessed = _guess_columns(expected)
+    warn(f"--expected names no output, so {_describe(guessed)} compared with '{main}'")
+    return {main: guessed}
 
 
 def _find_named_columns(output: str, spec: TensorSpec | None, expected: Arrays) -> list[str]:

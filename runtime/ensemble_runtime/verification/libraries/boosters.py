@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.verification.libraries.base import Array, Outputs, spell_classes
-from ensemble_runtime.verification.libraries.frames import Frame
+from ensemble_runtime.verification.libraries.frames import Frame, to_training_dtype
 
 _CATBOOST_CLASSIFIERS = ("Logloss", "CrossEntropy", "Focal", "MultiClass", "MultiLogloss", "MultiCrossEntropy")
 
@@ -30,6 +30,8 @@ class TableModel:
     classes: tuple[str, ...] = ()
     returns_logits: bool | None = None
     predict_labels: Callable[[Frame], Array] | None = None
+    features_without_categories: Sequence[int] = ()
+    """The categorical features whose dtype of training the library cannot provide."""
 
 
 def load_xgboost(path: Path) -> TableModel:
@@ -49,7 +51,6 @@ def load_xgboost(path: Path) -> TableModel:
 
 def wrap_xgboost(model: Any) -> TableModel:
     """Describe an estimator or a booster."""
-    import pandas
     import xgboost
 
     booster = model.get_booster() if hasattr(model, "get_booster") else model
@@ -60,10 +61,10 @@ def wrap_xgboost(model: Any) -> TableModel:
         frame = frame.copy()
         for i in categorical:
             # XGBoost rejects a category that it has not seen, so users keep the dtype of training.
-            column = frame.iloc[:, i].astype(object)
-            known = categories.get(i)
-            column = column if known is None else column.where(column.isin(known))
-            frame.isetitem(i, pandas.Categorical(column, categories=known))
+            column = frame.iloc[:, i]
+            frame.isetitem(
+                i, to_training_dtype(column, categories[i]) if i in categories else column.astype("category")
+            )
         table = frame.set_axis(booster.feature_names, axis=1) if booster.feature_names else frame.to_numpy(float)
         if model is booster:
             return {"prediction": booster.predict(xgboost.DMatrix(table, enable_categorical=True))}
@@ -74,6 +75,7 @@ def wrap_xgboost(model: Any) -> TableModel:
         predict,
         booster.feature_names or (),
         _collect_strings(categories.values()),
+        features_without_categories=[i for i in categorical if i not in categories],
         classes=spell_classes(getattr(model, "classes_", ())),
     )
 
@@ -86,7 +88,7 @@ def _read_xgboost_categories(booster: Any) -> dict[int, list[Any]]:
         return {}
     categories = {}
     for i, (_, values) in enumerate(exported or ()):
-        # XGBoost 3.2 cuts strings beyond ASCII at wrong offsets. Such a column keeps the categories of the data.
+        # XGBoost 3.2 cuts strings beyond ASCII at wrong offsets.
         if values is not None and _is_intact(values):
             categories[i] = values.to_pylist()
     return categories

@@ -57,6 +57,14 @@ def parse_dates(frame: Frame, columns: Collection[str]) -> Frame:
     return frame
 
 
+def to_training_dtype(column: Any, categories: Sequence[Any]) -> Any:
+    """Return a column with these categories, in which any other value is missing."""
+    import pandas
+
+    values = column.astype(object)
+    return pandas.Categorical(values.where(values.isin(categories)), categories=categories)
+
+
 def list_column_hypotheses(
     frame: Frame, order: ColumnOrder, predict: Callable[[Frame], Outputs]
 ) -> Iterator[Hypothesis]:

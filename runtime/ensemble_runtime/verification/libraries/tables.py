@@ -19,6 +19,7 @@ from ensemble_runtime.verification.libraries.frames import (
     list_column_traits,
     parse_dates,
     restore_strings,
+    to_training_dtype,
 )
 from ensemble_runtime.verification.libraries.rows import ColumnOrder, UserRows, choose_columns, select_texts
 
@@ -55,7 +56,21 @@ def open_table_reference(subject: Subject, rows: UserRows) -> Reference:
     order = choose_columns(subject, rows, model.feature_names)
     candidates = list(_list_frames(subject, rows, model, order))
     frame = next((candidate for candidate in candidates if _is_accepted(model, candidate)), candidates[0])
-    return _build_reference(model, frame, order)
+    return _build_reference(model, _apply_declared_categories(subject, model, frame), order)
+
+
+def _apply_declared_categories(subject: Subject, model: TableModel, frame: Frame) -> Frame:
+    """Use the member's `categories` where the file lacks them. XGBoost would take an unseen value for a known one."""
+    declared = subject.member.categories or {}
+    frame = frame.copy()
+    for i in model.features_without_categories:
+        categories = declared.get(frame.columns[i])
+        if categories is not None:
+            column = frame.iloc[:, i]
+            texts = column.astype(str).where(column.notna())
+            has_strings = any(isinstance(category, str) for category in categories)
+            frame.isetitem(i, to_training_dtype(texts if has_strings else column, list(categories)))
+    return frame
 
 
 def _list_frames(subject: Subject, rows: UserRows, model: TableModel, order: ColumnOrder) -> Iterator[Frame]:
