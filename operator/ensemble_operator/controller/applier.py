@@ -90,31 +90,38 @@ class ChangeApplier:
     ) -> ApplyResult:
         """Write the changes. Without a `budget`, nothing is deleted."""
         batch = _Batch(record, existing, changes, log_fields)
+        await self._add_capacity(batch)
+        if budget is None:
+            batch.result.is_complete &= not (changes.remove or changes.delete or changes.traffic.remove)
+            return batch.result
+        await self._remove_capacity(batch, budget)
+        await self._delete_unused_objects(batch)
+        return batch.result
+
+    async def _add_capacity(self, batch: _Batch) -> None:
+        """Create and update objects. Pods join the Service before any other pod leaves it."""
+        changes = batch.changes
         pods = [body for body in changes.apply if body["kind"] == PODS.kind]
         children = [body for body in changes.apply if body["kind"] != PODS.kind]
-
-        # 1. Add capacity. Pods join the Service before any other pod leaves it.
         await asyncio.gather(*(self._set_in_service(batch, name, is_selected=True) for name in changes.traffic.add))
         await asyncio.gather(*(self._apply_child(batch, body) for body in children))
         await asyncio.gather(*(self._create_pod(batch, body) for body in pods))
         await asyncio.gather(*(self._annotate_pod(batch, name) for name in changes.update.annotations))
-        if budget is None:
-            batch.result.is_complete &= not (changes.remove or changes.delete or changes.traffic.remove)
-            return batch.result
 
-        # 2. Remove capacity. The rollout counts on the writes above, so after a failure only broken pods are deleted.
+    async def _remove_capacity(self, batch: _Batch, budget: DeletionBudget) -> None:
+        """Delete pods. The rollout counts on the earlier writes, so after a failure only broken pods are deleted."""
         has_failed = any(resource is not BUDGETS for resource, _ in batch.result.unwritten)
         deleted = await self._delete_pods(batch, budget, only_broken=has_failed)
         if not has_failed:
             # A deleted pod keeps its label. As a terminating endpoint, it lets load balancers drain its connections.
-            leaving = (name for name in changes.traffic.remove if name not in deleted)
+            leaving = (name for name in batch.changes.traffic.remove if name not in deleted)
             await asyncio.gather(*(self._set_in_service(batch, name, is_selected=False) for name in leaving))
 
-        # 3. Delete unused objects. An old spec revision stays until its successor is stored.
+    async def _delete_unused_objects(self, batch: _Batch) -> None:
+        """Delete other objects. An old spec revision stays until its successor is stored."""
         is_history_stored = all(resource is not REVISIONS for resource, _ in batch.result.unwritten)
-        unused = (child for child in changes.delete if child[0] is not REVISIONS or is_history_stored)
+        unused = (child for child in batch.changes.delete if child[0] is not REVISIONS or is_history_stored)
         await asyncio.gather(*(self._delete_child(batch, child) for child in unused))
-        return batch.result
 
     async def _set_in_service(self, batch: _Batch, name: str, *, is_selected: bool) -> None:
         values = labels.IN_SERVICE if is_selected else dict.fromkeys(labels.IN_SERVICE)

@@ -50,7 +50,7 @@ def test_rolling_update_replaces_replicas_in_turn_without_errors(pair: Served) -
         load.more()
         weights = [member | {"weight": 1.0 + i} for i, member in enumerate(pair.manifest["spec"]["members"])]
         pair.apply(members=weights, combination=WEIGHTED)
-        blocked(pair, "strategy RollingUpdate takes ")
+        blocked(pair, "strategy RollingUpdate stops ")
         complete(pair, load)
     assert not load.failures, load.summary()
     assert not uids(pair) & before
