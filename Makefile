@@ -85,6 +85,7 @@ lint: $(DEV_READY) ## Check style, formatting and import layers
 	$(BIN)/ruff check $(CODE)
 	$(BIN)/ruff format --check $(CODE)
 	$(BIN)/lint-imports
+	$(BIN)/python tools/complexity.py
 
 typecheck: $(DEV_READY) ## Check types (mypy, strict)
 	$(BIN)/mypy
