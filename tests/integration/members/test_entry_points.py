@@ -90,7 +90,7 @@ def test_fetch_prints_path_digest_and_size(request_for, onnx_mlp, tmp_path):
     path = onnx_mlp()
     request = request_for(m=path)
     (record,) = lines(run("fetch", "/dev/stdin", document={"members": request["members"]}))
-    assert record.keys() == {"member", "path", "sha256", "size"}
+    assert record.keys() == {"member", "path", "sha256", "size", "files"}
     assert (record["member"], record["path"], record["size"]) == ("m", str(path), path.stat().st_size)
     assert lines(run("fetch", "/dev/stdin", document=request)) == [record]
 
