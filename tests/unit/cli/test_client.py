@@ -274,7 +274,6 @@ def test_rows_are_read_from_npy_npz_and_json(tmp_path: Path) -> None:
     ("name", "content"),
     [
         ("a.json", b"{"),
-        ("a.json", b"[[1, 2], [3]]"),
         ("a.npy", b"no"),
         ("a.npz", b"PK\x03\x04 no"),
         ("a.npy", b""),
@@ -285,6 +284,12 @@ def test_malformed_files_are_rejected(tmp_path: Path, name: str, content: bytes)
     (tmp_path / name).write_bytes(content)
     with pytest.raises(DataError, match=name):
         read_rows(tmp_path / name)
+
+
+def test_row_of_another_length_is_rejected_by_a_fixed_input(tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text("[[1, 2, 3, 4], [5]]")
+    with pytest.raises(DataError, match=r"data 'x': got shape \[1, 1\]"):
+        validate_inputs(server(X), read_rows(tmp_path / "a.json"))
 
 
 def test_pickled_rows_are_never_loaded(tmp_path: Path) -> None:
