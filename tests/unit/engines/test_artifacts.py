@@ -49,7 +49,7 @@ def test_damaged_entry_is_reported_once(model, caplog):
     cache.write("a", b"compiled")
     os.truncate(*list_entries(model), 9)
     assert cache.read("a") is None and cache.read("a") is None
-    assert caplog.text.count("damaged") == 1
+    assert sum("damaged cache entry" in message for message in caplog.messages) == 1
 
 
 def test_oldest_unused_entry_is_evicted(model):
