@@ -220,12 +220,19 @@ def test_users_own_budget_replaces_the_held_one(space: Space, operator: Operator
     wait_for(lambda: can_evict(space, pod), "the user's budget decides", 10)
 
 
-def test_invalid_spec_releases_the_held_budget(space: Space) -> None:
+def test_invalid_spec_does_not_block_a_drain(space: Space, use_nodes: Any) -> None:
+    """The replacement has the last good version."""
+    use_nodes(2)
     (pod,) = serve(space)
     wait_for(lambda: not can_evict(space, pod), "a budget that waits for a replacement", 10)
     space.apply("e", **ONE, combination={"rule": "NoSuchPlugin"})
     space.wait("e", "Accepted", "False")
-    wait_for(lambda: can_evict(space, pod), "the eviction is allowed", 10)
+
+    with recorded(space) as history:
+        space.plane.kubectl(*DRAIN, pod["spec"]["nodeName"])
+
+    assert min(map(len, history.serving)) == 1
+    assert uids(space.pods("e")) - uids([pod])
 
 
 def test_pod_that_stays_terminating_is_reported_and_replaced(space: Space, use_nodes: Any) -> None:
