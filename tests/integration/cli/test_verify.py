@@ -128,13 +128,13 @@ def test_mismatch_in_init_is_a_warning_or_an_error(folder: Path, monkeypatch: py
     """The server's reader has a fault, which the reference does not share."""
     from ensemble_operator.cli.verification import rows
 
-    read = rows.to_inputs
+    validate = rows.validate_inputs
 
     def lose_first_column(*arguments):
-        inputs, names = read(*arguments)
-        return {name: values * [np.nan, 1, 1] for name, values in inputs.items()}, names
+        inputs, count = validate(*arguments)
+        return {name: values * [np.nan, 1, 1] for name, values in inputs.items()}, count
 
-    monkeypatch.setattr(rows, "to_inputs", lose_first_column)
+    monkeypatch.setattr(rows, "validate_inputs", lose_first_column)
 
     code, manifest, messages = run("init", "lgb.txt", "--data", "rows.csv", *["--strict"] * strict)
 
