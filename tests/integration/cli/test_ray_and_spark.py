@@ -9,7 +9,6 @@ import os
 import shutil
 import subprocess
 import sys
-import sysconfig
 import tempfile
 from pathlib import Path
 
@@ -21,11 +20,11 @@ import yaml
 from onnx import TensorProto, helper, numpy_helper
 
 from support.doc_examples import blocks
+from support.environments import provide_environment
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 PACKAGES = {"ray": "ray[data]==2.61.0", "spark": "pyspark==4.3.0"}
-TOOLS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ensembles" / "servers"
 COLUMNS = ["age", "income", "debt", "visits"]
 ROWS = 20_000
 
@@ -51,18 +50,6 @@ EXAMPLE
 scores.write.parquet("spark.parquet")
 spark.stop()
 """
-
-
-def install(name: str) -> Path:
-    """Return the Python of an environment that has the framework, and this one's packages behind its own."""
-    folder = TOOLS / PACKAGES[name].replace("[data]", "")
-    if not (folder / "complete").exists():
-        subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
-        subprocess.run([folder / "bin/pip", "install", "-q", PACKAGES[name]], check=True)
-        (folder / "complete").touch()
-    (packages,) = folder.glob("lib/python*/site-packages")
-    (packages / "project.pth").write_text(f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n")
-    return folder / "bin/python"
 
 
 def write_member(path: Path, seed: int) -> None:
@@ -114,7 +101,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def run_example(name: str, program: str, marker: str, folder: Path) -> None:
     (example,) = (x.text for x in blocks("python") if x.page.endswith("python-api.md") and marker in x.text)
     (folder / f"run_{name}.py").write_text(program.replace("EXAMPLE", example.replace("/shared/", f"{folder}/")))
-    python = install(name)
+    python = provide_environment(PACKAGES[name]) / "python"
     # Without this file, Ray queries the metadata services of the clouds, even if usage statistics are off.
     (folder / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
     environment = {
