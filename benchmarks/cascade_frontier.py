@@ -9,7 +9,7 @@ import numpy as np
 from cascade import EVALUATED, SUITES, Ensemble
 from cascade_members import CLASSES, digits
 
-from ensemble_operator.cli.reports.evaluation import frontier_chart
+from ensemble_operator.reports.evaluation import frontier_chart
 from ensemble_runtime.config import Combination, Datatype, Rule, TensorSpec
 from ensemble_runtime.evaluation.evaluator import EvaluationRequest, evaluate
 

@@ -23,8 +23,8 @@ from planned import fresh_profiles
 from servers import Server, ask, free_port
 from serving import runtime
 
-from ensemble_operator.cli.data.sample import SampleFile
-from ensemble_operator.cli.local.planning import prepare_planning
+from ensemble_operator.data.sample import SampleFile
+from ensemble_operator.local.planning import prepare_planning
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.backends.base import default_cpu_device, signature_specs

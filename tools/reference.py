@@ -13,8 +13,9 @@ from typing import Any
 import typer
 import yaml
 
+from ensemble_operator import errors as command_errors
 from ensemble_operator.api.crd import crds
-from ensemble_operator.cli import command_errors, kubectl
+from ensemble_operator.cli import kubectl
 from ensemble_operator.cli.main import app
 from ensemble_operator.controller import settings
 from ensemble_runtime import errors

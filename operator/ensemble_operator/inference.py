@@ -14,10 +14,10 @@ from typing import Any, NoReturn, Protocol, Self
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ensemble_operator.cli.client.inference import mask_nan_labels, predict
-from ensemble_operator.cli.client.unknown_categories import describe_unknown_categories
-from ensemble_operator.cli.scoring.server import OfflineServer, read_offline_manifest
+from ensemble_operator.client.inference import mask_nan_labels, predict
+from ensemble_operator.client.unknown_categories import describe_unknown_categories
 from ensemble_operator.data.memory import open_rows
+from ensemble_operator.scoring.server import OfflineServer, read_offline_manifest
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.batches import read_columns
 from ensemble_runtime.util.table_schema import TableSchema

@@ -18,8 +18,8 @@ import onnx
 import yaml
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_operator.cli.commands.init import write_manifest
-from ensemble_operator.cli.init.evidence import Hints
+from ensemble_operator.authoring.evidence import Hints
+from ensemble_operator.authoring.generate import generate_manifest
 
 MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 Reply = tuple[int, Mapping[str, str], bytes]
@@ -39,7 +39,12 @@ def write_classifier(path: Path, seed: int = 0, **saving: object) -> Path:
 def run_init(*arguments: object, strict: bool = False, text: bool = False, **hints: object) -> tuple[dict, str]:
     """Run `ensemblectl init` in this process, and return the spec and stderr."""
     with contextlib.redirect_stdout(StringIO()) as stdout, contextlib.redirect_stderr(StringIO()) as stderr:
-        write_manifest(list(map(str, arguments)), name=None, hints=Hints(**hints), shapes={}, text=text, strict=strict)
+        print(
+            generate_manifest(
+                list(map(str, arguments)), name=None, hints=Hints(**hints), shapes={}, text=text, strict=strict
+            ),
+            end="",
+        )
     return yaml.safe_load(stdout.getvalue())["spec"], stderr.getvalue()
 
 

@@ -112,7 +112,7 @@ def _argparse(name: str, parser: argparse.ArgumentParser) -> Iterator[Line]:
 
 def _documents() -> Iterator[Line]:
     from ensemble_operator.api.crd import crds
-    from ensemble_operator.cli.local.measured_plans import _StoredPlans
+    from ensemble_operator.local.measured_plans import _StoredPlans
     from ensemble_operator.profiles.store import _StoredProfile
     from ensemble_runtime.config import RuntimeConfig
     from ensemble_runtime.partition.report import PartitionRequest
@@ -232,7 +232,7 @@ def _chart() -> Iterator[Line]:
 
 
 def _settings() -> Iterator[Line]:
-    from ensemble_operator.cli import command_errors
+    from ensemble_operator import errors as command_errors
     from ensemble_operator.controller.settings import PREFIX, Settings, SettingsError
     from ensemble_runtime import errors
 

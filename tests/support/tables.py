@@ -15,9 +15,9 @@ from typer.testing import CliRunner
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.commands import init as init_command
-from ensemble_operator.cli.data.files import read_rows
+from ensemble_operator.authoring import generate as init_command
 from ensemble_operator.cli.main import app
+from ensemble_operator.data.files import read_rows
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.backends.base import Model, default_cpu_device
 from ensemble_runtime.backends.checks import warm_up

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.sample import SampleFile, read_sample
+from ensemble_operator.data.sample import SampleFile, read_sample
+from ensemble_operator.errors import DataError
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.store import ProfileStore
 from ensemble_operator.profiles.table import get_key

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from ensemble_operator.choices import Normalization, PixelRange, ScoreFormat
 from ensemble_operator.cli.options import (
     AddressArgument,
     ColumnsOption,
@@ -22,29 +23,27 @@ from ensemble_operator.cli.options import (
     ManifestArgument,
     NameArgument,
     NamespaceOption,
-    Normalization,
     OutputOption,
     PartitionGoal,
-    PixelRange,
     PixelsOption,
     PortOption,
     ProfilesOption,
     ResizeOption,
     SampleOption,
-    ScoreFormat,
     parse_assignments,
     parse_device_changes,
     parse_image_size,
     parse_name_lists,
     parse_shapes,
 )
-from ensemble_operator.cli.output import OutputFormat, check_html_path, note
+from ensemble_operator.cli.output import OutputFormat, check_html_path
+from ensemble_operator.messages import note
 from ensemble_runtime.errors import EnsembleError
 
 if TYPE_CHECKING:
     from ensemble_operator.api.manifest import Manifest
-    from ensemble_operator.cli.data.inputs import DataOptions
-    from ensemble_operator.cli.data.sample import SampleFile
+    from ensemble_operator.data.inputs import DataOptions
+    from ensemble_operator.data.sample import SampleFile
 
 
 app = typer.Typer(
@@ -78,7 +77,7 @@ def _job_option(text: str, *names: str, **limits: Any) -> Any:
 
 
 def _sample_file(data: Path | None, options: DataOptions) -> SampleFile | None:
-    from ensemble_operator.cli.data.sample import SampleFile
+    from ensemble_operator.data.sample import SampleFile
 
     if data is None and options != type(options)():
         raise typer.BadParameter("is required by the options that describe a data file", param_hint="--data")
@@ -89,8 +88,8 @@ def _data_options(
     columns: str, decimal: str | None, encoding: str | None, pixels: PixelRange | None, *, resize: bool
 ) -> DataOptions:
     """Validate and collect the options that describe a data file."""
-    from ensemble_operator.cli.data.files import TextFormat
-    from ensemble_operator.cli.data.inputs import DataOptions
+    from ensemble_operator.data.files import TextFormat
+    from ensemble_operator.data.inputs import DataOptions
 
     if decimal not in (None, ".", ","):
         raise typer.BadParameter(f"got '{decimal}', expected . or ,", param_hint="--decimal")
@@ -235,8 +234,8 @@ def init(
 
         ensemblectl init rerankers/ --text --shape text=2 > ensemble.yaml
     """
-    from ensemble_operator.cli.commands.init import ImageOptions, parse_rule, read_sample_table, write_manifest
-    from ensemble_operator.cli.init.evidence import Hints
+    from ensemble_operator.authoring.evidence import Hints
+    from ensemble_operator.authoring.generate import ImageOptions, generate_manifest, parse_rule, read_sample_table
 
     if image is None and normalize is not None:
         raise typer.BadParameter("required by --normalize", param_hint="--image")
@@ -265,7 +264,10 @@ def init(
 
         verify_new_manifest(manifest, data, text_format, labels, strict=strict)
 
-    write_manifest(files, name=name, hints=hints, shapes=shapes, images=images, text=text, strict=strict, verify=verify)
+    manifest = generate_manifest(
+        files, name=name, hints=hints, shapes=shapes, images=images, text=text, strict=strict, verify=verify
+    )
+    sys.stdout.write(manifest)
 
 
 @app.command()
@@ -375,7 +377,7 @@ def verify(
         ensemblectl verify http://127.0.0.1:8000 --data rows.csv --expected notebook.csv
     """
     from ensemble_operator.cli.commands.verify import VerifyOptions, verify_manifest, verify_server
-    from ensemble_operator.cli.verification.rows import RowSource
+    from ensemble_operator.verification.rows import RowSource
 
     is_url = "://" in address
     if is_url and expected is None:
@@ -725,14 +727,14 @@ def score(
         ensemblectl score ensemble.yaml --data photos/ --disagreement --out scores/
     """
     from ensemble_operator.cli.commands.score import score_dataset
-    from ensemble_operator.cli.scoring.pipeline import ScoreOptions
+    from ensemble_operator.scoring.pipeline import ScoreOptions
 
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
     options = ScoreOptions(reading, tuple(ids or ()), members, disagreement, file_format, max_errors)
     job = parallelism, cores, gpus, memory_mib, queue, priority_class, secret, image, device_class
     if cluster:
-        from ensemble_operator.cli.scoring.cluster import ClusterOptions, run_on_cluster
         from ensemble_operator.manifests.scoring_job import JobOptions
+        from ensemble_operator.scoring.cluster import ClusterOptions, run_on_cluster
 
         where = ClusterOptions(JobOptions(parallelism or 1, *job[1:]), context, namespace, dry_run, output)
         sys.exit(run_on_cluster(file, options.to_args(), data, out, profiles or [], where))
@@ -946,8 +948,8 @@ def status(
 
         ensemblectl status digits -n vision -o json
     """
-    from ensemble_operator.cli.cluster.client import connect
     from ensemble_operator.cli.commands.status import show_status
+    from ensemble_operator.client.cluster import connect
 
     show_status(connect(context, namespace), name, output)
 
@@ -957,8 +959,8 @@ def inventory(context: ContextOption = None, output: OutputOption = OutputFormat
 
     Requires permission to list nodes, and pods in all namespaces. A static inventory is ignored.
     """
-    from ensemble_operator.cli.cluster.client import connect
     from ensemble_operator.cli.commands.inventory import show_inventory
+    from ensemble_operator.client.cluster import connect
 
     show_inventory(connect(context, None), output)
 
@@ -970,8 +972,8 @@ def explain(
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Explain the plan of a deployed ensemble, and why it is pending or unhealthy."""
-    from ensemble_operator.cli.cluster.client import connect
     from ensemble_operator.cli.commands.explain import show_explanation
+    from ensemble_operator.client.cluster import connect
 
     show_explanation(connect(context, namespace), name, output)
 
@@ -983,7 +985,7 @@ def restart(name: NameArgument, namespace: NamespaceOption = None, context: Cont
 
         ensemblectl restart digits && kubectl wait ie/digits --for=condition=UpToDate --timeout=10m
     """
-    from ensemble_operator.cli.cluster.client import connect
+    from ensemble_operator.client.cluster import connect
 
     connect(context, namespace).restart(name)
     typer.echo(f"restarting {name}", err=True)
@@ -996,7 +998,7 @@ def promote(name: NameArgument, namespace: NamespaceOption = None, context: Cont
 
         ensemblectl status digits && ensemblectl promote digits
     """
-    from ensemble_operator.cli.cluster.client import connect
+    from ensemble_operator.client.cluster import connect
 
     typer.echo(f"promoting version {connect(context, namespace).decide_rollout(name, 'promote')} of {name}", err=True)
 
@@ -1008,7 +1010,7 @@ def abort(name: NameArgument, namespace: NamespaceOption = None, context: Contex
 
         ensemblectl abort digits
     """
-    from ensemble_operator.cli.cluster.client import connect
+    from ensemble_operator.client.cluster import connect
 
     typer.echo(f"aborting version {connect(context, namespace).decide_rollout(name, 'abort')} of {name}", err=True)
 

@@ -10,30 +10,11 @@ from typing import Annotated
 
 import typer
 
+from ensemble_operator.choices import PixelRange
 from ensemble_operator.cli.output import OutputFormat
 from ensemble_runtime.errors import ManifestError
 
 _MAX_IMAGE_SIZE = 8192
-
-
-class Normalization(StrEnum):
-    """Pixel normalization that a model was trained with."""
-
-    IMAGENET = "imagenet"
-    INCEPTION = "inception"
-    CLIP = "clip"
-    SHARES = "0-1"
-    BYTES = "0-255"
-
-
-MEAN_AND_STD = {
-    Normalization.IMAGENET: ((0.485, 0.456, 0.406), (0.229, 0.224, 0.225)),
-    Normalization.INCEPTION: ((0.5, 0.5, 0.5), (0.5, 0.5, 0.5)),
-    Normalization.CLIP: ((0.48145466, 0.4578275, 0.40821073), (0.26862954, 0.26130258, 0.27577711)),
-    Normalization.SHARES: ((0.0, 0.0, 0.0), (1.0, 1.0, 1.0)),
-    Normalization.BYTES: ((0.0, 0.0, 0.0), (1 / 255, 1 / 255, 1 / 255)),
-}
-"""Per-channel mean and standard deviation, for pixels in [0, 1]."""
 
 
 class PartitionGoal(StrEnum):
@@ -41,22 +22,6 @@ class PartitionGoal(StrEnum):
 
     LATENCY = "Latency"
     MEMORY = "Memory"
-
-
-class PixelRange(StrEnum):
-    """Value range that image pixels are converted to."""
-
-    BYTES = "0-255"
-    SHARES = "0-1"
-    IMAGENET = "imagenet"
-
-
-class ScoreFormat(StrEnum):
-    """File format of scored rows."""
-
-    PARQUET = "parquet"
-    CSV = "csv"
-    JSONL = "jsonl"
 
 
 ManifestArgument = Annotated[

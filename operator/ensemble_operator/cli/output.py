@@ -2,35 +2,20 @@
 
 from __future__ import annotations
 
-import json
-import math
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
 from enum import StrEnum
 from pathlib import Path
-from textwrap import fill
 from typing import TYPE_CHECKING, Any
 
-from ensemble_operator.cli.command_errors import DataError
+from ensemble_operator.errors import DataError
+from ensemble_operator.json_text import to_json
+from ensemble_operator.messages import note
+from ensemble_operator.reports.terminal import stdout_console
 
 if TYPE_CHECKING:
-    from rich.console import Console, ConsoleOptions, RenderableType
-    from rich.measure import Measurement
-    from rich.progress import Progress
-    from rich.table import Table
-
-
-_PIPE_WIDTH = 10_000
-"""Large enough that lines written to a pipe never wrap."""
-_PIPE_CHART_WIDTH = 160
-
-_MAX_NAMES = 8
-_PADDING = 3
-"""Terminal columns between two table columns."""
-_MIN_TEXT_WIDTH = 12
-"""Narrowest column in which wrapped text is still readable."""
+    from rich.console import RenderableType
 
 
 class OutputFormat(StrEnum):
@@ -57,164 +42,8 @@ def emit(output: OutputFormat, document: Any, render: Callable[[], RenderableTyp
         documents = document if isinstance(document, list) else [document]
         yaml.safe_dump_all(documents, sys.stdout, sort_keys=False, allow_unicode=True)
     else:
-        _stdout_console().print(render())
+        stdout_console().print(render())
     sys.stdout.flush()
-
-
-def to_json(document: Any, indent: int | None = None) -> str:
-    """Serialize plain values as JSON, with null in place of NaN and infinity."""
-    try:
-        return json.dumps(document, indent=indent, allow_nan=False)
-    except ValueError:
-        return json.dumps(_replace_non_finite(document), indent=indent, allow_nan=False)
-
-
-def _replace_non_finite(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: _replace_non_finite(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_replace_non_finite(item) for item in value]
-    return None if isinstance(value, float) and not math.isfinite(value) else value
-
-
-def note(message: str) -> None:
-    """Print a message on stderr."""
-    sys.stderr.write(message + "\n")
-    sys.stderr.flush()
-
-
-def note_if_no_tty(message: str) -> None:
-    """Print a status message if stderr is not a terminal and so cannot show a progress bar."""
-    if not sys.stderr.isatty():
-        note(message)
-
-
-def progress(*, quiet: bool = False) -> Progress:
-    """Return a transient progress bar on stderr; it is disabled if `quiet` or if stderr is not a terminal."""
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
-
-    console = Console(stderr=True)
-    columns = (TextColumn("{task.description}"), BarColumn(), TextColumn("{task.fields[detail]}"), TimeElapsedColumn())
-    return Progress(*columns, console=console, transient=True, disable=quiet or not console.is_terminal)
-
-
-def titled_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]], *, left: int = 1) -> RenderableType:
-    """Return a table with a title. The first `left` columns are left-aligned; empty names hide the header."""
-    from rich.console import Group
-    from rich.text import Text
-
-    return Group(Text(title, style="bold"), _ResponsiveTable(columns, rows, left))
-
-
-@dataclass(frozen=True, slots=True)
-class _ResponsiveTable:
-    """A table that adapts to the terminal width.
-
-    As the terminal narrows, headers and sentences wrap first, then names. Numbers and the first column never wrap. If
-    the table still does not fit, each row is printed as a list.
-    """
-
-    columns: Sequence[str]
-    rows: Sequence[Sequence[str]]
-    left: int
-
-    def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
-        edges = [i == 0 or i >= self.left for i in range(len(self.columns))]
-        names = [not any(" " in row[i] for row in self.rows) for i in range(len(self.columns))]
-        if natural_width(table := self._table()) <= options.max_width:
-            yield table
-        elif self._min_width(no_wrap := [a or b for a, b in zip(edges, names, strict=True)]) <= options.max_width:
-            yield self._table(no_wrap)
-        elif self._min_width(edges) <= options.max_width:
-            yield self._table(edges)
-        else:
-            yield from self._lists()
-
-    def __rich_measure__(self, _: Console, options: ConsoleOptions) -> Measurement:
-        from rich.measure import Measurement
-
-        return Measurement(1, min(options.max_width, natural_width(self._table())))
-
-    def _table(self, no_wrap: Sequence[bool] = ()) -> Table:
-        """Build the table; `no_wrap` marks the columns whose cells must stay on one line."""
-        from rich import box
-        from rich.table import Table
-
-        table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_header=any(self.columns))
-        for i, column in enumerate(self.columns):
-            fixed = bool(no_wrap) and no_wrap[i]
-            name = self._wrap_header(i) if fixed else column
-            table.add_column(name, justify="left" if i < self.left else "right", overflow="fold", no_wrap=fixed)
-        for row in self.rows:
-            table.add_row(*row)
-        return table
-
-    def _wrap_header(self, column: int) -> str:
-        """Wrap the header of a non-wrapping column to the width of its cells."""
-        name = self.columns[column]
-        widest = max([len(row[column]) for row in self.rows] + [len(word) for word in name.split()], default=1)
-        return fill(name, max(widest, 1), break_long_words=False, break_on_hyphens=False)
-
-    def _min_width(self, no_wrap: Sequence[bool]) -> int:
-        """Return the minimum table width if only the columns marked in `no_wrap` stay on one line."""
-        from rich.cells import cell_len
-
-        total = 0
-        for i, column in enumerate(self.columns):
-            widest = max([cell_len(row[i]) for row in self.rows] + [len(word) for word in column.split()], default=0)
-            total += _PADDING + (widest if no_wrap[i] else min(widest, _MIN_TEXT_WIDTH))
-        return total
-
-    def _lists(self) -> Iterator[RenderableType]:
-        from rich.text import Text
-
-        for first, *others in self.rows:
-            lines = [f"  {name}: {cell}" for name, cell in zip(self.columns[1:], others, strict=True) if cell]
-            yield Text("\n".join(("", first, *lines)))
-
-
-def natural_width(renderable: RenderableType) -> int:
-    """Return the width that a renderable needs without wrapping."""
-    return _plain_console(_PIPE_WIDTH).measure(renderable).maximum
-
-
-def fits_stdout(renderable: RenderableType) -> bool:
-    """Return whether a renderable fits the terminal, or a readable width if stdout is a pipe."""
-    console = _stdout_console()
-    return natural_width(renderable) <= (console.width if console.is_terminal else _PIPE_CHART_WIDTH)
-
-
-def has_colour() -> bool:
-    """Return whether stdout shows colours."""
-    console = _stdout_console()
-    return console.is_terminal and console.color_system is not None and not console.no_color
-
-
-def format_number(value: float) -> str:
-    """Format a number with at least three significant digits and thousands separators: 0.0123, 4.57, 12,345."""
-    if value == 0 or abs(value) >= 100:
-        return f"{value:,.0f}"
-    return f"{value:.3g}"
-
-
-def format_names(names: Iterable[str]) -> str:
-    """Join the first few names, and count the rest."""
-    listed = list(names)
-    rest = len(listed) - _MAX_NAMES
-    return ", ".join(listed[:_MAX_NAMES]) + (f" and {rest} more" if rest > 0 else "")
-
-
-def _stdout_console() -> Console:
-    console = _plain_console()
-    return console if console.is_terminal else _plain_console(_PIPE_WIDTH)
-
-
-def _plain_console(width: int | None = None) -> Console:
-    """Return a console that prints strings literally: messages and names may contain brackets and colons."""
-    from rich.console import Console
-
-    return Console(highlight=False, markup=False, emoji=False, width=width)
 
 
 def check_html_path(file: Path | None) -> Path | None:

@@ -16,16 +16,16 @@ from onnx import TensorProto, helper, numpy_helper
 from rich.console import Console
 
 from ensemble_operator.cli.commands.profile import show_profiles
-from ensemble_operator.cli.local import planning
-from ensemble_operator.cli.local.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
-from ensemble_operator.cli.local.planning import PlanningInput, prepare_planning
 from ensemble_operator.cli.output import OutputFormat
-from ensemble_operator.cli.reports.plan import render_plan
 from ensemble_operator.inventory.local import discover_local_devices
+from ensemble_operator.local import planning
+from ensemble_operator.local.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
+from ensemble_operator.local.planning import PlanningInput, prepare_planning
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model
 from ensemble_operator.profiles.table import build_table
+from ensemble_operator.reports.plan_tables import render_plan
 from ensemble_runtime.config import DeviceKind
 
 SECONDS = {1: 1e-4, 8: 2e-4}

@@ -20,7 +20,7 @@ from typer.testing import CliRunner
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.commands import init as init_command
+from ensemble_operator.authoring import generate as init_command
 from ensemble_operator.cli.main import app
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.manifests.runtime_config import to_runtime_member

@@ -10,8 +10,8 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.local.models import apply_length_limits
 from ensemble_operator.inventory.local import discover_local_devices
+from ensemble_operator.local.models import apply_length_limits
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.cache import fetch
 
@@ -63,7 +63,7 @@ def test_model_limit_sets_max_length_and_rejects_a_larger_one(text, capsys, monk
     with pytest.raises(ModelInvalidError, match=rf"inputs\[0\]\.maxLength: got 64, .*; set maxLength: {POSITIONS}"):
         limited_spec(text, ", maxLength: 64")
     monkeypatch.setattr(
-        "ensemble_operator.cli.local.models.run_runtime_command", None
+        "ensemble_operator.local.models.run_runtime_command", None
     )  # the cached limit needs no subprocess
     assert limited_spec(text).inputs[0].max_length == POSITIONS
 

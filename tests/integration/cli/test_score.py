@@ -31,16 +31,16 @@ from PIL import Image
 from scipy.special import softmax
 from typer.testing import CliRunner
 
+from ensemble_operator.choices import PixelRange, ScoreFormat
 from ensemble_operator.cli import main
-from ensemble_operator.cli.client.inference import predict
 from ensemble_operator.cli.commands import score as command
-from ensemble_operator.cli.data.files import TextFormat
-from ensemble_operator.cli.data.inputs import DataOptions
-from ensemble_operator.cli.options import PixelRange, ScoreFormat
-from ensemble_operator.cli.scoring.pipeline import ScoreOptions
-from ensemble_operator.cli.scoring.server import OfflineServer, read_offline_manifest
-from ensemble_operator.cli.scoring.writer import PartWriter
+from ensemble_operator.client.inference import predict
+from ensemble_operator.data.files import TextFormat
+from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.inference import Ensemble
+from ensemble_operator.scoring.pipeline import ScoreOptions
+from ensemble_operator.scoring.server import OfflineServer, read_offline_manifest
+from ensemble_operator.scoring.writer import PartWriter
 from ensemble_runtime.errors import EnsembleError
 
 pytestmark = pytest.mark.measures

@@ -29,9 +29,9 @@ import pytest
 import yaml
 from onnx import TensorProto, helper
 
-from ensemble_operator.cli.local import refinement
-from ensemble_operator.cli.local import serving as local_serving
-from ensemble_operator.cli.local.planning import prepare_planning
+from ensemble_operator.local import refinement
+from ensemble_operator.local import serving as local_serving
+from ensemble_operator.local.planning import prepare_planning
 from ensemble_operator.planner import given_plan
 from ensemble_runtime.errors import EnsembleError
 from support.testbed.certificates import certificate

@@ -13,11 +13,11 @@ import pandas as pd
 import pytest
 from typer.testing import CliRunner
 
-from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.main import app
-from ensemble_operator.cli.manifest_file import read_manifest
-from ensemble_operator.cli.verification.members import start_server
+from ensemble_operator.errors import DataError
 from ensemble_operator.inference import Ensemble
+from ensemble_operator.manifest_file import read_manifest
+from ensemble_operator.verification.members import start_server
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.samples import Samples, read_samples, write_samples
 
@@ -126,7 +126,7 @@ def test_swapped_column_is_a_mismatch_and_nothing_is_written(folder: Path) -> No
 @pytest.mark.parametrize("strict", [False, True])
 def test_mismatch_in_init_is_a_warning_or_an_error(folder: Path, monkeypatch: pytest.MonkeyPatch, strict: bool) -> None:
     """The server's reader has a fault, which the reference does not share."""
-    from ensemble_operator.cli.verification import rows
+    from ensemble_operator.verification import rows
 
     validate = rows.validate_inputs
 

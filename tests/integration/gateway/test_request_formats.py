@@ -16,9 +16,9 @@ import tritonclient.grpc
 from PIL import Image
 from tritonclient.utils import InferenceServerException, np_to_triton_dtype, serialize_byte_tensor
 
-from ensemble_operator.cli.client.server import discover_model
-from ensemble_operator.cli.data.images import list_images
-from ensemble_operator.cli.options import PixelRange
+from ensemble_operator.choices import PixelRange
+from ensemble_operator.client.server import discover_model
+from ensemble_operator.data.images import list_images
 from ensemble_runtime.util.images import ImageLayout
 
 Start = Callable[..., Any]

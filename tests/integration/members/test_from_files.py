@@ -22,9 +22,9 @@ from sklearn.svm import SVC, LinearSVC
 from torch import nn
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.init.evidence import require_runnable
-from ensemble_operator.cli.init.manifest import MemberEntry, render_manifest
-from ensemble_operator.cli.init.signature import infer_signature
+from ensemble_operator.authoring.evidence import require_runnable
+from ensemble_operator.authoring.manifest import MemberEntry, render_manifest
+from ensemble_operator.authoring.signature import infer_signature
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.backends.torch.graph import suppress_warnings

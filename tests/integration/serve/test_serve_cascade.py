@@ -17,7 +17,7 @@ import tritonclient.http
 from numpy.typing import NDArray
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_operator.cli.client.server import cascade_counts, discover_model
+from ensemble_operator.client.server import cascade_counts, discover_model
 
 MEMBERS, COLUMNS, CLASSES = 5, 6, 4
 FOLDS = [["m0", "m1", "m4"]]

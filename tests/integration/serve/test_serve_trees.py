@@ -16,11 +16,11 @@ from skl2onnx import to_onnx
 from sklearn import impute, neural_network, pipeline
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.commands.init import read_sample_table
-from ensemble_operator.cli.data.files import TextFormat
-from ensemble_operator.cli.init.discovery import find_model_files
-from ensemble_operator.cli.init.evidence import Hints, require_runnable
-from ensemble_operator.cli.init.signature import infer_signature
+from ensemble_operator.authoring.discovery import find_model_files
+from ensemble_operator.authoring.evidence import Hints, require_runnable
+from ensemble_operator.authoring.generate import read_sample_table
+from ensemble_operator.authoring.signature import infer_signature
+from ensemble_operator.data.files import TextFormat
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tools.describe import describe

@@ -13,12 +13,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ensemble_operator.cli.client.connection import connect
-from ensemble_operator.cli.client.inference import decode_response, encode_request, predict, split_rows, validate_inputs
-from ensemble_operator.cli.client.load_generator import Load, generate_load, random_rows
-from ensemble_operator.cli.client.server import ServedModel, TensorMetadata, discover_model, is_ready
-from ensemble_operator.cli.command_errors import DataError, ServerRefusedError, ServerUnreachableError
-from ensemble_operator.cli.data.files import read_rows
+from ensemble_operator.client.connection import connect
+from ensemble_operator.client.inference import decode_response, encode_request, predict, split_rows, validate_inputs
+from ensemble_operator.client.load_generator import Load, generate_load, random_rows
+from ensemble_operator.client.server import ServedModel, TensorMetadata, discover_model, is_ready
+from ensemble_operator.data.files import read_rows
+from ensemble_operator.errors import DataError, ServerRefusedError, ServerUnreachableError
 from ensemble_runtime.config import Datatype
 
 

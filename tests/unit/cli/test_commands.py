@@ -14,8 +14,8 @@ import yaml
 
 from ensemble_operator.api.manifest import load_profiles
 from ensemble_operator.cli.commands import plan as plan_command
-from ensemble_operator.cli.local.serving import find_free_port
 from ensemble_operator.cli.output import OutputFormat
+from ensemble_operator.local.serving import find_free_port
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 

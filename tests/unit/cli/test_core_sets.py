@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import yaml
 
-from ensemble_operator.cli.local import planning, profiling
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.local import planning, profiling
 from ensemble_runtime.config import DeviceKind
 
 LATENCY = {"objective": {"goal": "Latency", "rate": 0.1}}

@@ -20,10 +20,10 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from PIL import Image
 
-from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
-from ensemble_operator.cli.data.files import TextFormat, read_rows, save_outputs
-from ensemble_operator.cli.data.images import ImageFolder, list_images
-from ensemble_operator.cli.options import PixelRange
+from ensemble_operator.choices import PixelRange
+from ensemble_operator.client.server import ServedModel, TensorMetadata
+from ensemble_operator.data.files import TextFormat, read_rows, save_outputs
+from ensemble_operator.data.images import ImageFolder, list_images
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.util.columns import map_columns
 from ensemble_runtime.util.csv_tables import read_table

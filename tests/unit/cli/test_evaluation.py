@@ -13,12 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.commands.evaluate import run_evaluation, write_cascade, write_weights
-from ensemble_operator.cli.data.inputs import DataOptions
-from ensemble_operator.cli.manifest_editor import set_cascade, set_weights
 from ensemble_operator.cli.output import OutputFormat
-from ensemble_operator.cli.reports.evaluation import (
+from ensemble_operator.data.inputs import DataOptions
+from ensemble_operator.errors import DataError
+from ensemble_operator.manifest_editor import set_cascade, set_weights
+from ensemble_operator.reports.evaluation import (
     _conclusions,
     has_better_weights,
     parse_metric,

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_operator.cli.local import serving
-from ensemble_operator.cli.local.planning import prepare_planning
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.local import serving
+from ensemble_operator.local.planning import prepare_planning
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.config import DeviceKind, Listen
 

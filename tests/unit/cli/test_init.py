@@ -21,17 +21,17 @@ from hypothesis import strategies as st
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.commands.init import (
+from ensemble_operator.authoring.classes import merge_class_orders
+from ensemble_operator.authoring.discovery import find_model_files
+from ensemble_operator.authoring.evidence import InspectedModel
+from ensemble_operator.authoring.generate import (
     derive_ensemble_name,
     derive_member_names,
     file_uri,
 )
-from ensemble_operator.cli.init.classes import merge_class_orders
-from ensemble_operator.cli.init.discovery import find_model_files
-from ensemble_operator.cli.init.evidence import InspectedModel
-from ensemble_operator.cli.init.manifest import MemberEntry, render_manifest
-from ensemble_operator.cli.init.signature import EnsembleSignature, MemberOverrides, infer_signature
-from ensemble_operator.cli.init.tensors import EnsembleTensor
+from ensemble_operator.authoring.manifest import MemberEntry, render_manifest
+from ensemble_operator.authoring.signature import EnsembleSignature, MemberOverrides, infer_signature
+from ensemble_operator.authoring.tensors import EnsembleTensor
 from ensemble_runtime.backends.base import match_tensors
 from ensemble_runtime.config import Datatype, ModelFormat, OutputKind, Predictions, Rule, TensorSpec
 from ensemble_runtime.config.model_description import Sample, SampleOutput, Signature, TensorSignature

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from ensemble_operator.cli.init.evidence import Hints, InspectedModel
-from ensemble_operator.cli.init.rules import kinds, layouts
-from ensemble_operator.cli.init.samples import MatchedOutput
-from ensemble_operator.cli.init.signature import infer_signature
-from ensemble_operator.cli.init.tasks import parse_task_options
+from ensemble_operator.authoring.evidence import Hints, InspectedModel
+from ensemble_operator.authoring.rules import kinds, layouts
+from ensemble_operator.authoring.samples import MatchedOutput
+from ensemble_operator.authoring.signature import infer_signature
+from ensemble_operator.authoring.tasks import parse_task_options
 from ensemble_runtime.config import Datatype, ModelFormat
 from ensemble_runtime.config.model_description import DeclaredTask, Sample, SampleOutput, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.init.evidence import Hints, InspectedModel
-from ensemble_operator.cli.init.manifest import MemberEntry, render_manifest
-from ensemble_operator.cli.init.signature import infer_signature
+from ensemble_operator.authoring.evidence import Hints, InspectedModel
+from ensemble_operator.authoring.manifest import MemberEntry, render_manifest
+from ensemble_operator.authoring.signature import infer_signature
 from ensemble_runtime.config import Datatype, ModelFormat, TensorSpec
 from ensemble_runtime.config.model_description import Sample, SampleOutput, Signature, TensorSignature
 

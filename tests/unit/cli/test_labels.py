@@ -15,12 +15,11 @@ from PIL import Image
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.annotations import read_box_labels
-from ensemble_operator.cli.data.files import TextFormat
-from ensemble_operator.cli.data.images import ImageFolder, list_images
-from ensemble_operator.cli.data.inputs import DataOptions
-from ensemble_operator.cli.data.labels import (
+from ensemble_operator.data.annotations import read_box_labels
+from ensemble_operator.data.files import TextFormat
+from ensemble_operator.data.images import ImageFolder, list_images
+from ensemble_operator.data.inputs import DataOptions
+from ensemble_operator.data.labels import (
     HeldOutSet,
     _reshape_labels,
     check_zero_based,
@@ -31,6 +30,7 @@ from ensemble_operator.cli.data.labels import (
     to_numeric_targets,
     to_targets,
 )
+from ensemble_operator.errors import DataError
 from ensemble_runtime.config import Datatype, TensorSpec
 
 PLAIN = TensorSpec(name="y", datatype=Datatype.FP32, shape=(3,))

@@ -8,7 +8,7 @@ import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
-from ensemble_operator.cli.local.serving import _count_ready_cells
+from ensemble_operator.local.serving import _count_ready_cells
 from support.testbed.certificates import certificate
 
 

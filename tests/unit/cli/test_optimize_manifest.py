@@ -13,10 +13,10 @@ import yaml
 from pydantic import ValidationError
 
 from ensemble_operator.cli.commands.optimize import write_precisions
-from ensemble_operator.cli.manifest_file import read_manifest
-from ensemble_operator.cli.reports.optimization import suggest_optimization
+from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.manifests.revision import hash_pod_revision
 from ensemble_operator.manifests.runtime_config import to_runtime_member
+from ensemble_operator.reports.optimization import suggest_optimization
 from ensemble_runtime.config import Member, RuntimeConfig
 from ensemble_runtime.config.calibration import Calibration, TensorRange
 from ensemble_runtime.util import cpu_features

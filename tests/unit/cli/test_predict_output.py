@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_operator.cli.client.inference import validate_inputs
-from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
 from ensemble_operator.cli.commands.predict import _to_saved_form, format_row, mask_labels_of_nan_rows
-from ensemble_operator.cli.data.files import read_rows, save_outputs
+from ensemble_operator.client.inference import validate_inputs
+from ensemble_operator.client.server import ServedModel, TensorMetadata
+from ensemble_operator.data.files import read_rows, save_outputs
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.util.columns import find_columns, map_columns
 from ensemble_runtime.util.csv_tables import read_table

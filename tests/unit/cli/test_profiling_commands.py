@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.local import planning, profiling
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError
+from ensemble_operator.local import planning, profiling
 from ensemble_operator.manifests.planning_problem import build_problem
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile

@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ensemble_operator.cli.client.inference import validate_inputs
-from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
-from ensemble_operator.cli.data.files import read_rows, save_outputs
-from ensemble_operator.cli.data.labels import encode_text_output, to_text_targets
+from ensemble_operator.client.inference import validate_inputs
+from ensemble_operator.client.server import ServedModel, TensorMetadata
+from ensemble_operator.data.files import read_rows, save_outputs
+from ensemble_operator.data.labels import encode_text_output, to_text_targets
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.util.columns import map_columns, text_columns_for
 from ensemble_runtime.util.tables import DataError

@@ -13,10 +13,10 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
-from ensemble_operator.cli.data.files import find_sources, read_rows, read_typed_rows
-from ensemble_operator.cli.data.inputs import DataOptions, read_inputs
+from ensemble_operator.client.server import ServedModel, TensorMetadata
 from ensemble_operator.data import sources
+from ensemble_operator.data.files import find_sources, read_rows, read_typed_rows
+from ensemble_operator.data.inputs import DataOptions, read_inputs
 from ensemble_operator.data.memory import open_rows
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.gateway.ui import read_first_row

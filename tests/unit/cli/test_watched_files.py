@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.cli.local.watched_files import WatchedFiles, stat_files
+from ensemble_operator.local.watched_files import WatchedFiles, stat_files
 from ensemble_runtime.errors import DigestMismatchError, EnsembleError
 from support.sources import sha256, write_classifier
 

@@ -11,12 +11,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ensemble_operator.cli.client.inference import InferenceResult, validate_inputs
-from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
 from ensemble_operator.cli.commands import score as command
 from ensemble_operator.cli.output import OutputFormat
-from ensemble_operator.cli.scoring import pipeline
+from ensemble_operator.client.inference import InferenceResult, validate_inputs
+from ensemble_operator.client.server import ServedModel, TensorMetadata
 from ensemble_operator.data import arrow_tables, json_tables
+from ensemble_operator.scoring import pipeline
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.util import csv_tables
 

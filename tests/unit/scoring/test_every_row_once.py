@@ -16,9 +16,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
-from ensemble_operator.cli.data.files import find_sources
-from ensemble_operator.cli.data.inputs import DataOptions, read_inputs
+from ensemble_operator.client.server import ServedModel, TensorMetadata
+from ensemble_operator.data.files import find_sources
+from ensemble_operator.data.inputs import DataOptions, read_inputs
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.util.tables import DataError
 

@@ -10,10 +10,10 @@ import pytest
 import yaml
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.command_errors import ClusterConfigError
-from ensemble_operator.cli.scoring import cluster
+from ensemble_operator.errors import ClusterConfigError
 from ensemble_operator.manifests.scoring_job import JobOptions, build_scoring_job
 from ensemble_operator.manifests.settings import PodSettings
+from ensemble_operator.scoring import cluster
 from ensemble_runtime.errors import ManifestError
 from support.pod_security import violations
 from support.testbed.models import CLASSIFIERS, ensemble, profile

@@ -14,9 +14,9 @@ from pathlib import Path
 import fsspec
 import pytest
 
-from ensemble_operator.cli.scoring import parts
-from ensemble_operator.cli.scoring.dataset import Dataset, RowError, WorkUnit
-from ensemble_operator.cli.scoring.parts import OutputMismatchError, PartStore, Shard, Totals
+from ensemble_operator.scoring import parts
+from ensemble_operator.scoring.dataset import Dataset, RowError, WorkUnit
+from ensemble_operator.scoring.parts import OutputMismatchError, PartStore, Shard, Totals
 from ensemble_runtime.util.filesystems import StorageError
 from ensemble_runtime.util.tables import DataError
 

@@ -16,10 +16,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from ensemble_operator.cli.scoring import pipeline
-from ensemble_operator.cli.scoring.parts import RowCountError
-from ensemble_operator.cli.scoring.runtime_log import filter_log
 from ensemble_operator.data import ids as id_types
+from ensemble_operator.scoring import pipeline
+from ensemble_operator.scoring.parts import RowCountError
+from ensemble_operator.scoring.runtime_log import filter_log
 from ensemble_runtime.util.tables import DataError
 
 NAN = float("nan")

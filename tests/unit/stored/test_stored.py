@@ -13,10 +13,10 @@ import pytest
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.api.profile import ModelProfile
-from ensemble_operator.cli.local.measured_plans import load_measured_plan
-from ensemble_operator.cli.local.planning import PlanningInput, prepare_planning
 from ensemble_operator.controller.kube.records import ProfileRecord, parse_record, parse_spec_revision
 from ensemble_operator.controller.kube.resources import PROFILES
+from ensemble_operator.local.measured_plans import load_measured_plan
+from ensemble_operator.local.planning import PlanningInput, prepare_planning
 from ensemble_operator.manifests.revision import hash_desired_spec, hash_pod_revision, hash_spec_revision, restore_spec
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.store import ProfileStore, get_default_root

@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from ensemble_operator.cli.verification.expected import pair_with_expected
-from ensemble_operator.cli.verification.samples import choose_sample_rows
+from ensemble_operator.verification.expected import pair_with_expected
+from ensemble_operator.verification.samples import choose_sample_rows
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.util.differences import ValuePair, summarize_differences

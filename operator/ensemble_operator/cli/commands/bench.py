@@ -7,10 +7,12 @@ from typing import Any
 
 from rich.console import Group, RenderableType
 
-from ensemble_operator.cli.client.load_generator import Load, generate_load
-from ensemble_operator.cli.client.server import ServedModel, cascade_counts, resolve_server
-from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.output import OutputFormat, emit, format_names, format_number, note, progress, titled_table
+from ensemble_operator.cli.output import OutputFormat, emit
+from ensemble_operator.client.load_generator import Load, generate_load
+from ensemble_operator.client.server import ServedModel, cascade_counts, resolve_server
+from ensemble_operator.errors import DataError
+from ensemble_operator.messages import format_names, format_number, note, progress
+from ensemble_operator.reports.terminal import titled_table
 
 
 def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: float, output: OutputFormat) -> None:

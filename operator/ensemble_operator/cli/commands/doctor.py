@@ -9,15 +9,16 @@ from pathlib import Path
 from rich.text import Text
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.cli.local.models import apply_length_limits, build_request, restrict_to_working_gpus
-from ensemble_operator.cli.local.planning import resolve_digests
-from ensemble_operator.cli.manifest_file import read_manifest
-from ensemble_operator.cli.output import OutputFormat, emit, progress
+from ensemble_operator.cli.output import OutputFormat, emit
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.local import discover_local_devices
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
+from ensemble_operator.local.models import apply_length_limits, build_request, restrict_to_working_gpus
+from ensemble_operator.local.planning import resolve_digests
+from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.manifests.planning_problem import select_usable_devices
 from ensemble_operator.manifests.runtime_config import to_runtime_member
+from ensemble_operator.messages import progress
 from ensemble_runtime import config
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.gpu_support import Finding, explain_unsupported_system

@@ -13,10 +13,11 @@ from typing import Any
 import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.commands.predict import predict_with_progress
-from ensemble_operator.cli.data.inputs import DataOptions
-from ensemble_operator.cli.data.labels import (
+from ensemble_operator.cli.output import OutputFormat, emit, save_html
+from ensemble_operator.data.formats import import_pyarrow
+from ensemble_operator.data.inputs import DataOptions
+from ensemble_operator.data.labels import (
     HeldOutSet,
     check_zero_based,
     encode_text_output,
@@ -25,22 +26,22 @@ from ensemble_operator.cli.data.labels import (
     match_member_spelling,
     read_held_out,
 )
-from ensemble_operator.cli.local.measured_plans import load_measured_plan
-from ensemble_operator.cli.local.models import dump_config, fetch_digests, fetch_missing, members_to_load
-from ensemble_operator.cli.local.planning import PlanningInput, find_best_plans, prepare_planning
-from ensemble_operator.cli.local.serving import serve_privately
-from ensemble_operator.cli.manifest_editor import set_cascade, set_weights, to_flow_yaml
-from ensemble_operator.cli.manifest_file import edit_manifest, read_manifest
-from ensemble_operator.cli.output import OutputFormat, emit, format_names, note, save_html
-from ensemble_operator.cli.reports.evaluation import (
+from ensemble_operator.errors import DataError
+from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
+from ensemble_operator.local.measured_plans import load_measured_plan
+from ensemble_operator.local.models import dump_config, fetch_digests, fetch_missing, members_to_load
+from ensemble_operator.local.planning import PlanningInput, find_best_plans, prepare_planning
+from ensemble_operator.local.serving import serve_privately
+from ensemble_operator.manifest_editor import set_cascade, set_weights, to_flow_yaml
+from ensemble_operator.manifest_file import edit_manifest, read_manifest
+from ensemble_operator.messages import format_names, note
+from ensemble_operator.planner import Plan
+from ensemble_operator.reports.evaluation import (
     has_better_weights,
     parse_metric,
     render_evaluation,
     render_evaluation_html,
 )
-from ensemble_operator.data.formats import import_pyarrow
-from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
-from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Cascade, Certainty, OutputKind, SameAnswer, TensorSpec
 from ensemble_runtime.config.combination import check_cascade
 from ensemble_runtime.config.outputs import combined_spec
@@ -87,7 +88,7 @@ def run_evaluation(
         report = _evaluate(prepared.ensemble.spec, plan, result, held_out, requested, metric)
     else:
         import_pyarrow()
-        from ensemble_operator.cli.data.prediction_log import join_log
+        from ensemble_operator.data.prediction_log import join_log
 
         spec = _without_cascade(ensemble.spec)
         joined = join_log(ensemble, data, Path(labels or ""), options.text_format, evaluated, _find_digests(spec))

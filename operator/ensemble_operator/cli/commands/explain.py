@@ -16,11 +16,10 @@ from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.api.remedies import REMEDIES, unadvised
-from ensemble_operator.cli.cluster.client import Cluster, KubeObject, get_status
 from ensemble_operator.cli.commands.inventory import read_inventory
 from ensemble_operator.cli.commands.status import is_stale
 from ensemble_operator.cli.output import OutputFormat, emit
-from ensemble_operator.cli.reports.plan import explanation_document, render_explanation
+from ensemble_operator.client.cluster import Cluster, KubeObject, get_status
 from ensemble_operator.inventory.cpu import compute_memory_per_core
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
@@ -29,6 +28,7 @@ from ensemble_operator.manifests.planning_problem import build_problem, with_sta
 from ensemble_operator.manifests.profiling import RowSize, select_profiles
 from ensemble_operator.planner import Plan, Problem, given_plan, with_pairs
 from ensemble_operator.profiles.table import parse_model_profiles
+from ensemble_operator.reports.plan_tables import explanation_document, render_explanation
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError, ManifestError
 

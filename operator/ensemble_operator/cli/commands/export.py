@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from ensemble_operator.cli.commands.init import derive_member_names
-from ensemble_operator.cli.output import note, progress
+from ensemble_operator.authoring.generate import derive_member_names
 from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.messages import note, progress
 from ensemble_runtime.errors import ManifestError, ModelUnavailableError
 from ensemble_runtime.util.model_files import CHECKPOINT_SUFFIXES, HUB_CONFIGS, HUB_WEIGHTS
 

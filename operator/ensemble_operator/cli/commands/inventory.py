@@ -9,9 +9,9 @@ from typing import Any
 
 from rich.console import Group, RenderableType
 
-from ensemble_operator.cli.cluster.client import Cluster, KubeObject, get_status
-from ensemble_operator.cli.command_errors import ServerRefusedError
-from ensemble_operator.cli.output import OutputFormat, emit, titled_table
+from ensemble_operator.cli.output import OutputFormat, emit
+from ensemble_operator.client.cluster import Cluster, KubeObject, get_status
+from ensemble_operator.errors import ServerRefusedError
 from ensemble_operator.inventory.builder import build_inventory
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_platforms import explain_unsupported_gpu
@@ -25,6 +25,7 @@ from ensemble_operator.inventory.usage import (
 )
 from ensemble_operator.manifests.labels import ENSEMBLE, parse_devices
 from ensemble_operator.profiles.table import MIB
+from ensemble_operator.reports.terminal import titled_table
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.gpu_support import BUILDS, FRAMEWORKS
 

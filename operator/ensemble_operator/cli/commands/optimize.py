@@ -10,21 +10,22 @@ from typing import Any
 import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
-from ensemble_operator.cli.client.inference import is_ragged
-from ensemble_operator.cli.client.unknown_categories import describe_unknown_categories, flatten_counts
-from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.annotations import BoxLabels
-from ensemble_operator.cli.data.inputs import DataOptions
-from ensemble_operator.cli.data.labels import HeldOutSet, read_held_out
-from ensemble_operator.cli.local.models import dump_config, fetch_missing, restrict_to_working_gpus
-from ensemble_operator.cli.local.planning import resolve_digests
-from ensemble_operator.cli.manifest_editor import set_precisions
-from ensemble_operator.cli.manifest_file import edit_manifest, read_manifest
-from ensemble_operator.cli.output import OutputFormat, emit, note, note_if_no_tty, progress
-from ensemble_operator.cli.reports.optimization import render_optimization
+from ensemble_operator.cli.output import OutputFormat, emit
+from ensemble_operator.client.inference import is_ragged
+from ensemble_operator.client.unknown_categories import describe_unknown_categories, flatten_counts
+from ensemble_operator.data.annotations import BoxLabels
+from ensemble_operator.data.inputs import DataOptions
+from ensemble_operator.data.labels import HeldOutSet, read_held_out
+from ensemble_operator.errors import DataError
 from ensemble_operator.inventory.local import discover_local_devices
 from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.local.models import dump_config, fetch_missing, restrict_to_working_gpus
+from ensemble_operator.local.planning import resolve_digests
+from ensemble_operator.manifest_editor import set_precisions
+from ensemble_operator.manifest_file import edit_manifest, read_manifest
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
+from ensemble_operator.messages import note, note_if_no_tty, progress
+from ensemble_operator.reports.optimization import render_optimization
 from ensemble_runtime.config import Cell, DeviceKind, Member, RuntimeConfig, TensorSpec
 from ensemble_runtime.errors import DeviceUnavailableError
 

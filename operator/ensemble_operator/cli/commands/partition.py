@@ -7,12 +7,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ensemble_operator.cli.output import OutputFormat, emit, note_if_no_tty, progress, save_html
-from ensemble_operator.cli.reports.partition import render_partition, render_partition_html
+from ensemble_operator.cli.output import OutputFormat, emit, save_html
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.local import discover_local_devices
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.manifests.runtime_config import to_runtime_device
+from ensemble_operator.messages import note_if_no_tty, progress
+from ensemble_operator.reports.partition import render_partition, render_partition_html
 from ensemble_runtime.config import DeviceKind, Member, ModelFormat, ModelSource, Partition
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError, ModelUnavailableError
 

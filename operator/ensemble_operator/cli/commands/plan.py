@@ -7,13 +7,15 @@ from pathlib import Path
 
 from rich.console import Group, RenderableType
 
-from ensemble_operator.cli.data.sample import SampleFile
-from ensemble_operator.cli.local.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
-from ensemble_operator.cli.local.planning import PlanningInput, find_best_plans, prepare_planning
-from ensemble_operator.cli.local.serving import PlanTrial, describe_gateway_limit, run_trials
-from ensemble_operator.cli.output import OutputFormat, emit, format_number, note, titled_table
-from ensemble_operator.cli.reports.plan import explanation_document, render_explanation, render_plan, write_plan_html
+from ensemble_operator.cli.output import OutputFormat, emit
+from ensemble_operator.data.sample import SampleFile
+from ensemble_operator.local.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
+from ensemble_operator.local.planning import PlanningInput, find_best_plans, prepare_planning
+from ensemble_operator.local.serving import PlanTrial, describe_gateway_limit, run_trials
+from ensemble_operator.messages import format_number, note
 from ensemble_operator.planner import Plan, what_if
+from ensemble_operator.reports.plan_tables import explanation_document, render_explanation, render_plan, write_plan_html
+from ensemble_operator.reports.terminal import titled_table
 
 _TRIAL_COUNT = 3
 

@@ -10,12 +10,14 @@ import numpy as np
 from numpy.typing import NDArray
 from rich.console import Group, RenderableType
 
-from ensemble_operator.cli.client.inference import InferenceResult, mask_nan_labels, predict
-from ensemble_operator.cli.client.server import ServedModel, resolve_server
-from ensemble_operator.cli.client.unknown_categories import describe_unknown_categories
-from ensemble_operator.cli.data.files import TABLE_SUFFIXES, find_sources, save_outputs
-from ensemble_operator.cli.data.inputs import DataOptions, read_inputs
-from ensemble_operator.cli.output import OutputFormat, emit, format_names, format_number, note, progress, titled_table
+from ensemble_operator.cli.output import OutputFormat, emit
+from ensemble_operator.client.inference import InferenceResult, mask_nan_labels, predict
+from ensemble_operator.client.server import ServedModel, resolve_server
+from ensemble_operator.client.unknown_categories import describe_unknown_categories
+from ensemble_operator.data.files import TABLE_SUFFIXES, find_sources, save_outputs
+from ensemble_operator.data.inputs import DataOptions, read_inputs
+from ensemble_operator.messages import format_names, format_number, note, progress
+from ensemble_operator.reports.terminal import titled_table
 from ensemble_runtime.config import OutputKind, TensorSpec
 
 Arrays = Mapping[str, NDArray[Any]]

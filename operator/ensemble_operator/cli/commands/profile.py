@@ -9,13 +9,15 @@ from typing import Any
 from rich.console import Group, RenderableType
 
 from ensemble_operator.api.ensemble import API_VERSION
-from ensemble_operator.cli.data.sample import SampleFile
-from ensemble_operator.cli.local.planning import PlanningInput, prepare_planning, with_interference
-from ensemble_operator.cli.output import OutputFormat, emit, format_number, titled_table
+from ensemble_operator.cli.output import OutputFormat, emit
+from ensemble_operator.data.sample import SampleFile
+from ensemble_operator.local.planning import PlanningInput, prepare_planning, with_interference
+from ensemble_operator.messages import format_number
 from ensemble_operator.planner.variants.partitioning import pair_types
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.store import read_cpu_model
 from ensemble_operator.profiles.table import MIB, dump_manifest_point
+from ensemble_operator.reports.terminal import titled_table
 
 
 def show_profiles(

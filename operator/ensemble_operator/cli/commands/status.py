@@ -7,8 +7,10 @@ from typing import Any
 
 from rich.console import Group, RenderableType
 
-from ensemble_operator.cli.cluster.client import Cluster, KubeObject, get_status
-from ensemble_operator.cli.output import OutputFormat, emit, format_number, titled_table
+from ensemble_operator.cli.output import OutputFormat, emit
+from ensemble_operator.client.cluster import Cluster, KubeObject, get_status
+from ensemble_operator.messages import format_number
+from ensemble_operator.reports.terminal import titled_table
 
 _NONE = "-"
 

@@ -10,23 +10,24 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
-from ensemble_operator.cli.client.server import API_KEY_VARIABLE
-from ensemble_operator.cli.data.sample import SampleFile
-from ensemble_operator.cli.local.measured_plans import load_measured_plan
-from ensemble_operator.cli.local.models import fetch_missing, members_to_load
-from ensemble_operator.cli.local.planning import find_best_plans, prepare_planning
-from ensemble_operator.cli.local.refinement import can_refine, refine_when_idle
-from ensemble_operator.cli.local.serving import (
+from ensemble_operator.cli.output import OutputFormat, emit
+from ensemble_operator.client.server import API_KEY_VARIABLE
+from ensemble_operator.data.sample import SampleFile
+from ensemble_operator.local.measured_plans import load_measured_plan
+from ensemble_operator.local.models import fetch_missing, members_to_load
+from ensemble_operator.local.planning import find_best_plans, prepare_planning
+from ensemble_operator.local.refinement import can_refine, refine_when_idle
+from ensemble_operator.local.serving import (
     RuntimeProcess,
     Terminated,
     local_runtime_config,
     raise_on_sigterm,
     require_free_port,
 )
-from ensemble_operator.cli.local.watching import watch_manifest
-from ensemble_operator.cli.output import OutputFormat, emit, note
-from ensemble_operator.cli.reports.optimization import suggest_optimization
-from ensemble_operator.cli.reports.plan import render_plan
+from ensemble_operator.local.watching import watch_manifest
+from ensemble_operator.messages import note
+from ensemble_operator.reports.optimization import suggest_optimization
+from ensemble_operator.reports.plan_tables import render_plan
 from ensemble_runtime.config import Datatype, Listen, RuntimeConfig, Serving
 
 _EXAMPLE_LENGTH = 4

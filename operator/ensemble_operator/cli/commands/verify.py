@@ -6,25 +6,26 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ensemble_operator.api.manifest import Manifest
-from ensemble_operator.cli.client.server import ServedModel, discover_model
-from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.files import TextFormat, read_rows
-from ensemble_operator.cli.data.images import ImageFolder
-from ensemble_operator.cli.data.inputs import DataOptions
-from ensemble_operator.cli.manifest_file import read_manifest
-from ensemble_operator.cli.output import OutputFormat, emit, note, note_if_no_tty
-from ensemble_operator.cli.reports.verification import VerificationReport
-from ensemble_operator.cli.verification.expected import pair_with_expected
-from ensemble_operator.cli.verification.members import (
+from ensemble_operator.cli.output import OutputFormat, emit
+from ensemble_operator.client.server import ServedModel, discover_model
+from ensemble_operator.data.files import TextFormat, read_rows
+from ensemble_operator.data.images import ImageFolder
+from ensemble_operator.data.inputs import DataOptions
+from ensemble_operator.data.values import fill_gaps
+from ensemble_operator.errors import DataError
+from ensemble_operator.manifest_file import read_manifest
+from ensemble_operator.messages import note, note_if_no_tty
+from ensemble_operator.reports.verification import VerificationReport
+from ensemble_operator.verification.expected import pair_with_expected
+from ensemble_operator.verification.members import (
     check_members,
     list_shadows,
     request_outputs,
     serve_rows,
     start_server,
 )
-from ensemble_operator.cli.verification.rows import Arrays, RowSource, SelectedRows, select_rows, take_rows
-from ensemble_operator.cli.verification.samples import record_samples, store_samples
-from ensemble_operator.data.values import fill_gaps
+from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, select_rows, take_rows
+from ensemble_operator.verification.samples import record_samples, store_samples
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.errors import EnsembleError, VerificationError

@@ -1,0 +1,178 @@
+"""Expands the arguments of `init` into model files, and lists the files that it skips."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from glob import glob
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+from ensemble_operator.authoring.image_graph import is_image_graph
+from ensemble_operator.data.images import natural_key
+from ensemble_operator.messages import format_names, note
+from ensemble_runtime.config.formats import is_model_file, model_suffixes
+from ensemble_runtime.config.model_description import METADATA_FILES, ResolvedModel
+from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
+from ensemble_runtime.util.model_files import identify_unsupported
+
+_SOURCE_FILES = frozenset({"MLmodel", "config.pbtxt"})
+"""Files that make their folder an MLflow model or a Triton model."""
+_MAX_SKIPPED_NAMES = 200
+
+SkippedFiles = dict[str, list[Path]]
+"""The files that do not become members, by reason."""
+
+
+@dataclass(frozen=True)
+class ModelFile:
+    """A file that may become a member."""
+
+    path: Path
+    """For a URI, a pseudo-path from which names are derived."""
+    uri: str | None = None
+    is_from_folder: bool = False
+    source: str | None = None
+    """A Triton or MLflow model, an OCI artifact or a Hub file, which `resolve_sources` replaces with its files."""
+    resolved: ResolvedModel | None = None
+    """The facts that such a source declares about this file."""
+
+
+def find_model_files(arguments: Iterable[str]) -> tuple[list[ModelFile], SkippedFiles]:
+    """Expand files, folders, globs and URIs in the order given; a folder or a glob expands in natural order.
+
+    Raises:
+        ModelUnavailableError: A path does not exist, or a folder contains no models.
+        ModelInvalidError: A folder belongs to an AutoGluon predictor.
+    """
+    skipped: SkippedFiles = defaultdict(list)
+    found = [file for argument in arguments for file in _expand_argument(argument, skipped)]
+    files: dict[str | Path, ModelFile] = {}
+    output = find_redirected_stdout()
+    for file in found:
+        key = file.uri or file.path.absolute()
+        if key in files:
+            skipped["listed twice"].append(file.path)
+        elif file.uri is None and _is_external_data(file.path, [other.path for other in found]):
+            skipped["external weights of a model"].append(file.path)
+        elif is_image_graph(file.path):
+            skipped["image preprocessing from an earlier run"].append(file.path)
+        elif file.path.resolve() != output:
+            files[key] = file
+    return list(files.values()), skipped
+
+
+def report_skipped(skipped: SkippedFiles) -> None:
+    """Print one line for each reason."""
+    for reason, paths in skipped.items():
+        rest = len(paths) - _MAX_SKIPPED_NAMES
+        listed = ", ".join(map(str, paths[:_MAX_SKIPPED_NAMES])) + (f" and {rest} more" if rest > 0 else "")
+        note(f"skipped {listed} ({reason})")
+
+
+def _expand_argument(text: str, skipped: SkippedFiles) -> list[ModelFile]:
+    if text.startswith(("models:/", "runs:/", "oci://")):
+        return [ModelFile(Path("/"), text, source=text)]
+    if "://" in text:
+        address = urlsplit(text)
+        path = Path("/", address.hostname or "", unquote(address.path).strip("/"))
+        return [ModelFile(path, text, source=text if address.scheme == "hf" else None)]
+
+    paths = [Path(text)] if Path(text).exists() else sorted(map(Path, glob(text, recursive=True)), key=natural_key)  # noqa: PTH207
+    if not paths:
+        raise ModelUnavailableError(f"{text}: No such file or folder")
+    found = []
+    for path in paths:
+        if path.suffix == ".pkl":
+            _reject_autogluon(path.parent)
+        if path.name in _SOURCE_FILES:
+            found += _search_folder(path.parent, skipped)
+        elif path.is_dir():
+            found += _search_folder(path, skipped)
+        else:
+            found.append(ModelFile(path))
+    return found
+
+
+def _search_folder(folder: Path, skipped: SkippedFiles) -> list[ModelFile]:
+    """Return the models in a folder and its subfolders, and add its other entries to `skipped`."""
+    for ancestor in folder.resolve().parents:
+        _reject_autogluon(ancestor)
+    entries, sources = _walk_folder(folder, skipped)
+    models = sorted([*filter(is_model_file, entries), *sources], key=natural_key)
+    output = find_redirected_stdout()
+    others = [path for path in entries if not _belongs_to_model(path, models) and path.resolve() != output]
+    kinds = {path: identify_unsupported(path) for path in others[:_MAX_SKIPPED_NAMES] if path.is_file()}
+    if not models:
+        raise _explain_no_models(folder, others, kinds)
+    for path in others:
+        skipped[kinds.get(path) or f"not a supported model file: {', '.join(model_suffixes())}"].append(path)
+    return [ModelFile(path, None, path != folder, str(path) if path in sources else None) for path in models]
+
+
+def _walk_folder(folder: Path, skipped: SkippedFiles) -> tuple[list[Path], set[Path]]:
+    """Return the visible files in natural order, and the folders that are MLflow or Triton models."""
+    entries: list[Path] = []
+    sources: set[Path] = set()
+    for parent, folders, names in os.walk(folder):
+        here = Path(parent)
+        _reject_autogluon(here)
+        # In a Triton repository, a model needs no configuration of its own.
+        is_versioned = here != folder and any(map(str.isdecimal, folders)) and any(here.parent.glob("*/config.pbtxt"))
+        if is_versioned or _SOURCE_FILES.intersection(names):
+            sources.add(here)
+            folders.clear()
+            continue
+        for name in sorted([*folders, *names]):
+            if name.startswith("."):
+                skipped["hidden"].append(here / name)
+            elif name not in folders:
+                entries.append(here / name)
+            elif (here / name).is_symlink():  # `os.walk` does not follow it
+                skipped["link to a folder; pass it as an argument"].append(here / name)
+        folders[:] = [name for name in folders if not name.startswith(".")]
+    return sorted(entries, key=natural_key), sources
+
+
+def _belongs_to_model(path: Path, models: Sequence[Path]) -> bool:
+    return path in models or path.name in METADATA_FILES or _is_external_data(path, models)
+
+
+def _explain_no_models(folder: Path, files: Sequence[Path], kinds: dict[Path, str | None]) -> ModelUnavailableError:
+    """Return the error for a folder without models. `kinds` describes the unsupported files that were recognized."""
+    convertible = sorted(filter(kinds.get, kinds), key=lambda path: "convert" not in str(kinds[path]))
+    if convertible:
+        return ModelUnavailableError(f"{folder}: no model found; {convertible[0]}: {kinds[convertible[0]]}")
+    listed = format_names(str(path.relative_to(folder)) for path in files) or "no files"
+    return ModelUnavailableError(
+        f"{folder}: no model found; expected {', '.join(model_suffixes())} files, got {listed}"
+    )
+
+
+def _reject_autogluon(folder: Path) -> None:
+    """Reject an AutoGluon predictor. Some of its models are readable, but they take its encoded features."""
+    names = ("predictor.pkl", "learner.pkl", "models")
+    if all(os.path.exists(folder / name) for name in names):  # noqa: PTH110 - false in a folder without access
+        raise ModelInvalidError(
+            f"{folder}: an AutoGluon predictor, whose models are only parts of it; to serve it, write a Python member "
+            "that calls `TabularPredictor.load`, and pass that file with --allow-code"
+        )
+
+
+def _is_external_data(path: Path, models: Iterable[Path]) -> bool:
+    """Return whether a file holds another file's weights, as ``x.onnx.data`` does for ``x.onnx``."""
+    return any(
+        path.parent == x.parent and re.fullmatch(rf"{re.escape(x.name)}[._]data[._\d]*", path.name) for x in models
+    )
+
+
+def find_redirected_stdout() -> Path | None:
+    """Return the YAML file that stdout is redirected to, as in ``ensemblectl init models > x/ensemble.yaml``."""
+    try:
+        path = Path("/proc/self/fd/1").readlink()
+    except OSError:
+        return None
+    return path if path.suffix in (".yaml", ".yml") and path.is_file() else None

@@ -1,0 +1,375 @@
+"""Generates a manifest: inspects model files, derives their names and URIs, and infers the ensemble's signature."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import zip_longest
+from pathlib import Path
+from urllib.parse import quote, unquote, urlsplit
+
+from pydantic import TypeAdapter, ValidationError
+
+from ensemble_operator.api.ensemble import ServiceName
+from ensemble_operator.api.manifest import Manifest, load_manifest
+from ensemble_operator.authoring.decisions import Decisions
+from ensemble_operator.authoring.discovery import ModelFile, find_model_files, find_redirected_stdout, report_skipped
+from ensemble_operator.authoring.evidence import Hints, InspectedModel, require_runnable
+from ensemble_operator.authoring.image_graph import ImageGraph, graph_digest, write_graphs
+from ensemble_operator.authoring.images import infer_image_signature
+from ensemble_operator.authoring.manifest import MemberEntry, render_manifest
+from ensemble_operator.authoring.sample_table import describe_column
+from ensemble_operator.authoring.signature import EnsembleSignature, infer_signature
+from ensemble_operator.authoring.tasks import parse_task
+from ensemble_operator.authoring.text import infer_text_signature
+from ensemble_operator.authoring.truncation import limit_texts
+from ensemble_operator.choices import Normalization
+from ensemble_operator.data.files import TextFormat, read_typed_rows
+from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.local.models import fetch_digests
+from ensemble_operator.messages import format_names, note, progress
+from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource, Truncation
+from ensemble_runtime.config.model_description import (
+    DescribedModel,
+    DescriptionRequest,
+    ResolvedModel,
+    SampleColumn,
+    TokenizerInfo,
+)
+from ensemble_runtime.config.rules import installed_rules, rule_traits
+from ensemble_runtime.errors import ManifestError, ModelInvalidError
+from ensemble_runtime.util.columns import match_columns
+
+_GENERIC_FOLDER = re.compile(
+    r"(models?|weights|checkpoints?|ckpts?|exports?|exported|onnx|folds?|build|dist|out|outputs?|artifacts|tmp|src|data)"
+)
+"""Folder names that do not describe the models in them."""
+
+
+def resolve_sources(files: Sequence[ModelFile]) -> tuple[list[ModelFile], list[str]]:
+    """Replace each Triton model, MLflow model, OCI artifact and Hub file with its pinned files, and print its notes.
+
+    Returns:
+        The files, and the guesses that the resolution made.
+
+    Raises:
+        EnsembleError: A source is unreadable or invalid, or one that an argument names has no usable model.
+    """
+    sources = [file.source for file in files if file.source]
+    records = dict(zip(sources, run_runtime_command("resolve", "--", *sources) if sources else (), strict=True))
+    found: list[ModelFile] = []
+    guesses: list[str] = []
+    for file in files:
+        if file.source is None:
+            found.append(file)
+            continue
+        for model in map(ResolvedModel.model_validate, records[file.source]):
+            for line in model.notes:
+                note(line)
+            if model.guesses and not file.is_from_folder:
+                raise ModelInvalidError(model.guesses[0])
+            guesses += model.guesses
+            if model.file is not None:
+                uri = model.file if "://" in model.file else None
+                path = Path("/", model.name) if uri else Path(model.file)
+                found.append(ModelFile(path, uri, file.is_from_folder or model.is_optional, file.source, model))
+    return found, guesses
+
+
+def _naming_path(file: ModelFile) -> Path:
+    """Return the path from which a member's name is derived. A Triton or MLflow model is named after its folder."""
+    if file.uri or file.source is None or file.resolved is None:
+        return file.path
+    return Path(file.source).resolve().parent / file.resolved.name
+
+
+def derive_member_names(files: Sequence[Path]) -> tuple[str, ...]:
+    """Derive a unique short name for each file from its stem, adding folders or suffixes if stems collide."""
+    steps = [(*path.absolute().parent.parts[1:], path.name.partition(".")[0] or path.stem) for path in files]
+    parents = [each[:-1] for each in steps]
+    if len(files) > 1 and len({each[-1] for each in steps}) == 1 and len(set(parents)) == len(files):
+        while len({each[-1] for each in steps}) == 1:  # fold0/model.onnx, fold1/model.onnx: use the folders
+            steps = [each[:-1] for each in steps]
+    if len(files) == 1 and steps[0][-1].lower() == "model":  # the default name of most exporters
+        steps = [_strip_generic_folders(steps[0])]
+    candidates = (
+        [each[-1] for each in steps],
+        [path.name for path in files],
+        ["-".join(each[-2:]) for each in steps],
+        ["-".join((*each[-2:], path.suffix)) for each, path in zip(steps, files, strict=True)],
+    )
+    for texts in candidates:
+        names = tuple(_slug(text, "member") for text in texts)
+        if len(set(names)) == len(names):
+            return names
+    return tuple(f"{name[:58]}-{i}" for i, name in enumerate(names))
+
+
+def _strip_generic_folders(steps: tuple[str, ...]) -> tuple[str, ...]:
+    """Remove trailing generic names, such as `models` or `onnx`, from a path."""
+    end = next((i for i in range(len(steps), 0, -1) if not _GENERIC_FOLDER.fullmatch(steps[i - 1].lower())), len(steps))
+    return steps[:end]
+
+
+def derive_ensemble_name(files: Sequence[Path]) -> str:
+    """Derive the ensemble name from the nearest common folder that has a non-generic name."""
+    common = Path(os.path.commonpath([path.absolute().parent for path in files]))
+    specific = (part for part in reversed(common.parts[1:]) if not _GENERIC_FOLDER.fullmatch(part.lower()))
+    return re.sub(r"^[^a-z]+", "", _slug(next(specific, ""), "ensemble")) or "ensemble"
+
+
+def _slug(text: str, fallback: str) -> str:
+    return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:63].strip("-") or fallback
+
+
+def file_uri(file: Path, folder: Path) -> str:
+    """Return the URI of a file for a manifest in `folder`; it is relative unless the file is far away."""
+    relative = os.path.relpath(file.absolute(), folder)
+    if relative.startswith("../../../"):
+        return "file://" + quote(str(file.absolute()))
+    return "file://" + quote(relative if relative.startswith("../") else f"./{relative}")
+
+
+@dataclass(frozen=True)
+class ImageOptions:
+    """Options of an ensemble whose input is raw images."""
+
+    size: int
+    """Height and width; -1 accepts any size."""
+    normalize: Normalization | None
+    """Normalization for all models; by default each model's published one."""
+
+
+def generate_manifest(
+    arguments: Sequence[str],
+    *,
+    name: str | None,
+    hints: Hints,
+    shapes: Mapping[str, Sequence[int]],
+    images: ImageOptions | None = None,
+    text: bool = False,
+    strict: bool = False,
+    verify: Callable[[Manifest], None] = lambda manifest: None,
+) -> str:
+    """Return the text of a manifest for an ensemble of the given model files, and log every decision.
+
+    Args:
+        arguments: Files, folders, globs and URIs.
+        name: The ensemble name; by default derived from the folder.
+        hints: The rule, and the options that override the evidence in the models.
+        shapes: Input shapes without the batch axis, for files that do not declare them.
+        images: If given, the ensemble accepts raw images, and the preprocessing graphs are written next to the
+            manifest.
+        text: Whether the ensemble accepts text, which each model's own tokenizer encodes.
+        strict: Whether a guess is an error.
+        verify: Checks the manifest before it is returned, and may raise.
+
+    Raises:
+        EnsembleError: A file is not a model, the models are incompatible, or `strict` forbids a guess.
+    """
+    if name is not None:
+        _check_name(name)
+    for task in hints.tasks.values():
+        parse_task(task)  # fail before the models are loaded
+    files, models, source_guesses = _collect_models(arguments, shapes, text, hints)
+
+    graphs: tuple[ImageGraph, ...] = ()
+    truncations: list[Truncation] = []
+    if images:
+        signature, graphs = infer_image_signature(models, images.size, images.normalize, hints)
+    elif text:
+        signature, truncations = limit_texts(infer_text_signature(models, shapes, hints), models)
+    else:
+        signature = infer_signature(models, hints)
+
+    decisions = signature.decisions
+    decisions.guesses += source_guesses
+    _report_file_findings(files, models, hints, decisions, has_image_input=images is not None)
+    if strict and decisions.guesses:
+        raise ModelInvalidError("\n".join(f"--strict forbids this guess: {guess}" for guess in decisions.guesses))
+
+    output = find_redirected_stdout()
+    folder = output.parent if output else Path.cwd()
+    members = _build_members(files, models, signature, graphs, truncations, folder)
+    name = name or derive_ensemble_name(list(map(_naming_path, files)))
+    manifest = render_manifest(name, signature, members, hints.rule, _count_shared_architectures(models))
+    for line in (*decisions.notes, *(f"WARNING: this is a guess: {guess}" for guess in decisions.guesses)):
+        note(line)
+    loaded = load_manifest(manifest, folder=str(folder), source="the manifest")  # the rule may not fit these outputs
+    write_graphs(graphs, folder)
+    verify(loaded)
+    return manifest
+
+
+def _collect_models(
+    arguments: Sequence[str], shapes: Mapping[str, Sequence[int]], text: bool, hints: Hints
+) -> tuple[list[ModelFile], list[InspectedModel], list[str]]:
+    """Return the usable files, their named descriptions, and the guesses that resolving their sources made."""
+    files, skipped = find_model_files(arguments)
+    report_skipped(skipped)
+    files, guesses = resolve_sources(files)
+    if len(files) > MAX_MEMBERS:
+        raise ManifestError(f"got {len(files)} files, expected at most {MAX_MEMBERS} members")
+    inspected = list(_inspect_models(files, shapes, text, hints)) if files else []
+    if not inspected:
+        raise ModelInvalidError("; ".join(["none of these files is a usable model", *guesses]))
+    files = [file for file, _ in inspected]
+    names = derive_member_names(list(map(_naming_path, files)))
+    models = [model.model_copy(update={"name": name}) for (_, model), name in zip(inspected, names, strict=True)]
+    return files, models, guesses
+
+
+def _build_members(
+    files: Sequence[ModelFile],
+    models: Sequence[InspectedModel],
+    signature: EnsembleSignature,
+    graphs: Sequence[ImageGraph],
+    truncations: Sequence[Truncation],
+    folder: Path,
+) -> list[MemberEntry]:
+    """Return the members of a manifest in `folder`. Either all have an image graph, or all a truncation, or none."""
+    preprocessors = [(file_uri(folder / graph.file, folder), graph_digest(graph), ModelFormat.ONNX) for graph in graphs]
+    if truncations:
+        preprocessors = [_tokenizer_source(model.tokenizer, folder) for model in models if model.tokenizer]
+    return [
+        MemberEntry(
+            model.name,
+            file.uri or file_uri(file.path, folder),
+            model.signature.format,
+            model.sha256 or "",
+            overrides,
+            prepare,
+            model.signature.class_name,
+            model.signature.is_pickled,
+            truncation,
+            model.signature.modules,
+        )
+        for model, file, overrides, prepare, truncation in zip_longest(
+            models, files, signature.overrides, preprocessors, truncations
+        )
+    ]
+
+
+def _count_shared_architectures(models: Sequence[InspectedModel]) -> list[int]:
+    """Return the size of each group of models that share an architecture, largest first."""
+    architectures = Counter(model.architecture for model in models if model.architecture)
+    return [count for _, count in architectures.most_common() if count > 1]
+
+
+def _report_file_findings(
+    files: Sequence[ModelFile],
+    models: Sequence[InspectedModel],
+    hints: Hints,
+    decisions: Decisions,
+    *,
+    has_image_input: bool,
+) -> None:
+    """Add the notes and guesses that follow from the files' locations and the metadata beside them."""
+    for model in models:
+        _report_unread_files(model, hints, decisions)
+    if not has_image_input and len({model.images for model in models if model.images}) > 1:
+        decisions.add("the models expect different image preprocessing; pass --image any to apply each model's own")
+    versions = _find_possible_versions([file.path for file in files if file.is_from_folder])
+    if versions:
+        listed = format_names(map(str, versions))
+        decisions.add(f"{listed} are all members; if they are versions of one model, list the files", is_guess=True)
+
+
+def _report_unread_files(model: InspectedModel, hints: Hints, decisions: Decisions) -> None:
+    """Report the metadata that may exist beside a model. Without other evidence of its task, the rest is a guess."""
+    if not model.unread:
+        return
+    cause = next(iter(model.unread.values()))
+    message = (
+        f"{model.name}: cannot read {', '.join(model.unread)} beside it ({cause}), so any settings there are ignored"
+    )
+    if model.task or model.classes or hints.tasks or hints.classes:
+        decisions.add(message)
+    else:
+        decisions.add(f"{message}; make them readable, or confirm with --task and --classes", is_guess=True)
+
+
+def _find_possible_versions(paths: Sequence[Path]) -> list[Path]:
+    """Return files such as `net/1/model.onnx` and `net/2/model.onnx`, which is how model servers store versions."""
+    numbered = [path for path in paths if re.fullmatch(r"[1-9]\d*", path.parent.name) and path.stem == "model"]
+    counts = Counter(path.parent.parent for path in numbered)
+    return [path for path in numbered if counts[path.parent.parent] > 1 and not (path.parent.parent / "0").exists()]
+
+
+def read_sample_table(file: Path, text_format: TextFormat, labels: str | None) -> dict[str, SampleColumn]:
+    """Return the columns of a table except `labels`, with their types.
+
+    Raises:
+        DataError: The file is unreadable or is not a table, or it has no column `labels`.
+    """
+    columns = read_typed_rows(file, text_format)
+    excluded = match_columns([labels], columns) if labels else []
+    return {name: describe_column(name, *column) for name, column in columns.items() if name not in excluded}
+
+
+def _tokenizer_source(tokenizer: TokenizerInfo, folder: Path) -> tuple[str, str, ModelFormat]:
+    """Return the URI, digest and format of a tokenizer for a manifest in `folder`."""
+    address = urlsplit(tokenizer.uri)
+    location = file_uri(Path(unquote(address.path)), folder) if address.scheme == "file" else tokenizer.uri
+    return location, tokenizer.sha256, ModelFormat.TOKENIZER
+
+
+def _check_name(name: str) -> None:
+    try:
+        TypeAdapter(ServiceName).validate_python(name)
+    except ValidationError as error:
+        raise ManifestError(
+            f"--name: got '{name}', expected lower-case letters, digits and '-', beginning with a letter, at most 63"
+        ) from error
+
+
+def parse_rule(text: str) -> str:
+    """Look up a built-in or plug-in rule by its case-insensitive name.
+
+    Raises:
+        ManifestError: The rule is unknown, or needs a model of its own.
+    """
+    rule = next((name for name in installed_rules() if name.lower() == text.lower()), None)
+    if rule is None:
+        choices = ", ".join(name for name in installed_rules() if not rule_traits(name).needs_model)
+        raise ManifestError(f"--rule: got '{text}', expected one of {choices}")
+    if rule_traits(rule).needs_model:
+        raise ManifestError(
+            f"--rule: {rule} needs a model of its own; run `init` without it, then add `rule` and `model`"
+        )
+    return rule
+
+
+def _inspect_models(
+    files: Sequence[ModelFile], shapes: Mapping[str, Sequence[int]], text: bool, hints: Hints
+) -> Iterator[tuple[ModelFile, InspectedModel]]:
+    """Yield each file with its description. Non-models found in a folder are reported and skipped."""
+    remote = [
+        Member(name=f"model-{i}", model=ModelSource(uri=file.uri, format=ModelFormat.ONNX))
+        for i, file in enumerate(files)
+        if file.uri
+    ]
+    digests = fetch_digests(remote)
+    request = DescriptionRequest(
+        files=tuple(file.uri or str(file.path) for file in files),
+        digests={member.model.uri: digests[member.name] for member in remote},
+        shapes={name: tuple(shape) for name, shape in shapes.items()},
+        resolved={file.uri or str(file.path): file.resolved for file in files if file.resolved},
+        tokenizers=text,
+        allow_code=hints.allow_code,
+        allow_pickle=hints.allow_pickle,
+        table=tuple(hints.table.values()),
+    )
+    with progress() as bar:
+        task = bar.add_task("inspecting", total=len(files), detail="")
+        records = run_runtime_command("describe", document=request.model_dump(by_alias=True))
+        for file, record in zip(files, records, strict=True):
+            bar.update(task, advance=1, detail=file.path.name)
+            described = DescribedModel.model_validate(record)
+            if described.refused is not None and file.is_from_folder:
+                note(f"skipped {file.path} ({described.refused})")
+                continue
+            yield file, require_runnable(described)

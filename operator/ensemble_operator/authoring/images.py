@@ -1,0 +1,79 @@
+"""Infers the signature for `init --image`, and chooses each member's preprocessing graph. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from ensemble_operator.authoring.evidence import NO_HINTS, Hints, InspectedModel
+from ensemble_operator.authoring.image_graph import ImageGraph
+from ensemble_operator.authoring.signature import EnsembleSignature, infer_precision, infer_signature
+from ensemble_operator.choices import Normalization
+from ensemble_runtime.config import Datatype
+from ensemble_runtime.config.model_description import TensorSignature
+from ensemble_runtime.errors import ModelInvalidError
+
+
+def infer_image_signature(
+    models: Sequence[InspectedModel], size: int, normalize: Normalization | None, hints: Hints = NO_HINTS
+) -> tuple[EnsembleSignature, tuple[ImageGraph, ...]]:
+    """Infer the signature of an image ensemble, and the preprocessing graph of each model.
+
+    Args:
+        size: Height and width of the input images; -1 accepts any size.
+        normalize: Normalization for all models; by default each model's published one.
+        hints: The options that override the evidence.
+
+    Raises:
+        ModelInvalidError: A model does not accept RGB images, its preprocessing is unknown, or the models are
+            incompatible.
+    """
+    wrapped = [_with_image_input(model, size, normalize) for model in models]
+    inferred = infer_signature([model for model, _ in wrapped], hints)
+    comment = "any size up to maxLength" if size == -1 else "shape [-1, -1, 3] accepts any size"
+    image = replace(inferred.inputs[0], comment=f"RGB from 0 to 255; {comment}")
+    overrides = tuple(replace(o, precision=infer_precision(m)) for o, m in zip(inferred.overrides, models, strict=True))
+    return replace(inferred, inputs=(image,), overrides=overrides), tuple(graph for _, graph in wrapped)
+
+
+def _with_image_input(
+    model: InspectedModel, size: int, normalize: Normalization | None
+) -> tuple[InspectedModel, ImageGraph]:
+    """Return the model with a raw image as its input, and the graph that preprocesses that image.
+
+    Raises:
+        ModelInvalidError: The model does not accept RGB images, or its preprocessing is unknown.
+    """
+    shapes = [tensor.shape or () for tensor in model.inputs]
+    row = shapes[0][1:] if len(shapes) == 1 else ()
+    is_float = str(model.inputs[0].datatype or Datatype.FP32).startswith("FP")
+    if len(row) != 3 or 3 not in (row[0], row[2]) or not is_float:
+        raise ModelInvalidError(
+            f"{model.file}: --image requires a model with one float input of shape [3, height, width] "
+            f"or [height, width, 3]; this one takes {model.format_inputs()}"
+        )
+    channels_last = row[0] != 3
+    image = TensorSignature(name="image", datatype=Datatype.UINT8, shape=(-1, size, size, 3))
+    graph = _choose_graph(model, row[:2] if channels_last else row[1:], size, normalize, channels_last)
+    return model.with_input(image), graph
+
+
+def _choose_graph(
+    model: InspectedModel, model_size: Sequence[int], size: int, normalize: Normalization | None, channels_last: bool
+) -> ImageGraph:
+    if normalize is not None:
+        if size == -1 and -1 in model_size:
+            raise ModelInvalidError(f"{model.file}: the model has no fixed image size; choose one with --image N")
+        height, width = (size if own == -1 else own for own in model_size)
+        return ImageGraph(height, width, normalize, channels_last)
+    images = model.images
+    if images is None:
+        raise ModelInvalidError(
+            f"{model.file}: its preprocessing is unknown, because there is no preprocessor_config.json beside it; "
+            "pass --normalize"
+        )
+    published = images.height, images.width
+    height, width = (side if own == -1 else own for own, side in zip(model_size, published, strict=True))
+    shortest = images.shortest and images.shortest * min(height, width) // min(published)  # keeps the crop ratio
+    resized = images.model_copy(update={"height": height, "width": width, "shortest": shortest})
+    return ImageGraph(height, width, resized, channels_last)

@@ -1,1 +1,0 @@
-"""Access to the Kubernetes API for the cluster commands."""

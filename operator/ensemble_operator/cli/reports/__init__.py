@@ -1,1 +1,0 @@
-"""Terminal and HTML reports of plans, partitions and evaluations."""

@@ -1,0 +1,174 @@
+"""Measures the profiles of an ensemble's members on this machine, in runtime subprocesses."""
+
+from __future__ import annotations
+
+import math
+import os
+import tempfile
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from queue import SimpleQueue
+
+from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
+from ensemble_operator.data.sample import Sample
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
+from ensemble_operator.local.models import dump_config, dump_tensors
+from ensemble_operator.manifests.fusion import can_be_fused
+from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
+from ensemble_operator.messages import note, note_if_no_tty, progress
+from ensemble_operator.planner.variants.partitioning import find_pair
+from ensemble_operator.profiles.profile import Profile
+from ensemble_operator.profiles.store import ProfileStore
+from ensemble_operator.profiles.table import ProfileRequest, ProfileTable, build_table, dump_known_point, parse_point
+from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
+
+
+@dataclass(frozen=True)
+class Profiler:
+    """Profiles the members of one ensemble on the first device of each type."""
+
+    spec: EnsembleSpec
+    digests: Mapping[str, str]
+    devices: Sequence[Device]
+    store: ProfileStore
+    sample: Sample | None = None
+
+    def measure_all(
+        self, wanted: Sequence[ProfileRequest], *, quick: bool = False, discard: bool = False
+    ) -> ProfileTable:
+        """Measure profiles, showing the progress, and cache each point immediately.
+
+        Args:
+            wanted: The profiles and their batch sizes.
+            quick: Take one short sample of each size. On CPUs, each device then profiles another member.
+            discard: Replace cached profiles instead of extending them.
+
+        Raises:
+            RuntimeCommandError: A model failed to load or run. It is not an error if a model is too large for a device,
+                cannot be partitioned, or lacks only its fused costs; the planner then omits that option.
+        """
+        measured: list[Profile] = []
+        with progress(quiet=not wanted) as bar:
+            task = bar.add_task("profiling", total=len(wanted), detail="")
+            started, fractions = time.monotonic(), dict.fromkeys(wanted, 0.0)
+
+            def report(want: ProfileRequest, fraction: float) -> str:
+                fractions[want] = fraction
+                done, name = sum(fractions.values()), self._find_member(want).name
+                left = (time.monotonic() - started) * (len(wanted) - done) / done if done else 0
+                detail = f"{name} on {want.device_type}" + (f", about {left:.0f} s left" if left >= 1 else "")
+                bar.update(task, completed=done, detail=detail)
+                return detail
+
+            def run(want: ProfileRequest, profiler: Profiler) -> None:
+                report(want, 0.0)
+                steps = 2 * len(want.batch_sizes) + len(want.known) + 1
+                for step, profile in enumerate(profiler._measure_if_possible(want, quick=quick), 1):
+                    if discard and step == 1:
+                        self.store.discard(want.key)
+                    self.store.save(profile)
+                    measured.append(profile)
+                    report(want, min(step, steps - 1) / steps)
+                note_if_no_tty(f"profiled {report(want, 1.0)}")
+
+            if quick and all(device.kind is DeviceKind.CPU for device in self.devices):
+                self._run_in_parallel(run, wanted)
+            else:
+                for want in wanted:
+                    run(want, self)
+        return build_table(measured)
+
+    def _run_in_parallel(
+        self, run: Callable[[ProfileRequest, Profiler], None], wanted: Sequence[ProfileRequest]
+    ) -> None:
+        """Process the requests on all devices at once, and raise the first error."""
+        pending, results = deque(wanted), SimpleQueue[Exception | None]()
+
+        def work(device: Device) -> None:
+            with suppress(IndexError):  # no request is left
+                while want := pending.popleft():
+                    try:
+                        run(want, replace(self, devices=(device,)))
+                        results.put(None)
+                    except Exception as error:  # the caller's thread raises it
+                        results.put(error)
+
+        for device in self.devices[: len(wanted)]:
+            threading.Thread(target=work, args=(device,), daemon=True).start()  # Ctrl-C must not wait for it
+        try:
+            for _ in wanted:
+                if error := results.get():
+                    raise error
+        finally:
+            pending.clear()
+
+    def _measure_if_possible(self, want: ProfileRequest, *, quick: bool) -> Iterator[Profile]:
+        try:
+            yield from self.measure(want, quick=quick)
+        except RuntimeCommandError as error:
+            # A model that cannot be partitioned is also profiled whole, which reveals whether it is broken.
+            tolerated = {OutOfMemoryError.exit_code, *([ModelInvalidError.exit_code] if want.partition else [])}
+            if error.exit_code not in tolerated and want.batch_sizes:
+                raise
+            note(f"{error}; planning without this profile")
+
+    def measure(self, want: ProfileRequest, *, quick: bool = False, background: bool = False) -> Iterator[Profile]:
+        """Yield single-point profiles as they are measured; a later point replaces one of the same batch size.
+
+        Raises:
+            RuntimeCommandError: The model failed to load or run.
+        """
+        spec, member = self.spec, self._find_member(want)
+        device = next((d for d in self.devices if d.type == want.device_type), None)
+        if device is None:
+            yield from self._measure_partitioned(member, want)
+            return
+        peers = [other for other in self.devices if other.cores and other.node == device.node and not quick]
+        request = {
+            "members": [dump_config(to_runtime_member(member, want.digest))],
+            **dump_tensors(spec),
+            "devices": [dump_config(to_runtime_device(device))],
+            "batchSizes": [*want.batch_sizes, *(point.batch_size for point in want.known)],
+            "folds": bool(want.known) or can_be_fused(spec, member, device.kind),
+            "known": [dump_known_point(point) for point in want.known],
+            "peers": [dump_config(to_runtime_device(other)) for other in peers],
+            "quick": quick,
+            "background": background,
+            "turns": math.ceil(len(spec.members) / len(self.devices)),
+        }
+        with tempfile.TemporaryFile() as file:  # it has no name, so the user's rows cannot be left behind
+            if self.sample is not None:
+                file.write(self.sample.content)
+                file.flush()
+                request["data"] = f"/proc/{os.getpid()}/fd/{file.fileno()}"
+            for record in run_runtime_command("profile", document=request):
+                if "seconds" in record:
+                    labels = record.get("architecture"), record.get("engine")
+                    yield Profile(want.digest, want.device_type, want.precision, (parse_point(record),), None, *labels)
+
+    def _measure_partitioned(self, member: MemberSpec, want: ProfileRequest) -> Iterator[Profile]:
+        """Yield single-point profiles of a member that is partitioned across two devices."""
+        request = {
+            "member": dump_config(to_runtime_member(member, want.digest)),
+            "inputs": [dump_config(tensor) for tensor in self.spec.inputs],
+            "devices": [dump_config(to_runtime_device(device)) for device in find_pair(self.devices, want.device_type)],
+            "batchSizes": want.batch_sizes,
+            "chart": False,
+        }
+        for record in run_runtime_command("partition", document=request):
+            yield Profile(want.digest, want.device_type, want.precision, (parse_point(record),), want.partition)
+
+    def _find_member(self, want: ProfileRequest) -> MemberSpec:
+        """Return a member that needs this profile; members that share a file may differ in their partitioning."""
+        return next(
+            member
+            for member in self.spec.members
+            if (self.digests[member.name], member.precision) == (want.digest, want.precision)
+            and want.partition in (None, member.partition)
+        )

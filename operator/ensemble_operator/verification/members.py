@@ -1,0 +1,142 @@
+"""Serves rows on this machine, and has the runtime compare each member with its library."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.client.inference import predict
+from ensemble_operator.client.server import ServedModel
+from ensemble_operator.client.unknown_categories import describe_unknown_categories
+from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.manifests.runtime_config import to_runtime_member
+from ensemble_operator.messages import note, note_if_no_tty, progress
+from ensemble_operator.scoring.server import OfflineServer, to_offline_manifest
+from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, select_rows
+from ensemble_runtime.config import DeviceKind, Member
+from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.library_check import DataFile, LibraryCheckRequest, MemberCheck
+from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
+from ensemble_runtime.errors import ManifestError
+
+_ROWS_PER_REQUEST = 256
+_TABULAR_TOLERANCE = Tolerance(1e-4)
+"""Trees and linear models have few roundings, so a smaller difference than in a network shows a fault."""
+
+
+@dataclass(frozen=True)
+class ServedRows:
+    """Rows, and the response of an ensemble on this machine."""
+
+    spec: EnsembleSpec
+    """The ensemble as it ran: with pinned models, and without shadows."""
+    rows: SelectedRows
+    outputs: Arrays
+    """The combined outputs, and each member's as OUTPUT@MEMBER."""
+    device_kind: DeviceKind
+    """GPU if any member ran on one."""
+
+    def choose_tolerance(self, member: Member) -> Tolerance:
+        """Return the tolerance that a member's precision and device allow."""
+        if format_info(member.model.format).is_tabular:
+            return _TABULAR_TOLERANCE
+        return get_tolerance(member.precision, self.device_kind)
+
+
+def start_server(manifest: Manifest) -> closing[OfflineServer]:
+    """Start an ensemble in which every member runs on every row.
+
+    Raises:
+        EnsembleError: The manifest has simulated devices, or the ensemble does not start.
+    """
+    spec = manifest.ensemble.spec
+    if spec.devices.simulated:
+        raise ManifestError("devices.simulated: simulated devices run no model; remove them to verify the ensemble")
+    # Stored samples may be out of date, and would then keep the server from starting.
+    ensemble = manifest.ensemble.model_copy(update={"spec": spec.model_copy(update={"verification": None})})
+    offline = to_offline_manifest(replace(manifest, ensemble=ensemble), cascade=False)
+    return closing(OfflineServer(offline, (), quick=True))
+
+
+def serve_rows(server: OfflineServer, source: RowSource) -> ServedRows:
+    """Read rows, and return each member's outputs for them.
+
+    Raises:
+        EnsembleError: The data does not match the inputs, or a member fails.
+    """
+    rows = select_rows(source, server.model)
+    outputs = request_outputs(server.model, rows.inputs, members=True)
+    uses_gpu = any(device.kind is DeviceKind.GPU for device in server.plan.devices)
+    return ServedRows(server.spec, rows, outputs, DeviceKind.GPU if uses_gpu else DeviceKind.CPU)
+
+
+def request_outputs(server: ServedModel, inputs: Arrays, *, members: bool = False) -> Arrays:
+    """Return the outputs for some rows, show the progress, and warn about unknown categories."""
+    with progress() as bar:
+        task = bar.add_task("predicting", detail="")
+
+        def report(done: int, total: int) -> None:
+            bar.update(task, completed=done, total=total, detail=f"{done} of {total} rows")
+
+        parameters = {"return_members": members}
+        result = predict(server, inputs, rows_per_request=_ROWS_PER_REQUEST, parameters=parameters, on_progress=report)
+    unknown = describe_unknown_categories(result.unknown_categories)
+    if unknown is not None:
+        note(f"warning: {unknown}")
+    return result.outputs
+
+
+def check_members(served: ServedRows, source: RowSource, tolerance: float | None = None) -> list[MemberCheck]:
+    """Compare each member with its library. `tolerance` replaces those that follow from the precisions."""
+    spec = served.spec
+    members = [to_runtime_member(member, member.digest or "") for member in spec.members]
+    tolerances = {
+        member.name: served.choose_tolerance(member) if tolerance is None else Tolerance(tolerance)
+        for member in members
+    }
+    data = DataFile(
+        path=source.path.absolute(),
+        row_count=served.rows.total,
+        rows=served.rows.indices.tolist(),
+        columns=source.options.columns,
+        labels=source.labels,
+        encoding=source.options.text_format.encoding,
+        decimal=source.options.text_format.decimal,
+    )
+    with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder:
+        file = Path(folder, "served.npz")
+        np.savez(file, allow_pickle=False, **{name: x for name, x in served.outputs.items() if "@" in name})
+        request = LibraryCheckRequest(
+            members=tuple(members),
+            inputs=spec.inputs,
+            outputs=spec.outputs,
+            combination=spec.combination,
+            data=data,
+            served=file,
+            tolerances=tolerances,
+        )
+        return _run_libraries(request, members)
+
+
+def _run_libraries(request: LibraryCheckRequest, members: Sequence[Member]) -> list[MemberCheck]:
+    note_if_no_tty(f"running {len(request.data.rows):,} rows in each member's own library")
+    checks = []
+    with progress() as bar:
+        task = bar.add_task("verifying", total=len(members), detail="")
+        for record in run_runtime_command("verify", document=request.model_dump(mode="json", by_alias=True)):
+            checks.append(MemberCheck.model_validate(record))
+            bar.update(task, advance=1, detail=checks[-1].member)
+    return checks
+
+
+def list_shadows(spec: EnsembleSpec) -> list[MemberCheck]:
+    """Return a result for each shadow, whose outputs no response contains."""
+    cause = "a shadow's outputs are in no response; verify a copy of the manifest without its `shadow` flag"
+    return [MemberCheck(member=member.name, cause=cause) for member in spec.members if member.shadow]
