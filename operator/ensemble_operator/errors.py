@@ -1,7 +1,6 @@
 """Errors of the client and of local serving, each with its own exit code."""
 
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.util.tables import DataError as DataError
 
 
 class ServerUnreachableError(EnsembleError):

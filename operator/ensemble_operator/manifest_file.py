@@ -11,8 +11,7 @@ from pathlib import Path
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest, load_manifest, load_profiles
 from ensemble_operator.api.profile import ModelProfile
-from ensemble_operator.errors import DataError
-from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.errors import DataError, ManifestError
 
 _UTF16_BOMS = {codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}  # PowerShell's `>` writes UTF-16
 

@@ -16,6 +16,17 @@ class ManifestError(EnsembleError):
     exit_code = 65
 
 
+class DataError(EnsembleError):
+    """The input data cannot be read, or does not match the ensemble's inputs."""
+
+    exit_code = 65
+
+    def __init__(self, message: str, option: str = "") -> None:
+        """Store the message; `option` is a command-line option that also resolves the error."""
+        super().__init__(f"{message}, or pass {option}" if option else message)
+        self.message = message
+
+
 class ModelUnavailableError(EnsembleError):
     """A model cannot be fetched: the file is missing, or the download was rejected or failed."""
 

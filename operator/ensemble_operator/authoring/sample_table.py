@@ -10,9 +10,9 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.model_description import SampleColumn
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.column_values import ColumnValueError, convert_column, convert_untyped_texts
 from ensemble_runtime.util.columns import is_text_column
-from ensemble_runtime.util.tables import DataError
 
 _ROWS = 32
 """The rows on which the models are tried."""

@@ -9,10 +9,10 @@ from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ensemble_operator.errors import DataError
 from ensemble_operator.json_text import to_json
 from ensemble_operator.messages import note
 from ensemble_operator.reports.terminal import stdout_console
+from ensemble_runtime.errors import DataError
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

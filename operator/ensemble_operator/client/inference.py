@@ -24,8 +24,9 @@ from ensemble_operator.client.server import (
     format_http_error,
 )
 from ensemble_operator.client.unknown_categories import UnknownCategories, read_unknown_categories
-from ensemble_operator.errors import DataError, ServerRefusedError
+from ensemble_operator.errors import ServerRefusedError
 from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.unknown_categories import RESPONSE_PARAMETER
 from ensemble_runtime.util.wire_elements import decode_texts, encode_texts, from_bf16, to_bf16
 

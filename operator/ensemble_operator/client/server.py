@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlsplit
 
-from ensemble_operator.errors import DataError, ServerRefusedError, ServerUnreachableError
+from ensemble_operator.errors import ServerRefusedError, ServerUnreachableError
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
+from ensemble_runtime.errors import DataError
 
 API_KEY_VARIABLE = "ENSEMBLES_KEY"
 """Environment variable that holds the API key; an option would be visible in the process list."""

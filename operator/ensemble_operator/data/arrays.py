@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.data.values import convert_array, convert_values
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.batches import Batch, Selection, TableReader
-from ensemble_runtime.util.tables import DataError
 
 Array = NDArray[Any]
 

@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 
 from ensemble_operator.data.formats import import_pyarrow, is_storage_failure
 from ensemble_operator.data.values import add_axis, convert_values
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.batches import Batch, Selection, TableReader
-from ensemble_runtime.util.tables import DataError
 
 Array = NDArray[Any]
 

@@ -23,8 +23,9 @@ from ensemble_operator.data.listing import list_files
 from ensemble_operator.data.sources import Source, read_all_columns, read_selected_columns
 from ensemble_operator.json_text import to_json
 from ensemble_operator.messages import note
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.table_schema import TableSchema
-from ensemble_runtime.util.tables import DataError, TextColumns, Warn, no_text_columns
+from ensemble_runtime.util.tables import TextColumns, Warn, no_text_columns
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import IO, Any
 
-from ensemble_runtime.util.tables import DataError
+from ensemble_runtime.errors import DataError
 
 FORMATS = {
     ".npy": "npy",

@@ -18,10 +18,11 @@ from ensemble_operator.data.arrow_tables import ArrowReader
 from ensemble_operator.data.formats import BINARY_FORMATS, TextFormat, get_format
 from ensemble_operator.data.partitions import PartitionedReader, parse_partitions
 from ensemble_operator.data.sources import Source
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.batches import Selection, TableReader
 from ensemble_runtime.util.columns import find_columns
 from ensemble_runtime.util.table_schema import match_ids
-from ensemble_runtime.util.tables import DataError, Warn, ignore_warning
+from ensemble_runtime.util.tables import Warn, ignore_warning
 
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
 _THREADS = 8

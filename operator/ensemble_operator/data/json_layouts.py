@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from ensemble_operator.data.values import convert_values, fill_gaps
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.util.tables import DataError
+from ensemble_runtime.errors import DataError
 
 _WRAPPER_KEYS = ("instances", "dataframe_records", "dataframe_split")
 """Keys under which TensorFlow Serving and MLflow requests hold their rows."""

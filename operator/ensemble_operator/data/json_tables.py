@@ -13,9 +13,10 @@ from numpy.typing import NDArray
 from ensemble_operator.data.arrays import MappingReader
 from ensemble_operator.data.json_layouts import extract_columns
 from ensemble_operator.data.values import convert_values
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.batches import Batch, Selection, TableReader
 from ensemble_runtime.util.columns import find_columns
-from ensemble_runtime.util.tables import DataError, Warn, compose_accents
+from ensemble_runtime.util.tables import Warn, compose_accents
 
 _BATCH_CHARACTERS = 2**20
 _SAMPLE_ROWS = 100

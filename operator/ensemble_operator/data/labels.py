@@ -21,9 +21,9 @@ from ensemble_operator.data.files import TextFormat, find_sources, read_rows, re
 from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.data.inputs import DataOptions, to_inputs
 from ensemble_operator.data.values import fill_gaps
-from ensemble_operator.errors import DataError
 from ensemble_operator.messages import format_names, note
 from ensemble_runtime.config import Datatype, OutputKind, Predictions, TensorSpec
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.columns import find_columns, normalize_name
 from ensemble_runtime.util.table_schema import TableSchema
 from ensemble_runtime.util.tables import MISSING_VALUES

@@ -17,9 +17,10 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from ensemble_operator.data.formats import import_pillow, is_table_name, may_hold_rows
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.columns import format_names
 from ensemble_runtime.util.filesystems import StorageError, resolve_filesystem, storage_errors
-from ensemble_runtime.util.tables import DataError, Warn
+from ensemble_runtime.util.tables import Warn
 
 _IGNORED = ("/", "/_SUCCESS", "/_metadata", "/_common_metadata", "/lost+found")
 _VERSION_KEYS = ("ETag", "etag", "blob_id", "mtime")

@@ -10,8 +10,8 @@ import numpy as np
 from ensemble_operator.data.arrays import DataFrameReader, MappingReader
 from ensemble_operator.data.arrow_tables import ArrowReader
 from ensemble_operator.data.formats import import_pyarrow
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.batches import TableReader
-from ensemble_runtime.util.tables import DataError
 
 _SOURCE = "rows"
 

@@ -25,10 +25,10 @@ from ensemble_operator.data.labels import (
     split_labels,
 )
 from ensemble_operator.data.values import fill_gaps
-from ensemble_operator.errors import DataError
 from ensemble_operator.messages import format_names, note
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.config.prediction_log import format_digest_column, format_output_column
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.columns import find_columns
 from ensemble_runtime.util.filesystems import resolve_filesystem, storage_errors
 

@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.data.labels import read_held_out
-from ensemble_operator.errors import DataError
 from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.errors import DataError
 
 _MAX_ROWS, _MAX_BYTES = 4096, 16 * 2**20
 _GOLDEN_RATIO = (5**0.5 - 1) / 2

@@ -13,7 +13,7 @@ from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
 from ensemble_operator.client.server import API_KEY_VARIABLE, auth_headers
-from ensemble_operator.errors import DataError, ServerRefusedError, ServerUnreachableError
+from ensemble_operator.errors import ServerRefusedError, ServerUnreachableError
 from ensemble_operator.local.models import (
     apply_length_limits,
     fetch_digests,
@@ -32,7 +32,7 @@ from ensemble_operator.profiles.store import replace_file
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, judge
 from ensemble_runtime.config.updates import Update, UpdatePhase, UpdateState, Version, check_in_place
-from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.errors import DataError, EnsembleError
 
 _POLL_SECONDS = 0.1
 _SETTLE_SECONDS = 0.5

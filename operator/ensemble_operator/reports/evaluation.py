@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rich.console import Group, RenderableType
 
-from ensemble_operator.errors import DataError
 from ensemble_operator.messages import format_number
 from ensemble_operator.reports.html import ACCENT, MUTED, PRIMARY, SECONDARY, chart, figures, html_page, table
 from ensemble_operator.reports.terminal import titled_table
+from ensemble_runtime.errors import DataError
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

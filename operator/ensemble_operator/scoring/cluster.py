@@ -19,12 +19,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.cli.output import OutputFormat, emit
 from ensemble_operator.client.cluster import Cluster, KubeObject, connect
-from ensemble_operator.errors import (
-    ClusterConfigError,
-    DataError,
-    ServerRefusedError,
-    ServerUnreachableError,
-)
+from ensemble_operator.errors import ClusterConfigError, ServerRefusedError, ServerUnreachableError
 from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.usage import CONTAINER
 from ensemble_operator.json_text import to_json
@@ -40,7 +35,7 @@ from ensemble_operator.manifests.scoring_job import (
 from ensemble_operator.manifests.settings import USER, PodSettings
 from ensemble_operator.messages import note, note_if_no_tty, progress
 from ensemble_operator.scoring.parts import PROGRESS_PREFIX
-from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.errors import DataError, EnsembleError
 
 _INDEX = "batch.kubernetes.io/job-completion-index"
 _MAX_FAILED_POLLS = 60

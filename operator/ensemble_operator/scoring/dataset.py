@@ -19,10 +19,11 @@ from ensemble_operator.data.formats import SIGNATURE_BYTES, TextFormat, detect_b
 from ensemble_operator.data.listing import DataFile, list_files
 from ensemble_operator.data.sources import Source, read_batches
 from ensemble_operator.messages import format_names, note
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.batches import Batch, Selection
 from ensemble_runtime.util.filesystems import storage_errors
 from ensemble_runtime.util.table_schema import TableSchema
-from ensemble_runtime.util.tables import DataError, Warn
+from ensemble_runtime.util.tables import Warn
 
 _UNITS = 64
 """A dataset is split into about this many units, unless they would exceed the following sizes."""

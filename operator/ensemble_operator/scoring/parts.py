@@ -28,9 +28,8 @@ from typing import IO, Any, NamedTuple, Self
 from ensemble_operator.messages import format_names, note
 from ensemble_operator.scoring.dataset import Dataset, WorkUnit
 from ensemble_operator.scoring.dataset import RowError as RowError
-from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.errors import DataError, EnsembleError
 from ensemble_runtime.util.filesystems import publish, resolve_filesystem, storage_errors
-from ensemble_runtime.util.tables import DataError
 
 PROGRESS_PREFIX = "progress: "
 """Starts the log lines in which a shard reports its totals as JSON."""

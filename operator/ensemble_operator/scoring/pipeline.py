@@ -34,12 +34,13 @@ from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.data.listing import DataFile
 from ensemble_operator.data.sources import resolve_schema
 from ensemble_operator.data.values import take_rows
-from ensemble_operator.errors import DataError, ServerRefusedError
+from ensemble_operator.errors import ServerRefusedError
 from ensemble_operator.messages import note
 from ensemble_operator.scoring.dataset import Dataset, RowError, WorkUnit, read_unit
 from ensemble_operator.scoring.parts import PartStore, RowCountError
 from ensemble_operator.scoring.server import OfflineServer
 from ensemble_operator.scoring.writer import PartWriter
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.batches import Batch, Selection
 from ensemble_runtime.util.table_schema import TableSchema
 

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from ensemble_operator.choices import ScoreFormat
 from ensemble_operator.data.files import save_outputs
 from ensemble_operator.data.ids import to_arrow_array
-from ensemble_operator.errors import DataError
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.filesystems import storage_errors
 from ensemble_runtime.util.tables import Warn, ignore_warning
 

@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 from ensemble_operator.messages import format_names
 from ensemble_operator.verification.rows import Arrays
 from ensemble_runtime.config import OutputKind, TensorSpec
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.columns import find_columns
 from ensemble_runtime.util.differences import ValuePair, add_negative_class
-from ensemble_runtime.util.tables import DataError
 
 Array = NDArray[Any]
 

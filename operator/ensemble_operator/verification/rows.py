@@ -17,9 +17,9 @@ from ensemble_operator.data.files import STDIN, find_sources, read_selected
 from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.data.inputs import DataOptions, to_inputs
 from ensemble_operator.messages import note
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.columns import match_columns
 from ensemble_runtime.util.table_schema import TableSchema
-from ensemble_runtime.util.tables import DataError
 
 Arrays = Mapping[str, NDArray[Any]]
 

@@ -14,7 +14,7 @@ from ensemble_runtime.combine.outputs import combine_outputs
 from ensemble_runtime.config import Combination, OutputKind, Predictions, Schema, TensorSpec
 from ensemble_runtime.config.combination import can_cascade, default_stages
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.errors import DataError, ManifestError
 from ensemble_runtime.evaluation.agreement import find_finite_rows
 from ensemble_runtime.evaluation.cascade_search import (
     CalibratedCascade,
@@ -28,7 +28,6 @@ from ensemble_runtime.evaluation.metrics import Array, Metric, calibration
 from ensemble_runtime.evaluation.selection import MIN_ROWS, MemberOutputs, find_frontier, fit_weights
 from ensemble_runtime.evaluation.tasks import make_task
 from ensemble_runtime.members.postprocess import softmax
-from ensemble_runtime.util.tables import DataError
 
 _BOX_WORK = 100
 """The rough factor by which a value of a box takes longer to combine and score than a class score."""

@@ -23,7 +23,7 @@ from ensemble_runtime.config import DeviceKind, Member, Precision, RuntimeConfig
 from ensemble_runtime.config.calibration import MAX_CALIBRATION_LENGTH, Calibration
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.engines.openvino import is_installed
-from ensemble_runtime.errors import EnsembleError, ModelInvalidError
+from ensemble_runtime.errors import DataError, EnsembleError, ModelInvalidError
 from ensemble_runtime.evaluation.agreement import (
     CONFIDENCE,
     Agreement,
@@ -40,7 +40,6 @@ from ensemble_runtime.evaluation.metrics import Array
 from ensemble_runtime.evaluation.trials import Trial, TrialResult, join_rows, run_trials
 from ensemble_runtime.storage.cache import fetch, fetch_member, verified_path
 from ensemble_runtime.util.cpu_features import list_accelerated_precisions
-from ensemble_runtime.util.tables import DataError
 
 _MIN_SAMPLE_ROWS, _MAX_SAMPLE_ROWS, _SAMPLE_DIVISOR = 32, 256, 16
 """Calibration and search each take a sixteenth of the rows, within these limits."""

@@ -24,7 +24,7 @@ from ensemble_runtime.config.calibration import TensorRange
 from ensemble_runtime.config.member import Engines
 from ensemble_runtime.devices.binding import bind, thread_count
 from ensemble_runtime.engines.guard import unwrap_engine
-from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.errors import DataError, EnsembleError
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.profiling.processes import (
     GpuMemoryMeter,
@@ -34,7 +34,6 @@ from ensemble_runtime.profiling.processes import (
 )
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.util.process import die_with_spawner
-from ensemble_runtime.util.tables import DataError
 from ensemble_runtime.util.unknown_categories import Reports, collect_unknown_categories, find_unknown_rows
 
 _BATCH_SIZE, _LARGE_ROW_BATCH_SIZE, _LARGE_ROW_BYTES = 32, 8, 2**16

@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.util.tables import DataError, TextColumns, no_text_columns, to_number_array
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.util.tables import TextColumns, no_text_columns, to_number_array
 
 Array = NDArray[Any]
 

@@ -16,7 +16,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.util.tables import DataError, parse_number
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.util.tables import parse_number
 
 Array = NDArray[Any]
 

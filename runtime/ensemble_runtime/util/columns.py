@@ -8,7 +8,8 @@ import unicodedata
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ensemble_runtime.util.tables import DataError, TextColumns, Warn, ignore_warning, no_text_columns, parse_number
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.util.tables import TextColumns, Warn, ignore_warning, no_text_columns, parse_number
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

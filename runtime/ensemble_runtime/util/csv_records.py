@@ -10,7 +10,8 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 from typing import NamedTuple
 
-from ensemble_runtime.util.tables import DataError, Warn, compose_accents, parse_number
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.util.tables import Warn, compose_accents, parse_number
 
 _DELIMITERS = ",;\t|"
 _NO_DELIMITER = "\x1f"

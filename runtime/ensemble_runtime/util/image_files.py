@@ -11,7 +11,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import IO, Any
 
-from ensemble_runtime.util.tables import DataError
+from ensemble_runtime.errors import DataError
 
 Size = tuple[int, int]
 """Width and height in pixels."""

@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.image_files import ImageFile, Size
-from ensemble_runtime.util.tables import DataError
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

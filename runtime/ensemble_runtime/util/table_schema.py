@@ -8,6 +8,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.batches import Selection, TableReader
 from ensemble_runtime.util.columns import (
     TableInput,
@@ -18,7 +19,7 @@ from ensemble_runtime.util.columns import (
     text_columns_for,
     typed_columns_for,
 )
-from ensemble_runtime.util.tables import DataError, Warn, ignore_warning
+from ensemble_runtime.util.tables import Warn, ignore_warning
 
 Arrays = Mapping[str, NDArray[Any]]
 LabelFinder = Callable[[Collection[str]], Sequence[str]]

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import IO, TYPE_CHECKING, Any
 
-from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.errors import DataError
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -51,17 +51,6 @@ _DECIMAL_OPTION = "the decimal mark as --decimal , or --decimal ."
 
 Warn = Callable[[str], None]
 """Receives each assumption that a reader makes, as one line for the user."""
-
-
-class DataError(EnsembleError):
-    """The input data cannot be read, or does not match the ensemble's inputs."""
-
-    exit_code = 65
-
-    def __init__(self, message: str, option: str = "") -> None:
-        """Store the message; `option` is a command-line option that also resolves the error."""
-        super().__init__(f"{message}, or pass {option}" if option else message)
-        self.message = message
 
 
 def ignore_warning(_: str) -> None:

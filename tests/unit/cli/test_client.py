@@ -18,8 +18,9 @@ from ensemble_operator.client.inference import decode_response, encode_request, 
 from ensemble_operator.client.load_generator import Load, generate_load, random_rows
 from ensemble_operator.client.server import ServedModel, TensorMetadata, discover_model, is_ready
 from ensemble_operator.data.files import read_rows
-from ensemble_operator.errors import DataError, ServerRefusedError, ServerUnreachableError
+from ensemble_operator.errors import ServerRefusedError, ServerUnreachableError
 from ensemble_runtime.config import Datatype
+from ensemble_runtime.errors import DataError
 
 
 class Fake(Protocol):

@@ -16,7 +16,6 @@ from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.commands.evaluate import run_evaluation, write_cascade, write_weights
 from ensemble_operator.cli.output import OutputFormat
 from ensemble_operator.data.inputs import DataOptions
-from ensemble_operator.errors import DataError
 from ensemble_operator.manifest_editor import set_cascade, set_weights
 from ensemble_operator.reports.evaluation import (
     _conclusions,
@@ -25,6 +24,7 @@ from ensemble_operator.reports.evaluation import (
     render_evaluation_html,
 )
 from ensemble_runtime.config import Cascade
+from ensemble_runtime.errors import DataError
 
 MANIFEST = """\
 # Ours, since spring.

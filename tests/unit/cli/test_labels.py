@@ -30,8 +30,8 @@ from ensemble_operator.data.labels import (
     to_numeric_targets,
     to_targets,
 )
-from ensemble_operator.errors import DataError
 from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.errors import DataError
 
 PLAIN = TensorSpec(name="y", datatype=Datatype.FP32, shape=(3,))
 NAMED = PLAIN.model_copy(update={"classes": ("Setosa", "Versicolor", "Virginica")})

@@ -17,9 +17,9 @@ from ensemble_operator.client.inference import validate_inputs
 from ensemble_operator.client.server import ServedModel, TensorMetadata
 from ensemble_operator.data.files import read_rows, save_outputs
 from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.columns import find_columns, map_columns
 from ensemble_runtime.util.csv_tables import read_table
-from ensemble_runtime.util.tables import DataError
 
 NAMED = TensorMetadata("x", Datatype.FP32, (3,), columns=("rooms", "floor_area", "age"))
 BOXES = np.array([[[1, 2, 3, 4, 0.75, 1], [0] * 6], [[0] * 6] * 2], np.float32)

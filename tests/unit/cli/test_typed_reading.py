@@ -19,10 +19,10 @@ from ensemble_operator.data.files import find_sources, read_rows, read_typed_row
 from ensemble_operator.data.inputs import DataOptions, read_inputs
 from ensemble_operator.data.memory import open_rows
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.gateway.ui import read_first_row
 from ensemble_runtime.util.batches import read_columns
 from ensemble_runtime.util.table_schema import TableSchema
-from ensemble_runtime.util.tables import DataError
 
 FRAME = pd.DataFrame(
     {

@@ -14,10 +14,10 @@ from sklearn import metrics as sk
 
 from ensemble_runtime.combine.outputs import combine_outputs
 from ensemble_runtime.config import Combination, Datatype, Predictions, Rule, TensorSpec
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.evaluation.evaluator import EvaluationRequest, evaluate
 from ensemble_runtime.evaluation.metrics import Metric, auc, calibration
 from ensemble_runtime.evaluation.selection import find_frontier
-from ensemble_runtime.util.tables import DataError
 
 CLASSES = 4
 SCORES = TensorSpec(name="y", datatype=Datatype.FP32, shape=(CLASSES,))

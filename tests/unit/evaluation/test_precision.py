@@ -11,9 +11,9 @@ import pytest
 from scipy import stats
 
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.evaluation.agreement import Agreement, OfflineCombiner, find_lower_bound, is_established
 from ensemble_runtime.evaluation.precision import count_test_rows_needed, order_choices, split_rows
-from ensemble_runtime.util.tables import DataError
 
 
 def make_config(*outputs: dict[str, Any], members: str = "a", **combination: Any) -> RuntimeConfig:

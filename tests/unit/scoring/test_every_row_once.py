@@ -20,7 +20,7 @@ from ensemble_operator.client.server import ServedModel, TensorMetadata
 from ensemble_operator.data.files import find_sources
 from ensemble_operator.data.inputs import DataOptions, read_inputs
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.util.tables import DataError
+from ensemble_runtime.errors import DataError
 
 FEATURES = ("amount", "count", "flag", "region")
 FORMATS = ("csv", "tsv", "jsonl", "json", "parquet", "npz")

@@ -17,8 +17,8 @@ import pytest
 from ensemble_operator.scoring import parts
 from ensemble_operator.scoring.dataset import Dataset, RowError, WorkUnit
 from ensemble_operator.scoring.parts import OutputMismatchError, PartStore, Shard, Totals
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.filesystems import StorageError
-from ensemble_runtime.util.tables import DataError
 
 UNITS = tuple(WorkUnit((), "parquet", 3, 3 * i, index=i, weight=3) for i in range(6))
 DATASET = Dataset(UNITS, 18, False, False, "inputs")

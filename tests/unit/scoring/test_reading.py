@@ -20,7 +20,7 @@ from ensemble_operator.data import ids as id_types
 from ensemble_operator.scoring import pipeline
 from ensemble_operator.scoring.parts import RowCountError
 from ensemble_operator.scoring.runtime_log import filter_log
-from ensemble_runtime.util.tables import DataError
+from ensemble_runtime.errors import DataError
 
 NAN = float("nan")
 

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 from PIL import Image, ImageOps, features
 
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.image_files import open_image
-from ensemble_runtime.util.tables import DataError
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning:PIL")
 

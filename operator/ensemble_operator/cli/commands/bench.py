@@ -10,9 +10,9 @@ from rich.console import Group, RenderableType
 from ensemble_operator.cli.output import OutputFormat, emit
 from ensemble_operator.client.load_generator import Load, generate_load
 from ensemble_operator.client.server import ServedModel, cascade_counts, resolve_server
-from ensemble_operator.errors import DataError
 from ensemble_operator.messages import format_names, format_number, note, progress
 from ensemble_operator.reports.terminal import titled_table
+from ensemble_runtime.errors import DataError
 
 
 def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: float, output: OutputFormat) -> None:

@@ -26,7 +26,6 @@ from ensemble_operator.data.labels import (
     match_member_spelling,
     read_held_out,
 )
-from ensemble_operator.errors import DataError
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 from ensemble_operator.local.measured_plans import load_measured_plan
 from ensemble_operator.local.models import dump_config, fetch_digests, fetch_missing, members_to_load
@@ -46,6 +45,7 @@ from ensemble_runtime.config import Cascade, Certainty, OutputKind, SameAnswer, 
 from ensemble_runtime.config.combination import check_cascade
 from ensemble_runtime.config.outputs import combined_spec
 from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.errors import DataError
 
 _ROWS_PER_REQUEST = 256
 _Outputs = Mapping[str, Any]

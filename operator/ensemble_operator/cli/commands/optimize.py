@@ -16,7 +16,6 @@ from ensemble_operator.client.unknown_categories import describe_unknown_categor
 from ensemble_operator.data.annotations import BoxLabels
 from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.data.labels import HeldOutSet, read_held_out
-from ensemble_operator.errors import DataError
 from ensemble_operator.inventory.local import discover_local_devices
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.local.models import dump_config, fetch_missing, restrict_to_working_gpus
@@ -27,7 +26,7 @@ from ensemble_operator.manifests.runtime_config import to_runtime_device, to_run
 from ensemble_operator.messages import note, note_if_no_tty, progress
 from ensemble_operator.reports.optimization import render_optimization
 from ensemble_runtime.config import Cell, DeviceKind, Member, RuntimeConfig, TensorSpec
-from ensemble_runtime.errors import DeviceUnavailableError
+from ensemble_runtime.errors import DataError, DeviceUnavailableError
 
 
 def run_optimization(

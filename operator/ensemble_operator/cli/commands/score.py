@@ -19,7 +19,6 @@ from ensemble_operator.choices import ScoreFormat
 from ensemble_operator.cli.output import OutputFormat, emit
 from ensemble_operator.client.unknown_categories import describe_unknown_categories
 from ensemble_operator.data.ids import IdSchema, resolve_id_schema
-from ensemble_operator.errors import DataError
 from ensemble_operator.local.measured_plans import stable_hash
 from ensemble_operator.local.serving import Terminated, raise_on_sigterm
 from ensemble_operator.messages import format_number, note, note_if_no_tty, progress
@@ -28,7 +27,7 @@ from ensemble_operator.scoring.parts import PartStore, Shard
 from ensemble_operator.scoring.pipeline import Pipeline, ScoreOptions
 from ensemble_operator.scoring.server import OfflineServer, read_offline_manifest
 from ensemble_runtime.config import ModelSource
-from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.errors import DataError, EnsembleError
 
 BAD_ROWS_EXIT_CODE = 3
 _TERMINATED_EXIT_CODE = 143

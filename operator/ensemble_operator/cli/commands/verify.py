@@ -12,7 +12,6 @@ from ensemble_operator.data.files import TextFormat, read_rows
 from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.data.values import fill_gaps
-from ensemble_operator.errors import DataError
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.messages import note, note_if_no_tty
 from ensemble_operator.reports.verification import VerificationReport
@@ -28,7 +27,7 @@ from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows,
 from ensemble_operator.verification.samples import record_samples, store_samples
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
-from ensemble_runtime.errors import EnsembleError, VerificationError
+from ensemble_runtime.errors import DataError, EnsembleError, VerificationError
 from ensemble_runtime.util.comparison import Comparison
 from ensemble_runtime.util.differences import summarize_differences
 

@@ -17,11 +17,11 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.config.member import TEXT_BYTES
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.gateway.errors import RequestError, bad_request
 from ensemble_runtime.gateway.protocol.json_tensors import decode_tensor, list_elements
 from ensemble_runtime.gateway.protocol.typed_inputs import convert_values, to_wire_format
 from ensemble_runtime.util.columns import select_columns
-from ensemble_runtime.util.tables import DataError
 from ensemble_runtime.util.wire_elements import (
     decode_texts,
     decode_texts_into,

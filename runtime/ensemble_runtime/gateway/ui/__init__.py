@@ -13,12 +13,13 @@ from typing import Any
 
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.dispatch.port import CascadeStatus, Health
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.request import InferenceService
 from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS
 from ensemble_runtime.util.csv_tables import read_table
 from ensemble_runtime.util.table_schema import TableSchema
-from ensemble_runtime.util.tables import DataError, decode_text
+from ensemble_runtime.util.tables import decode_text
 
 
 @cache
