@@ -33,6 +33,13 @@ from ensemble_runtime.config.gpu_support import list_frameworks
 from ensemble_runtime.config.member import with_short_labels
 from ensemble_runtime.config.outputs import check_ensemble
 from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.transforms.base import ItemSignature
+from ensemble_runtime.config.transforms.spec import (
+    MAX_TRANSFORMS,
+    TransformSpec,
+    check_transforms,
+    derive_request_signature,
+)
 from ensemble_runtime.config.verification import Verification
 
 API_VERSION = "ensembles.dev/v1alpha1"
@@ -172,6 +179,12 @@ class EnsembleSpec(Schema):
         description="Output tensors of the ensemble.",
         json_schema_extra=keyed_list("name"),
     )
+    transforms: tuple[TransformSpec, ...] | None = optional(
+        "Steps that turn each item of a request, such as a photo, into rows of `inputs`, and their combined `outputs` "
+        "into its result. They are listed from the request to the members, and run in CPU worker processes.",
+        min_length=1,
+        max_length=MAX_TRANSFORMS,
+    )
     combination: Combination = Field(Combination(), description="How the members' predictions are combined.")
     verification: Verification | None = optional(
         "Sample rows with each member's outputs, which every replica must reproduce before it serves."
@@ -221,6 +234,11 @@ class EnsembleSpec(Schema):
         return sum(tensor.row_bytes for tensor in self.inputs)
 
     @property
+    def request_signature(self) -> ItemSignature:
+        """What clients send and receive for one item. It is derived at each access."""
+        return derive_request_signature(self)
+
+    @property
     def gpu_frameworks(self) -> frozenset[str]:
         """The frameworks of the members that may run on GPUs."""
         return list_frameworks(member for member in self.members if DeviceKind.GPU in member.device_kinds)
@@ -232,6 +250,9 @@ class EnsembleSpec(Schema):
         for i, member in enumerate(self.members):
             sources |= {f"members[{i}].model": member.model, f"members[{i}].prepare": member.prepare}
         fields = [f"spec.{path}" for path, x in sources.items() if x is not None and format_info(x.format).runs_code]
+        for i, transform in enumerate(self.transforms or ()):
+            if transform.parse_options().runs_code:
+                fields.append(f"spec.transforms[{i}]")
         return (*fields, *(["spec.placement.image"] if self.placement.image else []))
 
     @model_validator(mode="after")
@@ -247,6 +268,7 @@ class EnsembleSpec(Schema):
                 *self._check_partitions(),
             ]
         )
+        refuse(check_transforms(self))  # it relies on valid outputs
         return self
 
     def _check_combination(self, *, evaluated: bool) -> Iterator[tuple[Path, str]]:

@@ -20,6 +20,7 @@ from ensemble_operator.api.plugins import check_plugin_names
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_runtime.config import ModelSource, Serving
 from ensemble_runtime.config.prediction_log import PredictionLog
+from ensemble_runtime.config.transforms.spec import TransformFile, TransformSpec
 from ensemble_runtime.config.verification import Verification
 from ensemble_runtime.errors import ManifestError
 
@@ -150,7 +151,19 @@ def _resolve_files(spec: EnsembleSpec, folder: str, faults: list[Fault]) -> Ense
     resolved = {"members": members, "combination": combination, "serving": serving}
     if spec.verification is not None:
         resolved["verification"] = _resolve_uri(spec.verification, folder, ("spec", "verification"), faults)
+    if spec.transforms is not None:
+        resolved["transforms"] = tuple(
+            _resolve_transform_files(transform, folder, ("spec", "transforms", i), faults)
+            for i, transform in enumerate(spec.transforms)
+        )
     return spec.model_copy(update=resolved)
+
+
+def _resolve_transform_files(transform: TransformSpec, folder: str, path: Path, faults: list[Fault]) -> TransformSpec:
+    if transform.files is None:
+        return transform
+    files = {role: _resolve_uri(file, folder, (*path, "files", role), faults) for role, file in transform.files.items()}
+    return transform.model_copy(update={"files": files})
 
 
 def _resolve_serving_files(serving: Serving, folder: str) -> Serving:
@@ -164,7 +177,7 @@ def _resolve_serving_files(serving: Serving, folder: str) -> Serving:
     return serving.model_copy(update={"tls": tls, "api_keys": keys})
 
 
-_Located = TypeVar("_Located", ModelSource, PredictionLog, Verification)
+_Located = TypeVar("_Located", ModelSource, PredictionLog, TransformFile, Verification)
 
 
 def _resolve_uri(source: _Located, folder: str, path: Path, faults: list[Fault]) -> _Located:

@@ -21,6 +21,7 @@ from ensemble_operator.api.schema import Validation
 from ensemble_runtime.config import Combination, ModelSource, Partition, Serving, TensorSpec
 from ensemble_runtime.config.prediction_log import PredictionLog
 from ensemble_runtime.config.rules import builtin_rules
+from ensemble_runtime.config.transforms.spec import TransformFile
 from ensemble_runtime.config.verification import Verification
 
 _EFFECTIVE_KINDS = (
@@ -197,6 +198,7 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
         ),
         *_LOCATION_RULES,
     ),
+    TransformFile: _LOCATION_RULES,
     Verification: _LOCATION_RULES,
     Combination: (
         Validation(

@@ -51,6 +51,7 @@ def build_local_config(
         members=tuple(to_runtime_member(member, digests[member.name]) for member in spec.members),
         inputs=spec.inputs,
         outputs=spec.outputs,
+        transforms=spec.transforms,
         combination=combination,
         devices=(
             *(_add_simulated_latencies(to_runtime_device(device), plan) for device in used.values()),
@@ -93,6 +94,7 @@ def build_head_config(
         members=tuple(resolve_member_in_pod(to_runtime_member(m, digests[m.name])) for m in spec.members),
         inputs=spec.inputs,
         outputs=spec.outputs,
+        transforms=spec.transforms,
         combination=combination.model_copy(update={"model": resolve_source_in_pod(stacking) if stacking else None}),
         devices=tuple(_build_slot(device, part, plan) for device in part.devices),
         cells=tuple(cells),

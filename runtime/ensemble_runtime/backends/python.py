@@ -14,7 +14,7 @@ import sys
 import tempfile
 import traceback
 import zipfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -300,19 +300,29 @@ def _parse_tensor(place: str, name: object, entry: object) -> TensorSignature:
 
 def _create_instance(path: Path, class_name: str, device: Device, precision: str) -> Any:
     """Run the user's module, and return a loaded instance of its class."""
+    target = "cuda:0" if device.kind is DeviceKind.GPU else "cpu"
+
+    def create(model_class: Any, folder: Path) -> Any:
+        instance = model_class()
+        instance.load(LoadContext(folder, target, thread_count(device), precision))
+        return instance
+
+    return instantiate_class(path, class_name, create)
+
+
+def instantiate_class(path: Path, class_name: str, create: Callable[[Any, Path], Any]) -> Any:
+    """Run a user's source file or archive, and return what `create` makes of the class and the extracted folder."""
     _reserve_stdout()
     with tempfile.TemporaryDirectory(prefix="ensembles-") as name:
         folder, file = Path(name), path
         if zipfile.is_zipfile(path):
             file = _extract(path, folder)
             folder = file.parent
-        target = "cuda:0" if device.kind is DeviceKind.GPU else "cpu"
         try:
             with _isolated_module(file, folder) as module, contextlib.redirect_stdout(sys.stderr):
                 # Not imported, since cached bytecode beside the file is not covered by its digest.
                 exec(compile(file.read_bytes(), file, "exec", dont_inherit=True), vars(module))  # noqa: S102
-                instance = getattr(module, class_name)()
-                instance.load(LoadContext(folder, target, thread_count(device), precision))
+                instance = create(getattr(module, class_name), folder)
         except (Exception, SystemExit) as error:
             lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(file)]
             message = f"{class_name} failed to load{f' in line {lines[-1]}' if lines else ''}: {summarize_error(error)}"

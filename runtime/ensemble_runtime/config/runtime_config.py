@@ -22,6 +22,14 @@ from ensemble_runtime.config.combination import Combination
 from ensemble_runtime.config.member import Member, TensorSpec, with_short_labels
 from ensemble_runtime.config.outputs import check_ensemble, combined_spec
 from ensemble_runtime.config.serving import Serving
+from ensemble_runtime.config.transforms.base import ItemSignature
+from ensemble_runtime.config.transforms.spec import (
+    MAX_TRANSFORMS,
+    TransformSpec,
+    check_transforms,
+    count_transform_workers,
+    derive_request_signature,
+)
 from ensemble_runtime.config.verification import Verification
 
 IN_FLIGHT = 3
@@ -135,6 +143,9 @@ class RuntimeConfig(Schema):
     members: tuple[Member, ...] = Field(min_length=1, max_length=MAX_MEMBERS)
     inputs: tuple[TensorSpec, ...] = Field(min_length=1)
     outputs: Annotated[tuple[TensorSpec, ...], AfterValidator(with_short_labels)] = Field(min_length=1)
+    transforms: tuple[TransformSpec, ...] | None = optional(
+        "The steps from a request's items to rows. Only the head has them.", min_length=1, max_length=MAX_TRANSFORMS
+    )
     combination: Combination = Combination()
     devices: tuple[Device, ...] = Field(min_length=1)
     cells: tuple[Cell, ...] = Field(min_length=1)
@@ -186,6 +197,14 @@ class RuntimeConfig(Schema):
             raise ValueError(message)
         return self
 
+    @model_validator(mode="after")
+    def _check_transforms(self) -> Self:
+        if self.transforms and self.shard:
+            raise ValueError("transforms: only the head has transforms; a shard receives rows")
+        for path, message in check_transforms(self):
+            raise ValueError(f"{format_path(path)}: {message}")
+        return self
+
     def _check_second_device(self, where: str, cell: Cell) -> None:
         if cell.second_device is None:
             return
@@ -217,6 +236,16 @@ class RuntimeConfig(Schema):
             return self.outputs
         members = len(self.combined_members)
         return tuple(combined_spec(spec, self.combination, members) for spec in self.outputs)
+
+    @property
+    def request_signature(self) -> ItemSignature:
+        """What clients send and receive for one item. It is derived at each access."""
+        return derive_request_signature(self)
+
+    @property
+    def transform_worker_count(self) -> int:
+        """The number of processes that run the transforms."""
+        return count_transform_workers(self.transforms, self.serving)
 
     def second_device(self, cell: int) -> Device | None:
         """Return the second, CPU device of a partitioned cell."""

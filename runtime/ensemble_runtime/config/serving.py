@@ -12,6 +12,7 @@ from ensemble_runtime.config.prediction_log import PredictionLog
 from ensemble_runtime.config.rules import rule_traits
 
 MAX_GATEWAYS = 16
+MAX_TRANSFORM_WORKERS = 256
 
 MAX_DURATION_MS = 3_600_000
 """The upper bound of all configurable durations."""
@@ -139,6 +140,12 @@ class Serving(Schema):
             "Number of gateway processes, which share one port. queueRequests and queueRows apply to each. "
             "Default: 1 in a cluster; locally, as many as the plan needs and free cores allow."
         ),
+    )
+    transform_workers: int | None = optional(
+        "Number of worker processes that run `transforms`, divided among the gateways. Default: as many as the plan "
+        "needs, and at least two for each gateway, or one if all transforms are batched.",
+        ge=1,
+        le=MAX_TRANSFORM_WORKERS,
     )
     hosting: Hosting = Field(
         Hosting.PER_CELL,

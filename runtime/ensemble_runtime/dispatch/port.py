@@ -28,6 +28,10 @@ class Verdict(Enum):
     TIMED_OUT = "timed out"
     INTERRUPTED = "interrupted"
     """The request timed out while no combiner was running, so no member is at fault."""
+    BAD_ITEM = "bad item"
+    """A transform rejected an item, or the item crashed two transform workers."""
+    ITEM_TOO_LARGE = "item too large"
+    TRANSFORM_FAILED = "transform failed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +46,10 @@ class Outcome:
     """For a cascade under load: the expected fraction of such responses that have the full ensemble's class."""
     unknown_categories: UnknownRows | None = None
     """Added by the gateway, if the request has any."""
+    message: str = ""
+    """For the verdicts about items and transforms: the cause."""
+    item: int | None = None
+    """For those verdicts: the index of the item in its request, if it is known."""
 
     @property
     def answered(self) -> bool:
@@ -114,6 +122,8 @@ class RequestOptions:
     cascade: bool = True
     """Whether early exit is allowed, if the ensemble is a cascade."""
     trace: Trace | None = None
+    outputs: tuple[int, ...] | None = None
+    """With transforms: the indices of the request signature's outputs that will be read; None: the default ones."""
 
 
 class OverloadedError(Exception):
@@ -221,6 +231,25 @@ class CascadeStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class TransformWorkerStatus:
+    """The state of one transform worker, with counters since the runtime started."""
+
+    name: str
+    """Its role, such as ``transform-1``."""
+    ready: bool
+    pid: int
+    restarts: int
+    items: int
+    """Items that it has started."""
+    rows: int
+    """Rows that it has written into the arena."""
+    busy_seconds: float
+    """CPU time of its processes."""
+    errors: int
+    """Rejected items and exceptions."""
+
+
+@dataclass(frozen=True, slots=True)
 class Health:
     """The state of the pipeline."""
 
@@ -246,6 +275,7 @@ class Health:
     """False if the pipeline is not ready and restarting its processes keeps failing."""
     unknown_categories: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """Rows of answered requests that had an unknown category, by member and column."""
+    transform_workers: tuple[TransformWorkerStatus, ...] = ()
 
 
 L = TypeVar("L", bound=Lease)

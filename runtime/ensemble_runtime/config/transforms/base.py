@@ -1,0 +1,99 @@
+"""The declaration of a transform: its options, and the tensors that it presents to clients.
+
+A transform has two halves. Its `TransformOptions` import no numpy, so that the operator can validate a manifest and
+derive the request signature. Its `transforms.base.Transform` runs in the worker processes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, ClassVar, Self
+
+from pydantic import StringConstraints
+
+from ensemble_runtime.config.base import Schema, optional
+from ensemble_runtime.config.member import TensorSpec
+
+_MediaType = Annotated[str, StringConstraints(pattern=r"^[a-z]+/[a-z0-9.+*-]+$", max_length=128)]
+
+
+class ItemSpec(TensorSpec):
+    """One input or output of an item, without the batch axis. It is not stored in rows, so it may be large."""
+
+    media_types: tuple[_MediaType, ...] | None = optional(
+        "The value is a file of one of these types. With a datatype other than BYTES, an input may also be the "
+        "tensor. `serving.maxBodyMib` limits the size of a file.",
+        min_length=1,
+        max_length=16,
+    )
+    on_request: bool | None = optional("For an output: it is computed only if a request names it.")
+
+    @classmethod
+    def from_tensor(cls, spec: TensorSpec) -> Self:
+        """Return the spec of an item that is one row of a tensor."""
+        return cls.model_construct(spec.model_fields_set, **dict(spec))
+
+    @property
+    def is_file(self) -> bool:
+        """Whether the value is always a file."""
+        return self.media_types is not None and self.text
+
+
+@dataclass(frozen=True, slots=True)
+class ItemSignature:
+    """The inputs and outputs of one item, at one point between the request and the members."""
+
+    inputs: tuple[ItemSpec, ...]
+    outputs: tuple[ItemSpec, ...]
+
+    @property
+    def default_outputs(self) -> frozenset[str]:
+        """The names of the outputs that a request gets if it names none."""
+        return frozenset(spec.name for spec in self.outputs if not spec.on_request)
+
+
+class TransformOptions(Schema):
+    """The `options` of one type of transform. A subclass adds its options as fields.
+
+    A built-in is a subclass in a module of this package. A plug-in registers its subclass under `type_name` in the
+    entry-point group ``ensembles.transforms``.
+    """
+
+    type_name: ClassVar[str]
+    """The value of `type` in a manifest."""
+    implementation: ClassVar[str]
+    """The `Transform` class, as ``package.module:Class``. Only processes that run it import it."""
+    required_files: ClassVar[tuple[str, ...]] = ()
+    """The keys that `files` must have."""
+    optional_files: ClassVar[tuple[str, ...]] = ()
+    """The other keys that `files` may have."""
+    pickled_files: ClassVar[tuple[str, ...]] = ()
+    """The keys of the files that are pickles. A manifest with one of them needs `allowPickle`."""
+    runs_code: ClassVar[bool] = False
+    """Whether a file is a program. A manifest then needs `allowCode`, and a cluster `allowCustomCode`."""
+    extra: ClassVar[str | None] = None
+    """The extra of ensemblectl that installs the transform's libraries."""
+    preload: ClassVar[tuple[str, ...]] = ()
+    """Modules that the fork server imports, so that transform workers share them with CPU members."""
+
+    def derive_signature(self, parts: ItemSignature) -> ItemSignature:
+        """Return the signature of this transform's items, given that of its parts. This is a pure function.
+
+        Raises:
+            ValueError: The transform cannot produce these inputs, or cannot merge these outputs.
+        """
+        return parts
+
+    @property
+    def is_batched(self) -> bool:
+        """Whether the implementation is a `BatchTransform`."""
+        return False
+
+    @property
+    def keeps_outputs(self) -> bool:
+        """Whether an item is always one part, and its result is that part's outputs, unchanged.
+
+        If all transforms keep the outputs, the server does not call them to merge, and requests can ask for the
+        members' outputs and their disagreement.
+        """
+        return False

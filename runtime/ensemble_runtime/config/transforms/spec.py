@@ -1,0 +1,186 @@
+"""The entries of `spec.transforms`, their validation, and the request signature that follows from them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Any, Protocol
+
+from pydantic import Field, StringConstraints, ValidationError, WithJsonSchema
+
+from ensemble_runtime.config.base import Name, ObjectName, Schema, Sha256, optional
+from ensemble_runtime.config.combination import Combination, FieldError
+from ensemble_runtime.config.member import Member, ModelSource, TensorSpec
+from ensemble_runtime.config.outputs import combined_spec
+from ensemble_runtime.config.serving import Serving
+from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
+from ensemble_runtime.config.transforms.registry import load_options_class
+from ensemble_runtime.util.registry import PluginError
+
+MAX_TRANSFORMS = 8
+FILE_FORMAT = "TransformFile"
+"""The format under which a transform's file is fetched like a model. No backend loads it."""
+
+_Options = Annotated[dict[str, Any], WithJsonSchema({"type": "object", "x-kubernetes-preserve-unknown-fields": True})]
+
+
+class TransformFile(Schema):
+    """The location and digest of a file that a transform reads."""
+
+    uri: Annotated[str, StringConstraints(pattern=r"^[a-z][a-z0-9+.-]*://.+", max_length=2048)] = Field(
+        description="The file, with any scheme that `model.uri` accepts."
+    )
+    sha256: Sha256 | None = optional("SHA-256 digest of the file, verified before it is parsed.")
+    secret_name: ObjectName | None = optional(
+        "In a cluster, a Secret whose keys become environment variables for the download."
+    )
+
+    @property
+    def source(self) -> ModelSource:
+        """The file in the form in which models are fetched."""
+        return ModelSource(uri=self.uri, format=FILE_FORMAT, sha256=self.sha256, secret_name=self.secret_name)
+
+
+class TransformSpec(Schema):
+    """One step between the items of a request and the rows that the members see."""
+
+    type: Annotated[str, StringConstraints(pattern=r"^[A-Za-z][A-Za-z0-9]*$", max_length=63)] = Field(
+        description="A built-in transform, Python for a class of your own, or a plug-in."
+    )
+    options: _Options | None = optional("The options of this type of transform.")
+    files: dict[Name, TransformFile] | None = optional(
+        "The files that this type of transform reads, by role.", min_length=1, max_length=16
+    )
+    allow_pickle: bool | None = optional("Permit files whose loading can run code from the file.")
+    allow_code: bool | None = optional(
+        "Permit type Python, which runs the file's code. A cluster also needs the Helm value `allowCustomCode`."
+    )
+
+    def parse_options(self) -> TransformOptions:
+        """Return the options as an instance of their type's class.
+
+        Raises:
+            PluginError: The type is not installed.
+            ValidationError: The options are invalid.
+        """
+        options_class = load_options_class(self.type)
+        return options_class.model_validate_json(json.dumps(self.options or {}), strict=True)
+
+
+class Transformable(Protocol):
+    """The fields of a manifest's spec, or of a `RuntimeConfig`, that determine the request signature."""
+
+    @property
+    def transforms(self) -> Sequence[TransformSpec] | None:
+        """The transforms, from the request to the members."""
+
+    @property
+    def inputs(self) -> Sequence[TensorSpec]:
+        """The inputs of a row."""
+
+    @property
+    def outputs(self) -> Sequence[TensorSpec]:
+        """The members' outputs for a row."""
+
+    @property
+    def members(self) -> Sequence[Member]:
+        """The members."""
+
+    @property
+    def combination(self) -> Combination:
+        """The ensemble's rule."""
+
+
+def derive_row_signature(ensemble: Transformable) -> ItemSignature:
+    """Return the inputs and the combined outputs of a row."""
+    member_count = sum(not member.shadow for member in ensemble.members)
+    outputs = [combined_spec(spec, ensemble.combination, member_count) for spec in ensemble.outputs]
+    return ItemSignature(tuple(map(ItemSpec.from_tensor, ensemble.inputs)), tuple(map(ItemSpec.from_tensor, outputs)))
+
+
+def derive_signatures(ensemble: Transformable) -> list[ItemSignature]:
+    """Return the signature of each transform's items, followed by that of the rows."""
+    signatures = [derive_row_signature(ensemble)]
+    for transform in reversed(ensemble.transforms or ()):
+        signatures.insert(0, transform.parse_options().derive_signature(signatures[0]))
+    return signatures
+
+
+def derive_request_signature(ensemble: Transformable) -> ItemSignature:
+    """Return what clients send and receive for one item. Without transforms, an item is a row."""
+    return derive_signatures(ensemble)[0]
+
+
+def is_batched(transforms: Sequence[TransformSpec]) -> bool:
+    """Return whether all transforms run once per batch of items, and not once per item."""
+    return all(transform.parse_options().is_batched for transform in transforms)
+
+
+def keeps_outputs(transforms: Sequence[TransformSpec]) -> bool:
+    """Return whether each item is one row, whose combined outputs are its result."""
+    return all(transform.parse_options().keeps_outputs for transform in transforms)
+
+
+def count_transform_workers(transforms: Sequence[TransformSpec] | None, serving: Serving) -> int:
+    """Return the number of transform workers. Each serves one gateway."""
+    if not transforms:
+        return 0
+    # With a second worker, small items need not share an interpreter with a large one.
+    default = serving.gateway_count * (1 if is_batched(transforms) else 2)
+    return max(serving.transform_workers or default, serving.gateway_count)
+
+
+def format_file_key(index: int, role: str) -> str:
+    """Return the field path of a transform's file. It is also its key among the members' fetched files."""
+    return f"transforms[{index}].files.{role}"
+
+
+def list_transform_files(transforms: Sequence[TransformSpec] | None) -> dict[str, ModelSource]:
+    """Return the files of all transforms, by `format_file_key`."""
+    sources = {}
+    for index, transform in enumerate(transforms or ()):
+        for role, file in (transform.files or {}).items():
+            sources[format_file_key(index, role)] = file.source
+    return sources
+
+
+def check_transforms(ensemble: Transformable) -> Iterator[FieldError]:
+    """Yield the path and message of each error in the transforms."""
+    transforms = ensemble.transforms or ()
+    errors = [
+        (("transforms", index, *path), message)
+        for index, transform in enumerate(transforms)
+        for path, message in _check_transform(transform)
+    ]
+    if errors or not transforms:
+        yield from errors
+        return
+    signature = derive_row_signature(ensemble)
+    for index, transform in reversed(list(enumerate(transforms))):
+        try:
+            signature = transform.parse_options().derive_signature(signature)
+        except ValueError as error:
+            yield ("transforms", index), f"{transform.type}: {error}"
+            return
+
+
+def _check_transform(transform: TransformSpec) -> Iterator[FieldError]:
+    try:
+        options = transform.parse_options()
+    except PluginError as error:
+        yield ("type",), str(error)
+        return
+    except ValidationError as error:
+        for detail in error.errors():
+            yield ("options", *detail["loc"]), detail["msg"].removeprefix("Value error, ")
+        return
+    roles = set(transform.files or ())
+    valid_roles = (*options.required_files, *options.optional_files)
+    for role in sorted(set(options.required_files) - roles):
+        yield ("files", role), f"missing; type {transform.type} needs this file"
+    for role in sorted(roles - set(valid_roles)):
+        yield ("files", role), f"type {transform.type} reads no such file; expected: {', '.join(valid_roles) or 'none'}"
+    if roles & set(options.pickled_files) and not transform.allow_pickle:
+        yield ("allowPickle",), "loading a pickle can run its code; if you trust the files, set it to true"
+    if options.runs_code and not transform.allow_code:
+        yield ("allowCode",), f"type {transform.type} runs the file's code; if you trust it, set it to true"

@@ -1,0 +1,189 @@
+"""The `Transform` extension point.
+
+A transform splits an **item**, such as a photo, into **parts**, such as tiles, and merges their outputs into the item's
+result. Each part is an item of the next transform, and the parts of the last one are the rows that the members see.
+
+Items, parts and outputs are dicts of arrays by tensor name, without a batch axis. A file is a one-dimensional uint8
+array of its bytes, and text has the dtype ``S``. A transform must not modify the arrays that it receives, but may keep
+them.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from enum import Enum
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ensemble_runtime.config import Combination
+from ensemble_runtime.config.transforms.base import ItemSignature, TransformOptions
+from ensemble_runtime.errors import EnsembleError
+
+Array = NDArray[Any]
+Tensors = Mapping[str, Array]
+OptionsT = TypeVar("OptionsT", bound=TransformOptions)
+
+
+class InvalidItemError(EnsembleError):
+    """An item cannot be processed, and its request gets a 400. The message states the cause and the remedy."""
+
+    exit_code = 65
+
+
+class ItemTooLargeError(InvalidItemError):
+    """An item exceeds a stated limit, and its request gets a 413."""
+
+
+class TransformError(EnsembleError):
+    """A transform failed for a reason other than its item, or broke its contract. The request gets a 500."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TransformContext:
+    """What a transform knows about its place in the ensemble."""
+
+    items: ItemSignature
+    """The inputs that it receives, and the outputs that it returns."""
+    parts: ItemSignature
+    """The inputs that it produces, and the outputs that it merges."""
+    files: Mapping[str, Path] = field(default_factory=dict)
+    """Its files by role. Their digests and opt-ins have been checked."""
+    combination: Combination = field(default_factory=Combination)
+    """How the members' outputs for a row are combined."""
+    members: tuple[str, ...] = ()
+    """The names of the members that are combined."""
+    threads: int = 1
+    """The number of cores that it may use."""
+
+
+@dataclass(frozen=True, slots=True)
+class MemberPart:
+    """A row that skips the later transforms, and that only one member predicts.
+
+    Its outputs are that member's own, as in ``output@member``, without derived ones such as labels.
+    """
+
+    inputs: Tensors
+    member: str
+
+
+class Barrier(Enum):
+    """The type of `WAIT`."""
+
+    WAIT = "wait"
+
+
+WAIT = Barrier.WAIT
+"""Yield this from `Split.parts` to continue only after the outputs of all earlier parts have been added."""
+
+Part = Tensors | MemberPart | Barrier
+
+
+class Split(ABC):
+    """The state of one item between its split and its result. Its methods are never called concurrently."""
+
+    count: int = 1
+    """The number of parts, or an upper bound. It is used for progress and scheduling."""
+
+    @abstractmethod
+    def parts(self) -> Iterator[Part]:
+        """Yield the parts. They are requested as capacity allows, so create each one only when it is needed."""
+
+    @abstractmethod
+    def add(self, index: int, outputs: Tensors) -> None:
+        """Merge the outputs of the part with this index, counted from 0 without `WAIT`. Any order is possible."""
+
+    @abstractmethod
+    def finish(self) -> Tensors:
+        """Return the item's result, after the outputs of all parts have been added."""
+
+
+class Transform(ABC, Generic[OptionsT]):
+    """Splits items into parts. One instance serves all items of a process, from several threads.
+
+    A subclass loads its files in `__init__`, and keeps the state of an item in a `Split`.
+    """
+
+    def __init__(self, options: OptionsT, context: TransformContext) -> None:
+        self.options = options
+        self.context = context
+
+    @abstractmethod
+    def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
+        """Start an item.
+
+        Args:
+            item: The inputs of `context.items`.
+            wanted: The names of the outputs that `Split.finish` must return. It may return others too.
+
+        Raises:
+            InvalidItemError: The item is invalid. A `ValueError` from here or from `Split.parts` counts as one too.
+        """
+
+    def make_example(self) -> Tensors | None:
+        """Return a typical item for profiling and conformance checks, or None to use synthetic values."""
+        return None
+
+
+class BatchTransform(Transform[OptionsT]):
+    """Turns each item into one part, for many items at once. All its arrays have a batch axis.
+
+    If all transforms of an ensemble are batched, `preprocess` runs once for the items of all waiting requests. If it
+    fails, it runs again for each request. A row must not depend on the other rows of its batch.
+    """
+
+    @abstractmethod
+    def preprocess(self, inputs: Tensors) -> Tensors:
+        """Return the inputs of the parts; see `Transform.split` for errors."""
+
+    def postprocess(self, outputs: Tensors) -> Tensors:
+        """Return the results of the items, given the outputs of their parts."""
+        return outputs
+
+    def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
+        """Process one item as a batch."""
+        return _BatchOfOne(self, item)
+
+
+class OnePart(Split):
+    """The split of an item into one part. Override `finish` to change `outputs`."""
+
+    outputs: Tensors
+
+    def __init__(self, part: Tensors) -> None:
+        self._parts = [part]
+
+    def parts(self) -> Iterator[Part]:
+        """Yield the part, and keep no reference to it."""
+        yield self._parts.pop()
+
+    def add(self, index: int, outputs: Tensors) -> None:
+        """Store the part's outputs."""
+        self.outputs = outputs
+
+    def finish(self) -> Tensors:
+        """Return the part's outputs."""
+        return self.outputs
+
+
+class _BatchOfOne(OnePart):
+    def __init__(self, transform: BatchTransform[Any], item: Tensors) -> None:
+        super().__init__(take_row(transform.preprocess(_add_batch_axis(item)), 0))
+        self._transform = transform
+
+    def finish(self) -> Tensors:
+        return take_row(self._transform.postprocess(_add_batch_axis(self.outputs)), 0)
+
+
+def take_row(batch: Tensors, row: int) -> dict[str, Array]:
+    """Return one row of a batch as views, which are arrays even if the row is a scalar."""
+    return {name: np.asarray(values)[row, ...] for name, values in batch.items()}
+
+
+def _add_batch_axis(tensors: Tensors) -> Tensors:
+    return {name: values[np.newaxis] for name, values in tensors.items()}

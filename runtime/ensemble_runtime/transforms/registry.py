@@ -1,0 +1,73 @@
+"""Instantiates the transforms of an ensemble."""
+
+from __future__ import annotations
+
+import pkgutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.config.transforms.base import TransformOptions
+from ensemble_runtime.config.transforms.spec import (
+    Transformable,
+    derive_signatures,
+    format_file_key,
+    list_transform_files,
+)
+from ensemble_runtime.errors import EnsembleError, ModelInvalidError
+from ensemble_runtime.storage.cache import FetchedModel, fetch, verified_path
+from ensemble_runtime.transforms.base import BatchTransform, Transform, TransformContext
+from ensemble_runtime.transforms.chain import Chain
+
+
+def fetch_transform_files(ensemble: Transformable, cache: Path) -> dict[str, FetchedModel]:
+    """Fetch the files of all transforms and verify their digests; see `storage.cache.fetch`."""
+    return {key: fetch(source, cache) for key, source in list_transform_files(ensemble.transforms).items()}
+
+
+def load_chain(ensemble: Transformable, files: Mapping[str, FetchedModel] | None = None, threads: int = 1) -> Chain:
+    """Load the transforms of an ensemble that has some.
+
+    Args:
+        ensemble: A validated spec or `RuntimeConfig`.
+        files: The result of `fetch_transform_files`.
+        threads: The number of cores that the transforms may use.
+
+    Raises:
+        EnsembleError: A transform or one of its libraries cannot be loaded.
+    """
+    files = files or {}
+    signatures = derive_signatures(ensemble)
+    members = tuple(member.name for member in ensemble.members if not member.shadow)
+    transforms = []
+    for index, spec in enumerate(ensemble.transforms or ()):
+        paths = {role: verified_path(files[format_file_key(index, role)]) for role in spec.files or ()}
+        context = TransformContext(
+            items=signatures[index],
+            parts=signatures[index + 1],
+            files=paths,
+            combination=ensemble.combination,
+            members=members,
+            threads=threads,
+        )
+        transforms.append(_create_transform(f"transforms[{index}]", spec.parse_options(), context))
+    return Chain(transforms)
+
+
+def _create_transform(place: str, options: TransformOptions, context: TransformContext) -> Transform[Any]:
+    try:
+        transform = pkgutil.resolve_name(options.implementation)(options, context)
+    except EnsembleError as error:
+        error.args = (f"{place}: {error}",)
+        raise
+    except ImportError as error:
+        remedy = f"install ensemblectl[{options.extra}]" if options.extra else "install the package"
+        raise ModelInvalidError(f"{place}: {summarize_error(error)}; {remedy}") from error
+    except Exception as error:
+        raise ModelInvalidError(f"{place}: cannot be loaded: {summarize_error(error)}") from error
+    if not isinstance(transform, Transform):
+        raise ModelInvalidError(f"{place}: got {type(transform).__name__}, expected a subclass of Transform")
+    if options.is_batched != isinstance(transform, BatchTransform):
+        raise ModelInvalidError(f"{place}: expected a BatchTransform if, and only if, the options say `batched`")
+    return transform
