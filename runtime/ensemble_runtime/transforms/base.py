@@ -125,6 +125,11 @@ class Transform(ABC, Generic[OptionsT]):
             InvalidItemError: The item is invalid. A `ValueError` from here or from `Split.parts` counts as one too.
         """
 
+    def select_part_outputs(self, wanted: frozenset[str]) -> frozenset[str]:
+        """Return the names of the outputs that `Split.add` needs, if the item's result must have those in `wanted`."""
+        parts = self.context.parts
+        return parts.default_outputs | (wanted & {spec.name for spec in parts.outputs})
+
     def make_example(self) -> Tensors | None:
         """Return a typical item for profiling and conformance checks, or None to use synthetic values."""
         return None

@@ -156,11 +156,9 @@ class ItemRun:
         """The fraction of the rows whose outputs have been added."""
         self._chain = chain
         self._wanted = [wanted]
-        """By depth: the outputs to compute. An inner output with `on_request` is wanted under its own name."""
-        for transform in chain.transforms[1:]:
-            signature = transform.context.items
-            requested = wanted & {spec.name for spec in signature.outputs}
-            self._wanted.append(signature.default_outputs | requested)
+        """By depth: the outputs to compute."""
+        for transform in chain.transforms[:-1]:
+            self._wanted.append(transform.select_part_outputs(self._wanted[-1]))
         self._counts = [1] * len(chain.transforms)
         self._open: list[_Node] = []
         self._next_row: Row | None = None

@@ -89,9 +89,8 @@ class TransformOptions(Schema):
         """Whether the implementation is a `BatchTransform`."""
         return False
 
-    @property
-    def keeps_outputs(self) -> bool:
-        """Whether an item is always one part, and its result is that part's outputs, unchanged.
+    def keeps_outputs(self, parts: ItemSignature) -> bool:
+        """Return whether an item is always one part, and its result is that part's outputs, unchanged.
 
         If all transforms keep the outputs, the server does not call them to merge, and requests can ask for the
         members' outputs and their disagreement.

@@ -116,9 +116,10 @@ def is_batched(transforms: Sequence[TransformSpec]) -> bool:
     return all(transform.parse_options().is_batched for transform in transforms)
 
 
-def keeps_outputs(transforms: Sequence[TransformSpec]) -> bool:
+def keeps_outputs(ensemble: Transformable) -> bool:
     """Return whether each item is one row, whose combined outputs are its result."""
-    return all(transform.parse_options().keeps_outputs for transform in transforms)
+    steps = zip(ensemble.transforms or (), derive_signatures(ensemble)[1:], strict=True)
+    return all(transform.parse_options().keeps_outputs(parts) for transform, parts in steps)
 
 
 def count_transform_workers(transforms: Sequence[TransformSpec] | None, serving: Serving) -> int:
