@@ -14,6 +14,8 @@ import pytest
 from hypothesis import settings
 from xdist.scheduler import LoadScopeScheduling
 
+from ensemble_operator.cli.output import show_messages_on_stderr
+
 # Examples have no deadline, because timings belong in benchmarks. CI draws the same examples in every run.
 EXAMPLES = int(os.environ.get("ENSEMBLES_EXAMPLES", "100"))
 settings.register_profile("ensembles", deadline=None, derandomize="CI" in os.environ, max_examples=EXAMPLES)
@@ -42,6 +44,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_configure() -> None:
     """Collect garbage less often: collection imports millions of objects with torch and transformers."""
     gc.set_threshold(50_000)
+
+
+def pytest_sessionstart() -> None:
+    """Let tests that call the library read its messages on stderr, as the user of a command does."""
+    show_messages_on_stderr()
 
 
 def pytest_collection_finish() -> None:

@@ -1,38 +1,68 @@
-"""Messages and progress for the user."""
+"""Messages and progress for the user.
+
+The library prints nothing. Messages go to `logger`, and progress goes to a display that the application may install.
+"""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+import logging
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Protocol
 
-if TYPE_CHECKING:
-    from rich.progress import Progress
+logger = logging.getLogger("ensemble_operator.messages")
 
 
 _MAX_NAMES = 8
 
 
 def note(message: str) -> None:
-    """Print a message on stderr."""
-    sys.stderr.write(message + "\n")
-    sys.stderr.flush()
+    """Log a message for the user."""
+    logger.info(message)
+
+
+def warn(message: str) -> None:
+    """Log a warning. Unlike a note, it is shown even if the application has not configured logging."""
+    logger.warning(message)
 
 
 def note_if_no_tty(message: str) -> None:
-    """Print a status message if stderr is not a terminal and so cannot show a progress bar."""
-    if not sys.stderr.isatty():
-        note(message)
+    """Log a status message for users who do not see a progress bar."""
+    logger.info(message, extra={"is_progress": True})
 
 
-def progress(*, quiet: bool = False) -> Progress:
-    """Return a transient progress bar on stderr; it is disabled if `quiet` or if stderr is not a terminal."""
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+class ProgressDisplay(Protocol):
+    """The methods of `rich.progress.Progress` that the library calls. Each task has the field `detail`."""
 
-    console = Console(stderr=True)
-    columns = (TextColumn("{task.description}"), BarColumn(), TextColumn("{task.fields[detail]}"), TimeElapsedColumn())
-    return Progress(*columns, console=console, transient=True, disable=quiet or not console.is_terminal)
+    def add_task(self, description: str, *, total: float | None = ..., **fields: Any) -> Any:
+        """Start a task, and return its ID."""
+
+    def update(self, task: Any, /, **fields: Any) -> None:
+        """Set fields of a task, such as `completed`, `total` and `detail`, or `advance` it."""
+
+
+class _SilentDisplay:
+    def add_task(self, description: str, *, total: float | None = None, **fields: Any) -> None:
+        pass
+
+    def update(self, task: Any, /, **fields: Any) -> None:
+        pass
+
+
+_open_display: Callable[[], AbstractContextManager[ProgressDisplay]] | None = None
+
+
+def set_progress_display(open_display: Callable[[], AbstractContextManager[ProgressDisplay]]) -> None:
+    """Install the function that opens a display for each long operation of this process."""
+    global _open_display  # one for the process, like the handlers of a logger
+    _open_display = open_display
+
+
+def progress(*, quiet: bool = False) -> AbstractContextManager[ProgressDisplay]:
+    """Open the installed progress display. It shows nothing if there is none, or if `quiet` is set."""
+    if quiet or _open_display is None:
+        return nullcontext(_SilentDisplay())
+    return _open_display()
 
 
 def format_number(value: float) -> str:

@@ -1,5 +1,6 @@
 """Invariants of the repository layout."""
 
+import ast
 import subprocess
 import sys
 from pathlib import Path
@@ -53,3 +54,18 @@ def test_commit_hook_checks_subject_length(tmp_path: Path, message: str, passes:
     command = [sys.executable, "-m", "pre_commit.languages.pygrep", *hook["args"], hook["entry"], "COMMIT_EDITMSG"]
     found = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert found.returncode == (0 if passes else 1), found.stdout + found.stderr
+
+
+def test_only_the_commands_and_the_controller_print() -> None:
+    package = ROOT / "operator/ensemble_operator"
+    printing = set()
+    for path in package.rglob("*.py"):
+        names = {
+            ast.unparse(node)
+            for node in ast.walk(ast.parse(path.read_text()))
+            if isinstance(node, ast.Name | ast.Attribute)
+        }
+        if names & {"print", "sys.stdout", "sys.stderr"}:
+            printing.add(path.relative_to(package).parts[0])
+    assert "cli" in printing
+    assert printing <= {"cli", "controller", "entry_points.py"}

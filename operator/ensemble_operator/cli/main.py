@@ -36,7 +36,7 @@ from ensemble_operator.cli.options import (
     parse_name_lists,
     parse_shapes,
 )
-from ensemble_operator.cli.output import OutputFormat, check_html_path
+from ensemble_operator.cli.output import OutputFormat, check_html_path, show_messages_on_stderr
 from ensemble_operator.messages import note
 from ensemble_runtime.errors import EnsembleError
 
@@ -260,7 +260,7 @@ def init(
         if data is None or no_verify:
             note("nothing was verified against the models' libraries; run `ensemblectl verify MANIFEST --data ROWS`")
             return
-        from ensemble_operator.cli.commands.verify import verify_new_manifest
+        from ensemble_operator.verification.run import verify_new_manifest
 
         verify_new_manifest(manifest, data, text_format, labels, strict=strict)
 
@@ -322,7 +322,7 @@ def export(
 
         ensemblectl init photos --image any > ensemble.yaml
     """
-    from ensemble_operator.cli.commands.export import export_models
+    from ensemble_operator.authoring.export import export_models
 
     options = {"arch": arch, "shapes": parse_shapes(shape or []), "prefix": prefix, "base": base}
     export_models(repositories, to, options)
@@ -376,8 +376,9 @@ def verify(
 
         ensemblectl verify http://127.0.0.1:8000 --data rows.csv --expected notebook.csv
     """
-    from ensemble_operator.cli.commands.verify import VerifyOptions, verify_manifest, verify_server
+    from ensemble_operator.cli.commands.verify import show_verification
     from ensemble_operator.verification.rows import RowSource
+    from ensemble_operator.verification.run import VerifyOptions
 
     is_url = "://" in address
     if is_url and expected is None:
@@ -385,11 +386,7 @@ def verify(
     if is_url and write:
         raise typer.BadParameter("needs a manifest, and not a URL", param_hint="--write")
     source = RowSource(data, _data_options(columns, decimal, encoding, pixels, resize=resize), max_rows, labels)
-    options = VerifyOptions(source, expected, tolerance, write, output)
-    if is_url:
-        verify_server(address, options)
-    else:
-        verify_manifest(Path(address), options)
+    show_verification(address, VerifyOptions(source, expected, tolerance, write), output)
 
 
 @app.command()
@@ -726,21 +723,22 @@ def score(
 
         ensemblectl score ensemble.yaml --data photos/ --disagreement --out scores/
     """
-    from ensemble_operator.cli.commands.score import score_dataset
+    from ensemble_operator.cli.commands.score import score_locally
     from ensemble_operator.scoring.pipeline import ScoreOptions
 
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
     options = ScoreOptions(reading, tuple(ids or ()), members, disagreement, file_format, max_errors)
     job = parallelism, cores, gpus, memory_mib, queue, priority_class, secret, image, device_class
     if cluster:
+        from ensemble_operator.cli.commands.score_job import score_on_cluster
         from ensemble_operator.manifests.scoring_job import JobOptions
-        from ensemble_operator.scoring.cluster import ClusterOptions, run_on_cluster
+        from ensemble_operator.scoring.cluster import ClusterOptions
 
-        where = ClusterOptions(JobOptions(parallelism or 1, *job[1:]), context, namespace, dry_run, output)
-        sys.exit(run_on_cluster(file, options.to_args(), data, out, profiles or [], where))
+        where = ClusterOptions(JobOptions(parallelism or 1, *job[1:]), context, namespace, dry_run)
+        sys.exit(score_on_cluster(file, options.to_args(), data, out, profiles or [], where, output))
     if dry_run or any(value is not None for value in (*job, namespace, context)):
         raise typer.BadParameter("the options of a Kubernetes Job require --cluster")
-    sys.exit(score_dataset(file, data, out, options=options, profiles=profiles or [], shard=shard, output=output))
+    sys.exit(score_locally(file, data, out, options=options, profiles=profiles or [], shard=shard, output=output))
 
 
 @app.command()
@@ -820,7 +818,8 @@ def evaluate(
 
         ensemblectl evaluate ensemble.yaml --log predictions --labels labels.csv --write
     """
-    from ensemble_operator.cli.commands.evaluate import has_tunable_cascade, run_evaluation
+    from ensemble_operator.cli.commands.evaluate import show_evaluation
+    from ensemble_operator.evaluation.ensemble import EvaluateOptions, has_tunable_cascade
 
     if (source := data or log) is None or (data and log):
         raise typer.BadParameter("requires exactly one of them", param_hint="--data or --log")
@@ -830,20 +829,9 @@ def evaluate(
         raise typer.BadParameter(
             "requires --labels to fit weights, or --agreement to find a cascade", param_hint="--write"
         )
-    options = _data_options(columns, decimal, encoding, pixels, resize=resize)
-    run_evaluation(
-        file,
-        profiles or [],
-        source,
-        labels=labels,
-        metric=metric,
-        target=target,
-        options=options,
-        html=html,
-        write=write,
-        agreement=agreement,
-        output=output,
-    )
+    reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
+    options = EvaluateOptions(source, labels, reading, profiles or [], agreement, metric, target, write)
+    show_evaluation(file, options, html, output)
 
 
 @app.command()
@@ -888,20 +876,12 @@ def optimize(
 
         ensemblectl optimize photos.yaml --data photos/ --labels classes.csv --agreement 0.97
     """
-    from ensemble_operator.cli.commands.optimize import run_optimization
+    from ensemble_operator.cli.commands.optimize import show_optimization
+    from ensemble_operator.evaluation.precisions import OptimizeOptions
 
-    run_optimization(
-        file,
-        data,
-        labels=labels,
-        target=target,
-        options=_data_options(columns, decimal, encoding, pixels, resize=resize),
-        agreement=agreement,
-        tolerance=tolerance,
-        max_rows=max_rows,
-        write=write,
-        output=output,
-    )
+    reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
+    options = OptimizeOptions(data, labels, target, reading, agreement, tolerance, max_rows)
+    show_optimization(file, options, output, write=write)
 
 
 @app.command()
@@ -1026,6 +1006,7 @@ add_cluster_commands(app)
 
 def run(application: typer.Typer, name: str) -> None:
     """Run an application, turning an `EnsembleError` into a message and an exit code."""
+    show_messages_on_stderr()
     try:
         application()
     except EnsembleError as error:

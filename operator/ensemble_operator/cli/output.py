@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from collections.abc import Callable
@@ -10,12 +11,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.json_text import to_json
-from ensemble_operator.messages import note
+from ensemble_operator.messages import logger, note, set_progress_display
 from ensemble_operator.reports.terminal import stdout_console
 from ensemble_runtime.errors import DataError
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
+    from rich.progress import Progress
+
+
+BAD_ROWS_EXIT_CODE = 3
+"""The exit code of a command that has finished, except for bad rows."""
 
 
 class OutputFormat(StrEnum):
@@ -71,3 +77,34 @@ def save_html(file: Path, text: str) -> None:
     except OSError as error:
         raise DataError(f"{file}: {error.strerror}") from error
     note(f"wrote {file}")
+
+
+class _StderrHandler(logging.Handler):
+    """Prints messages on the current `sys.stderr`, which a progress bar replaces while it is shown."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        repeats_progress_bar = getattr(record, "is_progress", False) and sys.stderr.isatty()
+        if repeats_progress_bar:
+            return
+        prefix = "warning: " if record.levelno == logging.WARNING else ""
+        sys.stderr.write(f"{prefix}{record.getMessage()}\n")
+        sys.stderr.flush()
+
+
+def _open_progress_bar() -> Progress:
+    """Return a transient progress bar on stderr; it is disabled if stderr is not a terminal."""
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+
+    console = Console(stderr=True)
+    detail = TextColumn("{task.fields[detail]}", markup=False)  # file names may contain brackets
+    columns = (TextColumn("{task.description}"), BarColumn(), detail, TimeElapsedColumn())
+    return Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
+
+
+def show_messages_on_stderr() -> None:
+    """Show the library's messages and progress for the rest of this process."""
+    logger.handlers = [_StderrHandler()]
+    logger.setLevel(logging.INFO)
+    logger.propagate = False
+    set_progress_display(_open_progress_bar)

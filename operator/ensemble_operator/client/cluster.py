@@ -215,3 +215,8 @@ def _error_message(content: bytes) -> str:
         return str(json.loads(content)["message"])
     except (ValueError, KeyError, TypeError):
         return content[:200].decode(errors="replace")
+
+
+def is_stale(body: KubeObject) -> bool:
+    """Return whether the status is missing or describes an older generation."""
+    return bool(get_status(body).get("observedGeneration") != body["metadata"].get("generation"))

@@ -10,13 +10,17 @@ import asyncio
 import ssl
 from collections.abc import Coroutine, Iterable
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import cast
 from urllib.parse import urlsplit
+
+import httptools
 
 from ensemble_operator.client.server import HEADER_LENGTH
 from ensemble_operator.errors import ServerRefusedError, ServerUnreachableError
 
 _MAX_HEADER_BYTES = 65_536
+_HEADER_LENGTH_KEY = HEADER_LENGTH.lower().encode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,69 +35,146 @@ class RawResponse:
     """Seconds."""
 
 
-class Connection(asyncio.Protocol):
-    """A connection that sends one request at a time."""
+class _ResponseReader:
+    """Collects one response from the callbacks of httptools, which also decodes a chunked body."""
 
     def __init__(self) -> None:
-        self._buffer = bytearray()
-        self._transport: asyncio.Transport | None = None
+        self._parser = httptools.HttpResponseParser(self)
+        self._headers: dict[bytes, bytes] = {}
+        self._chunks: list[bytes] = []
+        self._bytes_before_body = 0
+        self._status = 0
+        self.is_complete = False
+        self.can_reuse_connection = False
+
+    def feed(self, data: bytes) -> None:
+        """Parse the next bytes, or raise `ValueError`."""
+        try:
+            self._parser.feed_data(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+            raise ValueError(str(error)) from error
+        if self._status < HTTPStatus.OK:
+            self._bytes_before_body += len(data)
+            if self._bytes_before_body > _MAX_HEADER_BYTES:
+                raise ValueError(f"its headers exceed {_MAX_HEADER_BYTES:,} bytes")
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._headers[name.lower()] = value
+
+    def on_headers_complete(self) -> None:
+        self._status = self._parser.get_status_code()
+        self.can_reuse_connection = self._parser.should_keep_alive()
+
+    def on_body(self, chunk: bytes) -> None:
+        self._chunks.append(chunk)
+
+    def on_message_complete(self) -> None:
+        if self._status >= HTTPStatus.OK:
+            self.is_complete = True
+        else:  # an interim response, such as 100 Continue
+            self._headers.clear()
+
+    @property
+    def ends_with_connection(self) -> bool:
+        """Whether the body has neither a length nor chunks, as from an HTTP/1.0 proxy."""
+        is_framed = b"content-length" in self._headers or b"transfer-encoding" in self._headers
+        return self._status >= HTTPStatus.OK and not is_framed
+
+    def to_response(self) -> RawResponse:
+        """Return the complete response, or raise `ValueError`."""
+        header_length = self._headers.get(_HEADER_LENGTH_KEY)
+        body = b"".join(self._chunks)
+        self._chunks.clear()  # the parser refers to this object, so only the garbage collector frees it
+        return RawResponse(
+            self._status,
+            body,
+            None if header_length is None else int(header_length),
+            _parse_retry_after(self._headers.get(b"retry-after")),
+        )
+
+
+def _parse_retry_after(value: bytes | None) -> float | None:
+    if value is None:
+        return None
+    try:
+        return float(value)
+    except ValueError:
+        return None  # a proxy may send a date; the caller's own backoff then applies
+
+
+class _HttpProtocol(asyncio.Protocol):
+    """Exchanges requests and responses over one socket."""
+
+    def __init__(self) -> None:
+        self.transport: asyncio.Transport
+        self._reader: _ResponseReader
         self._waiter: asyncio.Future[RawResponse] | None = None
-        self._headers: RawResponse | None = None
-        self._body_start = 0
-        self._end = 0
+
+    def send(self, request: bytes) -> asyncio.Future[RawResponse]:
+        self._reader = _ResponseReader()
+        self._waiter = asyncio.get_running_loop().create_future()
+        self.transport.write(request)
+        return self._waiter
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # The transports of uvloop, which Ray installs in its workers, are not subclasses of `asyncio.Transport`.
+        self.transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        if self._waiter is None or self._waiter.done():  # such as a 408 on an idle connection
+            self.transport.abort()
+            return
+        try:
+            self._reader.feed(data)
+        except ValueError as error:
+            self._reject(self._waiter, error)
+            return
+        if self._reader.is_complete:
+            self._complete(self._waiter)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if self._waiter is None or self._waiter.done():
+            return
+        if error is None and self._reader.ends_with_connection:
+            self._complete(self._waiter)
+            return
+        cause = error or "the server closed it"
+        self._waiter.set_exception(ServerUnreachableError(f"the connection was lost: {cause}"))
+
+    def _complete(self, waiter: asyncio.Future[RawResponse]) -> None:
+        try:
+            waiter.set_result(self._reader.to_response())
+        except ValueError as error:
+            self._reject(waiter, error)
+        if not self._reader.can_reuse_connection:
+            self.transport.abort()
+
+    def _reject(self, waiter: asyncio.Future[RawResponse], error: ValueError) -> None:
+        waiter.set_exception(ServerRefusedError(f"the response is not valid HTTP: {error}"))
+        self.transport.abort()
+
+
+class Connection:
+    """Sends one request at a time, and reconnects if the server has closed the connection after a response."""
+
+    def __init__(self, base: str, protocol: _HttpProtocol) -> None:
+        self._base = base
+        self._protocol = protocol
 
     async def request(self, data: bytes) -> RawResponse:
         """Send a serialized request and wait for its response.
 
         Raises:
             ServerUnreachableError: The connection was lost.
-            ServerRefusedError: The response is not HTTP with a Content-Length.
+            ServerRefusedError: The response is not HTTP.
         """
-        assert self._transport is not None
-        if self._transport.is_closing():
-            raise ServerUnreachableError("the server closed the connection")
-        self._waiter = asyncio.get_running_loop().create_future()
-        self._transport.write(data)
-        return await self._waiter
+        if self._protocol.transport.is_closing():
+            self._protocol = await _open_socket(self._base)
+        return await self._protocol.send(data)
 
     def close(self) -> None:
-        """Close the connection."""
-        if self._transport is not None:
-            self._transport.abort()
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Keep the transport."""
-        # The transports of uvloop, which Ray installs in its workers, are not subclasses of `asyncio.Transport`.
-        self._transport = cast("asyncio.Transport", transport)
-
-    def connection_lost(self, error: Exception | None) -> None:
-        """Fail the pending request."""
-        self._fail(ServerUnreachableError(f"the connection was lost: {error or 'the server closed it'}"))
-
-    def data_received(self, data: bytes) -> None:
-        """Buffer data, and complete the pending request once its whole response has arrived."""
-        self._buffer += data
-        if self._headers is None:
-            at = self._buffer.find(b"\r\n\r\n")
-            if at < 0 and len(self._buffer) <= _MAX_HEADER_BYTES:
-                return
-            try:
-                self._headers, length = _parse_headers(bytes(self._buffer[: max(at, 0)]))
-            except (ValueError, LookupError):
-                self._fail(ServerRefusedError("the response is not HTTP/1.1 with a Content-Length"))
-                self.close()
-                return
-            self._body_start, self._end = at + 4, at + 4 + length
-        if len(self._buffer) >= self._end:
-            head, body = self._headers, bytes(self._buffer[self._body_start : self._end])
-            del self._buffer[: self._end]
-            self._headers = None
-            if self._waiter is not None and not self._waiter.done():
-                self._waiter.set_result(RawResponse(head.status, body, head.header_length, head.retry_after))
-
-    def _fail(self, error: Exception) -> None:
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_exception(error)
+        """Close the connection, which cancels a pending request."""
+        self._protocol.transport.abort()
 
 
 async def connect(base: str) -> Connection:
@@ -102,14 +183,19 @@ async def connect(base: str) -> Connection:
     Raises:
         ServerUnreachableError: The connection failed.
     """
+    return Connection(base, await _open_socket(base))
+
+
+async def _open_socket(base: str) -> _HttpProtocol:
     parts = urlsplit(base)
     tls = ssl.create_default_context() if parts.scheme == "https" else None
-    host, port = parts.hostname or "", parts.port or (443 if tls else 80)
+    host = parts.hostname or ""
+    port = parts.port or (443 if tls else 80)
     try:
-        _, connection = await asyncio.get_running_loop().create_connection(Connection, host, port, ssl=tls)
+        _, protocol = await asyncio.get_running_loop().create_connection(_HttpProtocol, host, port, ssl=tls)
     except OSError as error:
         raise ServerUnreachableError(f"cannot connect to {base}: {error}") from error
-    return connection
+    return protocol
 
 
 async def run_concurrently(coroutines: Iterable[Coroutine[None, None, None]]) -> None:
@@ -120,16 +206,3 @@ async def run_concurrently(coroutines: Iterable[Coroutine[None, None, None]]) ->
                 group.create_task(coroutine)
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None
-
-
-def _parse_headers(head: bytes) -> tuple[RawResponse, int]:
-    status_line, *lines = head.decode("latin-1").split("\r\n")
-    headers = {name.strip().lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
-    header_length, retry_after = headers.get(HEADER_LENGTH.lower()), headers.get("retry-after")
-    response = RawResponse(
-        int(status_line.split(" ")[1]),
-        b"",
-        None if header_length is None else int(header_length),
-        None if retry_after is None else float(retry_after),
-    )
-    return response, int(headers["content-length"])

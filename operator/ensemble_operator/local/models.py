@@ -20,7 +20,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 from ensemble_operator.manifests.replica import STACKING
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
-from ensemble_operator.messages import format_names, note, progress
+from ensemble_operator.messages import format_names, note, progress, warn
 from ensemble_operator.profiles.store import get_default_root, replace_file
 from ensemble_runtime.config import DeviceKind, Member, Rule, Schema, TensorSpec
 from ensemble_runtime.config.base import format_path
@@ -95,8 +95,8 @@ def warn_about_spec(spec: EnsembleSpec) -> None:
 
 @cache
 def warn_once(message: str) -> None:
-    """Print a warning, unless it has been printed before."""
-    note(f"warning: {message}")
+    """Log a warning, unless it has been logged before."""
+    warn(message)
 
 
 def restrict_to_working_gpus(spec: EnsembleSpec, devices: Sequence[Device]) -> tuple[EnsembleSpec, tuple[Device, ...]]:

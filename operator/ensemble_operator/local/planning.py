@@ -78,7 +78,7 @@ def measure_interference(
                 factors[device.type, one, other] = factor = min(20.0, max(0.05, record["factor"]))
                 if profile := profiles.get(one, device.type, members[pair[0]].precision.value):
                     store.save(profile, {other: factor})
-            bar.advance(task)
+            bar.update(task, advance=1)
     return ProfileTable({}, factors)
 
 

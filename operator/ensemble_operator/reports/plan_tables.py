@@ -5,14 +5,12 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from typing import Any
 
 from pydantic.alias_generators import to_camel
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from ensemble_operator.cli.output import save_html
 from ensemble_operator.messages import format_number, progress
 from ensemble_operator.planner import Plan, Saving, curve, one_more
 from ensemble_operator.planner.explain import Explanation, describe_skipped_fusion, explain_plan
@@ -118,15 +116,14 @@ def render_explanation(plan: Plan, measured: float | None = None, gateway_limit:
     )
 
 
-def write_plan_html(name: str, plan: Plan, file: Path, measured: float | None, change: Mapping[str, int]) -> None:
-    """Write the explained plan as an HTML report, with a chart of throughput against device count."""
+def render_explanation_html(name: str, plan: Plan, measured: float | None, change: Mapping[str, int]) -> str:
+    """Return the explained plan as an HTML report, with a chart of throughput against device count."""
     with progress() as bar:
         bar.add_task("explaining", total=None, detail="replanning with more and fewer devices")
         saved, points, more = _cascade_saving(plan), curve(plan.open_problem), one_more(plan)
-        page = render_plan_html(
+        return render_plan_html(
             plan, explain_plan(plan), more, points, measured=measured, change=change, saving=saved, name=name
         )
-    save_html(file, page)
 
 
 def _cascade_saving(plan: Plan) -> Saving | None:

@@ -1,28 +1,25 @@
-"""`ensemblectl score --cluster`: creates the Job, and follows its progress in the logs of its pods."""
+"""Creates the Job that scores a dataset on a cluster, and follows its progress in the logs of its pods."""
 
 from __future__ import annotations
 
 import json
-import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
+from itertools import chain
 from pathlib import Path
+from typing import Any
 
-import yaml
 from pydantic import ValidationError
-from rich.text import Text
 
-from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.profile import ModelProfile
-from ensemble_operator.cli.output import OutputFormat, emit
 from ensemble_operator.client.cluster import Cluster, KubeObject, connect
 from ensemble_operator.errors import ClusterConfigError, ServerRefusedError, ServerUnreachableError
 from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.usage import CONTAINER
-from ensemble_operator.json_text import to_json
 from ensemble_operator.manifest_file import read_manifest, read_profiles
 from ensemble_operator.manifests.labels import CONFIG
 from ensemble_operator.manifests.profiling import RowSize, select_profiles
@@ -33,7 +30,7 @@ from ensemble_operator.manifests.scoring_job import (
     count_job_gpus,
 )
 from ensemble_operator.manifests.settings import USER, PodSettings
-from ensemble_operator.messages import note, note_if_no_tty, progress
+from ensemble_operator.messages import note, note_if_no_tty, progress, warn
 from ensemble_operator.scoring.parts import PROGRESS_PREFIX
 from ensemble_runtime.errors import DataError, EnsembleError
 
@@ -41,14 +38,6 @@ _INDEX = "batch.kubernetes.io/job-completion-index"
 _MAX_FAILED_POLLS = 60
 _NVIDIA_DRA = "gpu.nvidia.com"
 """The name of NVIDIA's DRA driver, and of its DeviceClass for whole GPUs."""
-_BAD_ROWS_EXIT_CODE = 3
-
-
-class _Dumper(yaml.SafeDumper):
-    """Writes the embedded manifest as a literal block, so that it can be reviewed."""
-
-
-_Dumper.add_representer(str, lambda to, x: to.represent_scalar("tag:yaml.org,2002:str", x, "|" if "\n" in x else None))
 
 
 @dataclass(frozen=True)
@@ -59,70 +48,91 @@ class ClusterOptions:
     context: str | None = None
     namespace: str | None = None
     dry_run: bool = False
-    output: OutputFormat = OutputFormat.TABLE
 
 
-def run_on_cluster(
+@dataclass(frozen=True)
+class ScoringJob:
+    """The Kubernetes objects that score a dataset."""
+
+    job: KubeObject
+    claim_template: KubeObject | None
+    out: str
+    cluster: Cluster | None
+    """None only in a dry run, if the cluster is unreachable."""
+
+    @property
+    def objects(self) -> list[KubeObject]:
+        """The objects in the order of their creation."""
+        return [self.job] if self.claim_template is None else [self.claim_template, self.job]
+
+    def run(self) -> dict[str, Any]:
+        """Create the Job or join the running one, wait for its end, and return a summary as plain data.
+
+        Raises:
+            EnsembleError: The Job cannot be created, or it failed.
+        """
+        assert self.cluster is not None
+        if self.claim_template is not None:
+            self.cluster.ensure_claim_template(self.claim_template)
+        name = self.job["metadata"]["name"]
+        try:
+            rows, errors = _follow(self.cluster, _submit(self.cluster, self.job))
+        except KeyboardInterrupt:
+            delete = f"kubectl delete job -n {self.cluster.namespace} {name}"
+            note(f"the Job keeps running; repeat the command to follow it, or: {delete}")
+            raise
+        error_file = f"{self.out.rstrip('/')}/_errors.jsonl"
+        if not rows:
+            raise DataError(f"no row could be scored; the reasons are in {error_file}")
+        summary = {"out": self.out, "rows": rows, "badRows": errors, "job": name}
+        if errors:
+            summary["errorFile"] = error_file
+        return summary
+
+
+def prepare_job(
     file: Path,
     arguments: Sequence[str],
     data: Sequence[str],
     out: str,
     profiles: Sequence[Path],
     options: ClusterOptions,
-) -> int:
-    """Print the Job, or run it and return the exit code. `arguments` are passed on to the pods.
+) -> ScoringJob:
+    """Build the Job from a manifest and the cluster's settings. `arguments` are passed on to the pods.
 
     Raises:
-        EnsembleError: The Job cannot be built or created, or it failed.
+        EnsembleError: The manifest is invalid, or the cluster is unreachable.
     """
     manifest = read_manifest(file)
-    ensemble, image = manifest.ensemble, options.job.image or manifest.ensemble.spec.placement.image
-    documents = [*manifest.profiles, *(profile for path in profiles for profile in read_profiles(path))]
-    stated = ensemble.metadata.namespace if "namespace" in ensemble.metadata.model_fields_set else None
-    namespace, settings = options.namespace or stated, PodSettings(image or "", image or "")
+    ensemble = manifest.ensemble
+    image = options.job.image or ensemble.spec.placement.image
+    documents = [*manifest.profiles, *chain.from_iterable(map(read_profiles, profiles))]
+    namespace = options.namespace or _get_stated_namespace(ensemble)
+    settings = PodSettings(image or "", image or "")
     job_options = options.job
+    cluster = None
     try:
         cluster = connect(options.context, namespace)
         documents = [*_list_profiles(cluster, ensemble.spec), *documents]
-        namespace, settings = cluster.namespace, _read_settings(cluster, image)
+        settings = _read_settings(cluster, image)
+        namespace = cluster.namespace
         if job_options.device_class is None and count_job_gpus(ensemble.spec, job_options):
             job_options = replace(job_options, device_class=_detect_device_class(cluster))
     except (ClusterConfigError, ServerUnreachableError) as error:
         if not (options.dry_run and image):
             raise
-        note(f"warning: the Job lacks the cluster's ModelProfiles and settings: {error}")
+        warn(f"the Job lacks the cluster's ModelProfiles and settings: {error}")
+
     job = build_scoring_job(ensemble, documents, data, out, arguments, job_options, settings)
-    template = build_job_claim_template(ensemble.spec, job_options)
-    objects = [job] if template is None else [template, job]
-    for body in objects:
-        body["metadata"] |= {"namespace": namespace} if namespace else {}
-    if options.dry_run:
-        _print_objects(objects, options.output)
-        return 0
-    if template is not None:
-        cluster.ensure_claim_template(template)
-    name, error_file = job["metadata"]["name"], f"{out.rstrip('/')}/_errors.jsonl"
-    try:
-        rows, errors = _follow(cluster, _submit(cluster, job))
-    except KeyboardInterrupt:
-        note(f"the Job keeps running; repeat the command to follow it, or: kubectl delete job -n {namespace} {name}")
-        raise
-    if not rows:
-        raise DataError(f"no row could be scored; the reasons are in {error_file}")
-    text = f"scored rows: {rows:,}, in {out}"
-    text += f"\nbad rows left out: {errors:,}; the reasons are in {error_file}" if errors else ""
-    summary = {"out": out, "rows": rows, "badRows": errors, "job": name} | ({"errorFile": error_file} if errors else {})
-    emit(options.output, summary, lambda: Text(text))
-    return _BAD_ROWS_EXIT_CODE if errors else 0
+    prepared = ScoringJob(job, build_job_claim_template(ensemble.spec, job_options), out, cluster)
+    if namespace:
+        for body in prepared.objects:
+            body["metadata"]["namespace"] = namespace
+    return prepared
 
 
-def _print_objects(objects: Sequence[KubeObject], output: OutputFormat) -> None:
-    """Print objects in a form that `kubectl apply` reads."""
-    if output is not OutputFormat.JSON:
-        sys.stdout.write(yaml.dump_all(objects, Dumper=_Dumper, sort_keys=False))
-        return
-    document = objects[0] if len(objects) == 1 else {"apiVersion": "v1", "kind": "List", "items": objects}
-    sys.stdout.write(to_json(document, 2) + "\n")
+def _get_stated_namespace(ensemble: InferenceEnsemble) -> str | None:
+    return ensemble.metadata.namespace if "namespace" in ensemble.metadata.model_fields_set else None
 
 
 def _detect_device_class(cluster: Cluster) -> str | None:
@@ -150,7 +160,7 @@ def _list_profiles(cluster: Cluster, spec: EnsembleSpec) -> tuple[ModelProfile, 
                 with suppress(ValidationError):  # written by a later release
                     found.append(ModelProfile.model_validate(body))
     except ServerRefusedError as error:
-        note(f"warning: cannot list ModelProfiles, so the pods profile the members: {error}")
+        warn(f"cannot list ModelProfiles, so the pods profile the members: {error}")
     return select_profiles(found, RowSize(spec.row_bytes))
 
 

@@ -119,7 +119,10 @@ class PartStore:
 
     def __init__(self, out: str, dataset: Dataset, suffix: str, shard: Shard | None) -> None:
         self._filesystem, self._root = resolve_filesystem(out)
-        self._out, self._dataset, self._suffix, self._shard = out, dataset, suffix, shard
+        self.out = out
+        self._dataset = dataset
+        self._suffix = suffix
+        self._shard = shard
         self._units = dataset.units[shard.number :: shard.shards] if shard else dataset.units
         self._records: dict[int, _Record] = {}
         self._lock = threading.Lock()
@@ -170,7 +173,7 @@ class PartStore:
     def commit(self, unit: WorkUnit, file: IO[bytes], rows: int, errors: Sequence[RowError]) -> None:
         """See `Part.commit`."""
         record = _Record(unit.index, rows, len(errors), _hash(file) if rows else _NO_PART)
-        with storage_errors(self._out):
+        with storage_errors(self.out):
             self._write(record.path, BytesIO("".join(json.dumps(asdict(x)) + "\n" for x in errors).encode()))
             if rows:
                 self._write(self._name_part(unit.index), file)
@@ -180,7 +183,7 @@ class PartStore:
 
     def finish(self) -> Totals:
         """Collect the bad rows of all shards, write `_SUCCESS` if all units are committed, and return the totals."""
-        with storage_errors(self._out), tempfile.TemporaryFile() as errors:
+        with storage_errors(self.out), tempfile.TemporaryFile() as errors:
             self._remove_temporary_files()
             self._load_records()
             is_complete = len(self._records) == len(self._dataset.units)
@@ -213,7 +216,7 @@ class PartStore:
 
     def abandon(self) -> None:
         """Remove the run's state if it has no part, so that a corrected command can use the same folder."""
-        with storage_errors(self._out):
+        with storage_errors(self.out):
             if not any(name.startswith("part-") for name in self._list()):
                 for name in ("_errors.jsonl", "_SUCCESS", *(f"_state/{name}" for name in sorted(self._list("_state")))):
                     self._remove(name)
@@ -225,7 +228,7 @@ class PartStore:
         markers = self._list_markers()
         if visible and not markers:
             raise OutputMismatchError(
-                f"--out: {self._out} has files of no scoring run ({format_names(visible)}); use an empty folder"
+                f"--out: {self.out} has files of no scoring run ({format_names(visible)}); use an empty folder"
             )
         if not markers:
             self._write(f"_state/{own}", BytesIO(identity.encode()))
@@ -234,7 +237,7 @@ class PartStore:
             theirs, ours = json.loads(self._filesystem.cat_file(self._path(f"_state/{other}"))), json.loads(identity)
             keys = " and ".join(key for key in sorted(ours | theirs) if ours.get(key) != theirs.get(key))
             raise OutputMismatchError(
-                f"--out: {self._out} belongs to a run with different {keys}; use another folder, or delete this one"
+                f"--out: {self.out} belongs to a run with different {keys}; use another folder, or delete this one"
             )
 
     def _remove_unusable_parts(self, is_compatible: Callable[[IO[bytes]], bool]) -> None:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
-from ensemble_operator.messages import note
+from ensemble_operator.messages import logger
 
 _REPORTED_ELSEWHERE = ("combination failed for a batch", "unknown categories")
 """The caller learns of these from the responses, with the rows that they concern."""
@@ -29,7 +30,7 @@ class LogForwarder:
         self._thread.start()
 
     def close(self) -> None:
-        """Print what is left, once the runtime has exited."""
+        """Log what is left, once the runtime has exited."""
         os.close(self.descriptor)
         if threading.current_thread() is not self._thread:  # the garbage collector may call this in any thread
             self._thread.join(_DRAIN_SECONDS)
@@ -37,21 +38,21 @@ class LogForwarder:
 
 def _forward_pipe(descriptor: int) -> None:
     with os.fdopen(descriptor, errors="replace") as lines:
-        for message in filter_log(lines):
+        for level, message in filter_log(lines):
             with suppress(OSError, ValueError):  # the runtime would block if a closed stderr ended this thread
-                note(message)
+                logger.log(level, message)
 
 
-def filter_log(lines: Iterable[str]) -> Iterator[str]:
-    """Yield the lines to print. Every worker of a member logs the same warnings, so repetitions are dropped."""
+def filter_log(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
+    """Yield each line with its level. Every worker of a member logs the same warnings, so repetitions are dropped."""
     seen: set[str] = set()
     for line in lines:
         warning = _parse_warning(line)
         if warning is None:
-            yield line.rstrip("\n")
+            yield logging.ERROR, line.rstrip("\n")
         elif warning not in seen and not warning.startswith(_REPORTED_ELSEWHERE) and len(seen) < _MAX_WARNINGS:
             seen.add(warning)
-            yield f"warning: {warning}"
+            yield logging.WARNING, warning
 
 
 def _parse_warning(line: str) -> str | None:

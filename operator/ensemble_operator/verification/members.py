@@ -17,7 +17,7 @@ from ensemble_operator.client.server import ServedModel
 from ensemble_operator.client.unknown_categories import describe_unknown_categories
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.manifests.runtime_config import to_runtime_member
-from ensemble_operator.messages import note, note_if_no_tty, progress
+from ensemble_operator.messages import note_if_no_tty, progress, warn
 from ensemble_operator.scoring.server import OfflineServer, to_offline_manifest
 from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, select_rows
 from ensemble_runtime.config import DeviceKind, Member
@@ -89,7 +89,7 @@ def request_outputs(server: ServedModel, inputs: Arrays, *, members: bool = Fals
         result = predict(server, inputs, rows_per_request=_ROWS_PER_REQUEST, parameters=parameters, on_progress=report)
     unknown = describe_unknown_categories(result.unknown_categories)
     if unknown is not None:
-        note(f"warning: {unknown}")
+        warn(unknown)
     return result.outputs
 
 

@@ -38,6 +38,7 @@ from ensemble_operator.client.inference import predict
 from ensemble_operator.data.files import TextFormat
 from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.inference import Ensemble
+from ensemble_operator.scoring import run as scoring_run
 from ensemble_operator.scoring.pipeline import ScoreOptions
 from ensemble_operator.scoring.server import OfflineServer, read_offline_manifest
 from ensemble_operator.scoring.writer import PartWriter
@@ -117,13 +118,13 @@ def score(server: OfflineServer, manifest: Path, tmp_path: Path, monkeypatch: py
 
     def run(*arguments: str, code: int = 0, model: Any = server.model) -> dict[str, Any]:
         shared = type("Shared", (), vars(server) | {"model": model, "close": lambda _: None})()
-        monkeypatch.setattr(command, "OfflineServer", lambda *_: shared)
+        monkeypatch.setattr(scoring_run, "OfflineServer", lambda *_: shared)
         arguments = ("score", str(manifest), "--out", "out", "-o", "json", *arguments)
         result = CliRunner().invoke(main.app, arguments, catch_exceptions=False)
         assert result.exit_code == code, result.output
         return json.loads(result.stdout) | {"stderr": result.stderr}
 
-    monkeypatch.setattr(command, "read_offline_manifest", read_once)
+    monkeypatch.setattr(scoring_run, "read_offline_manifest", read_once)
     monkeypatch.chdir(tmp_path)
     return run
 
@@ -265,14 +266,14 @@ def test_parquet_part_keeps_axes_of_outputs(tmp_path: Path) -> None:
 def test_options_survive_the_command_line(monkeypatch: pytest.MonkeyPatch) -> None:
     data = DataOptions(("a", "b c"), TextFormat("cp1252", ","), PixelRange.SHARES, resize=True)
     options, parsed = ScoreOptions(data, ("-k", "l"), True, True, ScoreFormat.CSV, 0), []
-    monkeypatch.setattr(command, "score_dataset", lambda *_, options, **__: parsed.append(options))
+    monkeypatch.setattr(command, "score_locally", lambda *_, options, **__: parsed.append(options))
     CliRunner().invoke(main.app, ["score", "m.yaml", "--data", "d", "--out", "o", *options.to_args()])
     assert parsed == [options]
 
 
 def test_identity_follows_model_content_but_not_location(manifest: Path, tmp_path: Path) -> None:
     def describe(file: Path) -> dict[str, str]:
-        return command.describe_run(read_offline_manifest(file).ensemble.spec, ScoreOptions())
+        return scoring_run.describe_run(read_offline_manifest(file).ensemble.spec, ScoreOptions())
 
     original, moved = describe(manifest), write_manifest(tmp_path, serving={"timeoutMs": 5})
     assert describe(moved) == original

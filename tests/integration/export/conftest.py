@@ -13,8 +13,8 @@ import torch
 from typer.testing import CliRunner
 
 from ensemble_operator.api.manifest import load_manifest
+from ensemble_operator.authoring import export as export_command
 from ensemble_operator.authoring import generate as init_command
-from ensemble_operator.cli.commands import export as export_command
 from ensemble_operator.cli.main import app
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.backends.base import default_cpu_device

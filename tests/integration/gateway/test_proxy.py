@@ -16,6 +16,9 @@ import requests
 import tritonclient.grpc
 import tritonclient.http
 
+from ensemble_operator.client.inference import predict
+from ensemble_operator.client.load_generator import Load, generate_load
+from ensemble_operator.client.server import discover_model
 from support.testbed.processes import Program, free_ports
 
 pytestmark = pytest.mark.proxy
@@ -46,6 +49,15 @@ http {{
       proxy_request_buffering off; proxy_buffering off;
     }}
   }}
+  # A filter of the body makes nginx drop the Content-Length. It also closes each connection after three requests.
+  server {{
+    listen 127.0.0.1:{chunking}; ssi on; ssi_types *; keepalive_requests 3;
+    location / {{ proxy_pass http://{http}; }}
+  }}
+  server {{
+    listen 127.0.0.1:{closing}; ssi on; ssi_types *; chunked_transfer_encoding off;
+    location / {{ proxy_pass http://{http}; }}
+  }}
   server {{ listen 127.0.0.1:{http2} http2; location / {{ grpc_pass grpc://called; }} }}
 }}
 """
@@ -54,10 +66,12 @@ http {{
 class Proxied:
     """A gateway and the addresses of its nginx proxy."""
 
-    def __init__(self, served: Any, port: int, http2: int) -> None:
+    def __init__(self, served: Any, port: int, http2: int, chunking: int, closing: int) -> None:
         self.served = served
         self.url = f"127.0.0.1:{port}"
         self.grpc = f"127.0.0.1:{http2}"
+        self.without_length = {"chunked": f"http://127.0.0.1:{chunking}", None: f"http://127.0.0.1:{closing}"}
+        """The URLs whose responses have no Content-Length, by their Transfer-Encoding."""
 
 
 @pytest.fixture
@@ -66,15 +80,19 @@ def proxied(start: Callable[..., Any], tmp_path: Path) -> Iterator[Proxied]:
     if program is None and os.environ.get("CI") != "true":
         pytest.skip("apt-get install nginx")
     assert program, "there is no nginx"
-    port, http2, grpc = free_ports(3)
+    port, http2, grpc, chunking, closing = free_ports(5)
     served = start(serving={"grpcPort": grpc})
     settings = tmp_path / "nginx.conf"
-    settings.write_text(SETTINGS.format(folder=tmp_path, http=served.url, grpc=grpc, port=port, http2=http2))
+    settings.write_text(
+        SETTINGS.format(
+            folder=tmp_path, http=served.url, grpc=grpc, port=port, http2=http2, chunking=chunking, closing=closing
+        )
+    )
     nginx = Program("nginx", [program, "-c", settings, "-p", tmp_path], tmp_path / "log")
     nginx.start()
     try:
         nginx.wait_until((tmp_path / "pid").exists, "listening")
-        yield Proxied(served, port, http2)
+        yield Proxied(served, port, http2, chunking, closing)
     finally:
         nginx.kill()
 
@@ -118,6 +136,22 @@ def test_tritonclient_works_through_nginx(proxied: Proxied, way: str) -> None:
             np.testing.assert_array_equal(response.as_numpy("y"), rows + 1)
         with pytest.raises(tritonclient.utils.InferenceServerException, match="unknown model 'other'"):
             client.infer("other", [given])
+
+
+@pytest.mark.parametrize("encoding", ["chunked", None])
+def test_predict_and_bench_read_responses_without_a_length(proxied: Proxied, encoding: str | None) -> None:
+    url = proxied.without_length[encoding]
+    headers = requests.post(url + proxied.served.path, json=document(1), timeout=TIMEOUT).headers
+    assert "Content-Length" not in headers
+    assert headers.get("Transfer-Encoding") == encoding
+    server = discover_model(url)
+    rows = np.arange(400, dtype=np.float32).reshape(100, 4)
+
+    result = predict(server, {"x": rows}, rows_per_request=4, parameters={})
+    load = generate_load(server, Load(connections=1, rows=1, seconds=1))
+
+    np.testing.assert_array_equal(result.outputs["y"], rows + 1)
+    assert load.requests > 0
 
 
 def test_grpc_works_through_nginx(proxied: Proxied) -> None:

@@ -149,12 +149,28 @@ def run_against(response: bytes) -> Exception:
     return asyncio.run(run())
 
 
-@pytest.mark.parametrize("response", [b"", b"HTTP/1.1 200 OK\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nabc"])
+@pytest.mark.parametrize(
+    "response",
+    [
+        b"",
+        b"HTTP/1.1 200 OK\r\n",
+        b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nabc",
+        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n",
+    ],
+)
 def test_closed_connection_raises_unreachable(response: bytes) -> None:
     assert isinstance(run_against(response), ServerUnreachableError)
 
 
-@pytest.mark.parametrize("response", [b"SSH-2.0\r\n\r\n", b"HTTP/1.1 200 OK\r\n\r\nabc", b"x" * 70_000])
+@pytest.mark.parametrize(
+    "response",
+    [
+        b"SSH-2.0\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nxyz\r\n",
+        b"HTTP/1.1 200 OK\r\nLong: " + b"x" * 70_000,
+    ],
+    ids=["other protocol", "bad chunk", "endless header"],
+)
 def test_non_http_response_is_rejected(response: bytes) -> None:
     assert isinstance(run_against(response), ServerRefusedError)
 

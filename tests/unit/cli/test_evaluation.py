@@ -13,9 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.commands.evaluate import run_evaluation, write_cascade, write_weights
-from ensemble_operator.cli.output import OutputFormat
-from ensemble_operator.data.inputs import DataOptions
+from ensemble_operator.evaluation.ensemble import EvaluateOptions, evaluate_ensemble
+from ensemble_operator.evaluation.manifest_updates import write_cascade, write_weights
 from ensemble_operator.manifest_editor import set_cascade, set_weights
 from ensemble_operator.reports.evaluation import (
     _conclusions,
@@ -179,9 +178,8 @@ def test_cascade_is_written_to_flow_mapping_and_json() -> None:
 def test_invalid_agreement_is_rejected_before_reading_data(changes: dict[str, Any], cause: str, tmp_path: Path) -> None:
     manifest = yaml.safe_load(MANIFEST)
     (tmp_path / "m.yaml").write_text(yaml.safe_dump(manifest | {"spec": manifest["spec"] | changes}))
-    options: dict[str, Any] = {"labels": None, "html": None, "write": True, "output": OutputFormat.TABLE}
     with pytest.raises(DataError, match=cause):
-        run_evaluation(tmp_path / "m.yaml", (), tmp_path / "none.csv", agreement=0.9, options=DataOptions(), **options)
+        evaluate_ensemble(tmp_path / "m.yaml", EvaluateOptions(tmp_path / "none.csv", agreement=0.9))
 
 
 def test_cascade_is_not_written_with_too_few_rows_or_members(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 import yaml
 from pydantic import ValidationError
 
-from ensemble_operator.cli.commands.optimize import write_precisions
+from ensemble_operator.evaluation.precisions import write_precisions
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.manifests.revision import hash_pod_revision
 from ensemble_operator.manifests.runtime_config import to_runtime_member

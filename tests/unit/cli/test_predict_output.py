@@ -12,10 +12,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_operator.cli.commands.predict import _to_saved_form, format_row, mask_labels_of_nan_rows
 from ensemble_operator.client.inference import validate_inputs
 from ensemble_operator.client.server import ServedModel, TensorMetadata
 from ensemble_operator.data.files import read_rows, save_outputs
+from ensemble_operator.reports.predictions import format_row
+from ensemble_operator.scoring.prediction import Predictions, mask_labels_of_nan_rows
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.columns import find_columns, map_columns
@@ -96,7 +97,7 @@ def test_saved_table_contains_no_formulas(tmp_path: Path, capsys: pytest.Capture
 def test_detections_are_saved_as_one_line_per_box(tmp_path: Path) -> None:
     server = ServedModel("", "m", (), 1, None, None, {"y": ("cat", "dog")}, {"y": output("Detection", 2, 6)})
     for name, boxes in (("a.csv", BOXES), ("none.csv", BOXES[1:]), ("a.jsonl", BOXES)):
-        save_outputs(tmp_path / name, *_to_saved_form(tmp_path / name, {"y": boxes}, server, ["a.png", "b.png"]))
+        Predictions(server, {"y": boxes}, ["a.png", "b.png"], {}).save(tmp_path / name)
     assert (
         tmp_path / "a.csv"
     ).read_text() == "file,row,x1,y1,x2,y2,score,class,name\na.png,0,1.0,2.0,3.0,4.0,0.75,1,dog\n"

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_operator.api.objective import Goal, Objective
-from ensemble_operator.cli.commands.explain import reconstruct_plan
+from ensemble_operator.inspection.explanation import reconstruct_plan
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner import Plan, PlanMember, Problem
 from ensemble_operator.planner.solve import candidates, make_plan

@@ -11,12 +11,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ensemble_operator.cli.commands import score as command
+from ensemble_operator.cli.commands.score import score_locally
 from ensemble_operator.cli.output import OutputFormat
 from ensemble_operator.client.inference import InferenceResult, validate_inputs
 from ensemble_operator.client.server import ServedModel, TensorMetadata
 from ensemble_operator.data import arrow_tables, json_tables
 from ensemble_operator.scoring import pipeline
+from ensemble_operator.scoring import run as scoring_run
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.util import csv_tables
 
@@ -37,19 +38,19 @@ def score(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
             request_rows=64,
             close=lambda: None,
         )
-        monkeypatch.setattr(command, "OfflineServer", lambda *_: server)
+        monkeypatch.setattr(scoring_run, "OfflineServer", lambda *_: server)
         shard = options.pop("shard", None)
         chosen = pipeline.ScoreOptions(ids=ids, max_errors=10_000, **options)
         capsys.readouterr()
-        code = command.score_dataset(
+        code = score_locally(
             Path(), ["data"], "out", options=chosen, profiles=[], shard=shard, output=OutputFormat.JSON
         )
         printed = capsys.readouterr()
         return json.loads(printed.out) | {"code": code, "stderr": printed.err}
 
     manifest = SimpleNamespace(ensemble=SimpleNamespace(spec=None))
-    monkeypatch.setattr(command, "read_offline_manifest", lambda *_, **__: manifest)
-    monkeypatch.setattr(command, "describe_run", lambda *_: {})
+    monkeypatch.setattr(scoring_run, "read_offline_manifest", lambda *_, **__: manifest)
+    monkeypatch.setattr(scoring_run, "describe_run", lambda *_: {})
     monkeypatch.setattr(pipeline, "predict", echo)
     monkeypatch.setattr(csv_tables, "_BATCH_CELLS", 60)
     monkeypatch.setattr(json_tables, "_BATCH_CHARACTERS", 500)

@@ -10,6 +10,7 @@ import pytest
 import yaml
 
 from ensemble_operator.api.manifest import load_manifest
+from ensemble_operator.cli.commands.score_job import score_on_cluster
 from ensemble_operator.errors import ClusterConfigError
 from ensemble_operator.manifests.scoring_job import JobOptions, build_scoring_job
 from ensemble_operator.manifests.settings import PodSettings
@@ -127,7 +128,7 @@ def test_dry_run_without_a_cluster_needs_an_image(
 ) -> None:
     def run(**job: Any) -> int:
         options = cluster.ClusterOptions(JobOptions(**job), context="no-such-context", dry_run=True)
-        return cluster.run_on_cluster(file, [], ["s3://a/b"], "s3://a/c", [], options)
+        return score_on_cluster(file, [], ["s3://a/b"], "s3://a/c", [], options)
 
     monkeypatch.setattr("kubernetes.config.kube_config.KUBE_CONFIG_DEFAULT_LOCATION", str(tmp_path / "none"))
     (file := tmp_path / "ensemble.yaml").write_text(write_manifest())
@@ -143,7 +144,7 @@ def test_device_class_replaces_the_gpu_request_with_a_claim(tmp_path: Path, caps
     def run(gpus: int) -> int:
         job = JobOptions(image="runtime", gpus=gpus, device_class="mig.nvidia.com")
         options = cluster.ClusterOptions(job, context="no-such-context", dry_run=True)
-        return cluster.run_on_cluster(file, [], ["s3://a/b"], "s3://a/c", [], options)
+        return score_on_cluster(file, [], ["s3://a/b"], "s3://a/c", [], options)
 
     file = tmp_path / "ensemble.yaml"
     file.write_text(write_manifest(devices={"kinds": ["CPU", "GPU"]}))

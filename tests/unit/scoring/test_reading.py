@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import logging
 import re
 from collections.abc import Iterator
 from dataclasses import replace
@@ -245,4 +246,8 @@ def test_runtime_warnings_are_printed_once_and_errors_unchanged() -> None:
     error = json.dumps({"level": "ERROR", "message": "failed"})
     repeated = json.dumps({"level": "WARNING", "message": "combination failed for a batch; retrying"})
     lines = [json.dumps(warning | {"process": 1}), error, json.dumps(warning | {"process": 2}), repeated, "crash\n"]
-    assert list(filter_log(lines)) == ["warning: member 'a' computes in FP32", error, "crash"]
+    assert list(filter_log(lines)) == [
+        (logging.WARNING, "member 'a' computes in FP32"),
+        (logging.ERROR, error),
+        (logging.ERROR, "crash"),
+    ]

@@ -8,11 +8,11 @@ from typing import Any
 from rich.console import Group, RenderableType
 
 from ensemble_operator.cli.output import OutputFormat, emit
-from ensemble_operator.client.load_generator import Load, generate_load
-from ensemble_operator.client.server import ServedModel, cascade_counts, resolve_server
-from ensemble_operator.messages import format_names, format_number, note, progress
+from ensemble_operator.client.benchmark import benchmark_server
+from ensemble_operator.client.load_generator import Load
+from ensemble_operator.client.server import ServedModel, resolve_server
+from ensemble_operator.messages import format_number
 from ensemble_operator.reports.terminal import titled_table
-from ensemble_runtime.errors import DataError
 
 
 def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: float, output: OutputFormat) -> None:
@@ -22,22 +22,7 @@ def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: 
         EnsembleError: The server is unreachable or returned an error.
     """
     server = resolve_server(address, port)
-    if rows > server.max_rows:
-        raise DataError(f"--rows: got {rows}, expected at most {server.max_rows}, the server's limit for one request")
-    before = cascade_counts(server)
-    with progress() as bar:
-        task = bar.add_task("loading", total=1, detail=f"{connections} connections, {rows} row(s) per request")
-        load = Load(connections, rows, seconds)
-        result = generate_load(server, load, lambda share: bar.update(task, completed=share))
-    cascade_rows, member_rows = (now - earlier for now, earlier in zip(cascade_counts(server), before, strict=True))
-    if result.unknown_categories:
-        columns = format_names(dict.fromkeys(column for _, column in result.unknown_categories))
-        note(f"warning: the synthetic rows have unknown categories in {columns}; list real rows in `examples`")
-    document = result.document()
-    if server.predicted_rows_per_second:
-        document["predictedRowsPerSecond"] = server.predicted_rows_per_second
-    if cascade_rows > 0:
-        document["membersPerRow"] = member_rows / cascade_rows
+    document = benchmark_server(server, Load(connections, rows, seconds))
     emit(output, document, lambda: _render(server, document))
 
 

@@ -7,17 +7,20 @@ from pathlib import Path
 
 from rich.console import Group, RenderableType
 
-from ensemble_operator.cli.output import OutputFormat, emit
+from ensemble_operator.cli.output import OutputFormat, emit, save_html
 from ensemble_operator.data.sample import SampleFile
-from ensemble_operator.local.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
-from ensemble_operator.local.planning import PlanningInput, find_best_plans, prepare_planning
-from ensemble_operator.local.serving import PlanTrial, describe_gateway_limit, run_trials
-from ensemble_operator.messages import format_number, note
-from ensemble_operator.planner import Plan, what_if
-from ensemble_operator.reports.plan_tables import explanation_document, render_explanation, render_plan, write_plan_html
+from ensemble_operator.local.plan_selection import SelectedPlan, measure_best_plans, select_plan
+from ensemble_operator.local.planning import PlanningInput, prepare_planning
+from ensemble_operator.local.serving import describe_gateway_limit
+from ensemble_operator.messages import format_number
+from ensemble_operator.planner import Plan
+from ensemble_operator.reports.plan_tables import (
+    explanation_document,
+    render_explanation,
+    render_explanation_html,
+    render_plan,
+)
 from ensemble_operator.reports.terminal import titled_table
-
-_TRIAL_COUNT = 3
 
 
 def show_plan(
@@ -45,19 +48,17 @@ def show_plan(
         EnsembleError: The manifest, a model or a device is invalid or missing, or the members do not fit.
     """
     prepared = prepare_planning(file, profiles, data=data)
-    rate: float | None = None
     if measure:
-        plans = find_best_plans(prepared.problem, _TRIAL_COUNT, anytime=True, seconds=seconds)
-        plan, rate = _measure_plans(prepared, plans, output)
+        selected = measure_best_plans(prepared, seconds)
+        _print_trials(selected, output)
     else:
-        if not change and (cached := load_measured_plan(prepared)):
-            plan, rate = cached.plan, cached.rate
-        else:
-            problem = what_if(prepared.problem, change) if change else prepared.problem
-            (plan,) = find_best_plans(problem, anytime=True, seconds=seconds)
-        _print_plan(prepared, plan, output, rate)
+        selected = select_plan(prepared, seconds, change)
+        _print_plan(prepared, selected.plan, output, selected.measured_rate)
     if page is not None:
-        write_plan_html(prepared.ensemble.metadata.name, plan, page, rate, change)
+        save_html(
+            page,
+            render_explanation_html(prepared.ensemble.metadata.name, selected.plan, selected.measured_rate, change),
+        )
 
 
 def _print_plan(prepared: PlanningInput, plan: Plan, output: OutputFormat, measured: float | None) -> None:
@@ -72,28 +73,19 @@ def _print_plan(prepared: PlanningInput, plan: Plan, output: OutputFormat, measu
         raise
 
 
-def _measure_plans(prepared: PlanningInput, plans: Sequence[Plan], output: OutputFormat) -> tuple[Plan, float]:
-    """Benchmark plans, print the results, cache the fastest, and return it with its measured rate."""
-    trials = run_trials(prepared, plans)
-    best = max(trials, key=lambda trial: trial.rate)
-    document = explanation_document(best.plan) | {
-        "measuredRate": best.rate,
-        "tried": [
-            {"digest": t.plan.digest, "rate": t.plan.rate, "measuredRate": t.rate}
-            | ({"failure": t.failure} if t.failure else {})
-            for t in trials
-        ],
-    }
-    emit(output, document, lambda: _render_trials(trials, best))
-    if save_measured_plan(prepared, MeasuredPlan(best.plan, best.rate)):
-        note(f"saved plan {best.plan.digest}; `ensemblectl up` uses it until the manifest, models or devices change")
-    return best.plan, best.rate
+def _print_trials(best: SelectedPlan, output: OutputFormat) -> None:
+    tried = []
+    for trial in best.trials:
+        failure = {"failure": trial.failure} if trial.failure else {}
+        tried.append({"digest": trial.plan.digest, "rate": trial.plan.rate, "measuredRate": trial.rate, **failure})
+    document = explanation_document(best.plan) | {"measuredRate": best.measured_rate, "tried": tried}
+    emit(output, document, lambda: _render_trials(best))
 
 
-def _render_trials(trials: Sequence[PlanTrial], best: PlanTrial) -> RenderableType:
-
+def _render_trials(best: SelectedPlan) -> RenderableType:
     rows = [
-        [t.plan.digest, format_number(t.plan.rate), "failed" if t.failure else format_number(t.rate)] for t in trials
+        [t.plan.digest, format_number(t.plan.rate), "failed" if t.failure else format_number(t.rate)]
+        for t in best.trials
     ]
     columns = ["plan", "predicted rows/s", "measured rows/s"]
-    return Group(titled_table("Measured plans", columns, rows), render_explanation(best.plan, best.rate))
+    return Group(titled_table("Measured plans", columns, rows), render_explanation(best.plan, best.measured_rate))

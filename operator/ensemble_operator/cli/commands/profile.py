@@ -4,19 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 from rich.console import Group, RenderableType
 
-from ensemble_operator.api.ensemble import API_VERSION
 from ensemble_operator.cli.output import OutputFormat, emit
 from ensemble_operator.data.sample import SampleFile
 from ensemble_operator.local.planning import PlanningInput, prepare_planning, with_interference
+from ensemble_operator.local.profile_documents import build_profile_document, list_member_profiles
 from ensemble_operator.messages import format_number
-from ensemble_operator.planner.variants.partitioning import pair_types
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.store import read_cpu_model
-from ensemble_operator.profiles.table import MIB, dump_manifest_point
+from ensemble_operator.profiles.table import MIB
 from ensemble_operator.reports.terminal import titled_table
 
 
@@ -43,8 +40,8 @@ def show_profiles(
     prepared = prepare_planning(file, profiles, refresh=refresh, data=data)
     if pairs:
         prepared = with_interference(prepared)
-    known = list(_known_profiles(prepared))
-    documents = [_document(name, profile, prepared) for name, profile in known]
+    known = list(list_member_profiles(prepared))
+    documents = [build_profile_document(name, profile, prepared) for name, profile in known]
     emit(output, documents, lambda: Group(*_render(prepared, known)))
 
 
@@ -70,36 +67,3 @@ def _format_point(point: Point) -> list[str]:
     figures = (point.whole_seconds * 1000, point.batch_size / point.device_seconds, point.memory_bytes / MIB)
     further = format_number(point.further_seconds * 1000) if point.further_seconds else ""
     return [str(point.batch_size), *map(format_number, figures), further]
-
-
-def _known_profiles(prepared: PlanningInput) -> Iterator[tuple[str, Profile]]:
-    types = dict.fromkeys((*(device.type for device in prepared.devices), *pair_types(prepared.devices)))
-    for member in prepared.ensemble.spec.members:
-        for device_type in types:
-            digest = prepared.digests[member.name]
-            if profile := prepared.profiles.get(digest, device_type, member.precision.value, member.partition):
-                yield member.name, profile
-
-
-def _document(name: str, profile: Profile, prepared: PlanningInput) -> dict[str, Any]:
-    """Build a ModelProfile document. A CPU profile is annotated with the CPU model, as it is valid for no other."""
-    metadata: dict[str, Any] = {
-        "name": f"{name}-{profile.device_type}-{profile.precision}".lower().replace(".", "-").replace(":", "-")[:63]
-    }
-    if "cpu-" in profile.device_type:
-        metadata["annotations"] = {"ensembles.dev/cpu": read_cpu_model()}
-    spec: dict[str, Any] = {
-        "model": {"sha256": profile.digest},
-        "architecture": profile.architecture or None,
-        "engine": profile.engine or None,
-        "deviceType": profile.device_type,
-        "precision": profile.precision,
-        "partition": profile.partition and profile.partition.model_dump(mode="json", by_alias=True, exclude_none=True),
-        "rowBytes": prepared.row_bytes,
-        "points": [dump_manifest_point(point) for point in profile.points],
-    }
-    spec = {key: value for key, value in spec.items() if value is not None}
-    for (device_type, one, other), factor in prepared.profiles.interference.items():
-        if (device_type, one) == (profile.device_type, profile.digest):
-            spec.setdefault("interference", []).append({"sha256": other, "factor": factor})
-    return {"apiVersion": API_VERSION, "kind": "ModelProfile", "metadata": metadata, "spec": spec}

@@ -8,7 +8,7 @@ from typing import Any
 from rich.console import Group, RenderableType
 
 from ensemble_operator.cli.output import OutputFormat, emit
-from ensemble_operator.client.cluster import Cluster, KubeObject, get_status
+from ensemble_operator.client.cluster import Cluster, KubeObject, get_status, is_stale
 from ensemble_operator.messages import format_number
 from ensemble_operator.reports.terminal import titled_table
 
@@ -27,11 +27,6 @@ def show_status(cluster: Cluster, name: str | None, output: OutputFormat) -> Non
         emit(output, documents[0], lambda: _render_details(ensembles[0]))
     else:
         emit(output, documents, lambda: _render_list(ensembles, cluster.namespace))
-
-
-def is_stale(body: KubeObject) -> bool:
-    """Return whether the status is missing or describes an older generation."""
-    return bool(get_status(body).get("observedGeneration") != body["metadata"].get("generation"))
 
 
 def _document(body: KubeObject) -> dict[str, Any]:

@@ -6,25 +6,13 @@ import json
 import math
 import shlex
 from collections.abc import Sequence
-from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
 from ensemble_operator.cli.output import OutputFormat, emit
 from ensemble_operator.client.server import API_KEY_VARIABLE
 from ensemble_operator.data.sample import SampleFile
-from ensemble_operator.local.measured_plans import load_measured_plan
-from ensemble_operator.local.models import fetch_missing, members_to_load
-from ensemble_operator.local.planning import find_best_plans, prepare_planning
-from ensemble_operator.local.refinement import can_refine, refine_when_idle
-from ensemble_operator.local.serving import (
-    RuntimeProcess,
-    Terminated,
-    local_runtime_config,
-    raise_on_sigterm,
-    require_free_port,
-)
-from ensemble_operator.local.watching import watch_manifest
+from ensemble_operator.local.foreground import Deployment, serve_manifest
 from ensemble_operator.messages import note
 from ensemble_operator.reports.optimization import suggest_optimization
 from ensemble_operator.reports.plan_tables import render_plan
@@ -47,42 +35,31 @@ def serve(
     data: SampleFile | None,
     watch: bool,
 ) -> None:
-    """Serve a manifest until Ctrl-C, SIGTERM or the runtime's exit.
+    """Run `serve_manifest`, and print the plan and the server's address."""
 
-    With `quick`, missing profiles are only estimated. With `watch`, changes of the manifest are applied live.
-
-    Raises:
-        EnsembleError: The manifest, a model or a device is invalid or missing, or the runtime failed to start.
-    """
-    require_free_port(host, port)
-    with raise_on_sigterm(), suppress(Terminated):
-        prepared = prepare_planning(file, profiles, quick=quick, data=data)
-        measured = load_measured_plan(prepared)
-        plan, rate = (measured.plan, measured.rate) if measured else (find_best_plans(prepared.problem)[0], None)
-        config = local_runtime_config(prepared, plan, Listen(host=host, port=port))
+    def print_plan(deployment: Deployment) -> None:
         if output is OutputFormat.TABLE:
-            emit(output, None, lambda: render_plan(plan, rate))
-        fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
-        log_level, is_provisional = "INFO" if verbose else "WARNING", bool(prepared.provisional)
-        with (
-            watch_manifest(file, prepared, plan, config) if watch else nullcontext() as watcher,
-            RuntimeProcess(
-                config, log_level=log_level, is_provisional=is_provisional, updates=watcher.updates if watcher else None
-            ) as runtime,
-        ):
-            runtime.wait_until_ready()
-            if output is not OutputFormat.TABLE:
-                document = {"url": runtime.url, "plan": plan.document(), "provisional": is_provisional}
-                emit(output, document | ({"measuredRate": rate} if rate else {}), lambda: "")
-            refines = is_provisional and can_refine(prepared, plan)
-            if is_provisional:
-                later = ", or leave the server idle" if refines else ""
-                note(f"the plan is provisional; to refine it for the next start, run `ensemblectl profile`{later}")
-            note(ready_message(config, runtime.url))
-            with refine_when_idle(prepared, runtime.group) if refines else nullcontext():
-                if watcher is not None:
-                    watcher.run(runtime)
-                runtime.wait()
+            emit(output, None, lambda: render_plan(deployment.plan, deployment.measured_rate))
+
+    def print_address(deployment: Deployment, url: str) -> None:
+        if output is not OutputFormat.TABLE:
+            document = {"url": url, "plan": deployment.plan.document(), "provisional": deployment.is_provisional}
+            if deployment.measured_rate:
+                document["measuredRate"] = deployment.measured_rate
+            emit(output, document, lambda: "")
+        note(ready_message(deployment.config, url))
+
+    serve_manifest(
+        file,
+        Listen(host=host, port=port),
+        profiles,
+        verbose=verbose,
+        quick=quick,
+        data=data,
+        watch=watch,
+        on_planned=print_plan,
+        on_ready=print_address,
+    )
 
 
 def ready_message(config: RuntimeConfig, url: str) -> str:

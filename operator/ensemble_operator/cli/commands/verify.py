@@ -1,161 +1,35 @@
-"""`ensemblectl verify`, and the same check within `init --data`."""
+"""`ensemblectl verify`."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from pathlib import Path
 
-from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.cli.output import OutputFormat, emit
-from ensemble_operator.client.server import ServedModel, discover_model
-from ensemble_operator.data.files import TextFormat, read_rows
-from ensemble_operator.data.images import ImageFolder
-from ensemble_operator.data.inputs import DataOptions
-from ensemble_operator.data.values import fill_gaps
-from ensemble_operator.manifest_file import read_manifest
-from ensemble_operator.messages import note, note_if_no_tty
-from ensemble_operator.reports.verification import VerificationReport
-from ensemble_operator.verification.expected import pair_with_expected
-from ensemble_operator.verification.members import (
-    check_members,
-    list_shadows,
-    request_outputs,
-    serve_rows,
-    start_server,
-)
-from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, select_rows, take_rows
-from ensemble_operator.verification.samples import record_samples, store_samples
-from ensemble_runtime.config import Precision
-from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
-from ensemble_runtime.errors import DataError, EnsembleError, VerificationError
-from ensemble_runtime.util.comparison import Comparison
-from ensemble_runtime.util.differences import summarize_differences
-
-_INIT_ROWS = 200
+from ensemble_operator.messages import note, warn
+from ensemble_operator.verification.run import VerifyOptions, verify_manifest, verify_server
+from ensemble_operator.verification.samples import store_samples
+from ensemble_runtime.errors import VerificationError
 
 
-@dataclass(frozen=True)
-class VerifyOptions:
-    """The options of `verify`."""
-
-    source: RowSource
-    expected: str | None
-    """A file with the user's predictions, or the URL of an ensemble that provides them."""
-    tolerance: float | None
-    write: bool
-    output: OutputFormat
-
-
-def verify_manifest(file: Path, options: VerifyOptions) -> None:
-    """Serve a manifest on this machine, compare its predictions, and print the report.
+def show_verification(address: str, options: VerifyOptions, output: OutputFormat) -> None:
+    """Verify the manifest or the running ensemble at `address`, print the report, and store samples if requested.
 
     Raises:
         VerificationError: A prediction differs from its reference.
-        EnsembleError: The manifest or the data is invalid, or the ensemble does not start.
+        EnsembleError: The manifest or the data is invalid, the ensemble does not start, or a request failed.
     """
-    manifest = read_manifest(file)
-    _require_files(options)
-    if manifest.ensemble.spec.combination.cascade is not None:
-        note("the cascade is switched off, so that every member runs on every row")
-    with start_server(manifest) as server:
-        served = serve_rows(server, options.source)
-        loosest = max(map(served.choose_tolerance, served.spec.members), key=lambda tolerance: tolerance.relative)
-        expected = _compare_with_expected(server.model, served.rows, served.outputs, loosest, options)
-        members = [*check_members(served, options.source, options.tolerance), *list_shadows(manifest.ensemble.spec)]
-        report = VerificationReport(len(served.rows.indices), served.rows.total, members, expected)
-        _print_report(report, options)
-        samples = record_samples(manifest, server, served) if options.write else None
-    if samples is None:
-        return
-    written = store_samples(file, samples)
-    rows = sum(batch.rows for batch in samples.batches)
-    note(f"wrote {written}, and set `verification` in {file}; every replica now checks itself before it is ready")
-    note(f"warning: the file contains {rows} rows of your data; protect it as you protect {options.source.path.name}")
-
-
-def verify_server(url: str, options: VerifyOptions) -> None:
-    """Compare the predictions of a running ensemble with `--expected`, and print the report.
-
-    Raises:
-        VerificationError: A prediction differs.
-        EnsembleError: The data is invalid, or a request failed.
-    """
-    _require_files(options)
-    server = discover_model(url)
-    rows = select_rows(options.source, server)
-    outputs = request_outputs(server, rows.inputs)
-    expected = _compare_with_expected(server, rows, outputs, get_tolerance(Precision.FP32), options)
-    _print_report(VerificationReport(len(rows.indices), rows.total, expected=expected), options)
-
-
-def _require_files(options: VerifyOptions) -> None:
-    """Fail before the models are loaded, which takes long."""
-    if not options.source.path.exists():
-        raise DataError(f"--data: {options.source.path}: No such file or folder")
-    if options.expected is not None and "://" not in options.expected and not Path(options.expected).is_file():
-        raise DataError(f"--expected: {options.expected}: No such file")
-
-
-def _compare_with_expected(
-    server: ServedModel, rows: SelectedRows, outputs: Arrays, default: Tolerance, options: VerifyOptions
-) -> list[Comparison]:
-    if options.expected is None:
-        return []
-    if "://" in options.expected:
-        other = discover_model(options.expected)
-        expected = request_outputs(other, select_rows(options.source, other).inputs)
-    else:
-        expected = _read_expected(Path(options.expected), server, rows, options)
-    tolerance = default if options.tolerance is None else Tolerance(options.tolerance)
-    pairs = pair_with_expected(expected, outputs, server.outputs, note)
-    return [summarize_differences(name, values, rows.indices, tolerance) for name, values in pairs.items()]
-
-
-def _read_expected(file: Path, server: ServedModel, rows: SelectedRows, options: VerifyOptions) -> Arrays:
-    text_outputs = {name.casefold() for name, spec in server.outputs.items() if spec.text}
-    arrays = read_rows(file, options.source.options.text_format, lambda name: name.casefold() in text_outputs)
-    assert not isinstance(arrays, ImageFolder)
-    _require_row_count(arrays, rows.total)
-    return take_rows({name: fill_gaps(values) for name, values in arrays.items()}, rows.indices)
-
-
-def _require_row_count(arrays: Arrays, total: int) -> None:
-    counts = {len(values) if values.ndim else 0 for values in arrays.values()}
-    if counts != {total}:
-        found = " and ".join(f"{count:,}" for count in sorted(counts)) or "0"
-        raise DataError(f"--expected: got {found} rows, expected one for each of the {total:,} rows of --data")
-
-
-def _print_report(report: VerificationReport, options: VerifyOptions) -> None:
-    emit(options.output, report.to_document(), report.render)
+    is_url = "://" in address
+    verification = verify_server(address, options) if is_url else verify_manifest(Path(address), options)
+    report = verification.report
+    emit(output, report.to_document(), report.render)
     if report.is_mismatch:
         unwritten = "; nothing was written" if options.write else ""
         raise VerificationError(f"the served predictions differ from their reference{unwritten}")
     if report.is_empty:
-        note("warning: nothing was verified; pass your own predictions with --expected")
-
-
-def verify_new_manifest(
-    manifest: Manifest, data: Path, text_format: TextFormat, labels: str | None, *, strict: bool
-) -> None:
-    """Check the manifest that `init` has generated, and report the result on stderr.
-
-    Raises:
-        VerificationError: With `strict`, a member differs from its library.
-    """
-    note_if_no_tty("verifying the predictions; --no-verify skips this")
-    try:
-        source = RowSource(data, DataOptions(text_format=text_format), _INIT_ROWS, labels)
-        with start_server(manifest) as server:
-            served = serve_rows(server, source)
-        report = VerificationReport(len(served.rows.indices), served.rows.total, check_members(served, source))
-    except EnsembleError as error:  # the file may hold only a header, and the manifest may be for another machine
-        note(f"WARNING: nothing was verified: {error}")
+        warn("nothing was verified; pass your own predictions with --expected")
+    if verification.samples is None:
         return
-    for line in report.summarize():
-        note(line)
-    mismatches = report.describe_mismatches()
-    if strict and mismatches:
-        raise VerificationError("\n".join(f"--strict forbids wrong predictions: {line}" for line in mismatches))
-    for line in mismatches:
-        note(f"\nWARNING: WRONG PREDICTIONS: {line}\n")
+    written = store_samples(Path(address), verification.samples)
+    rows = sum(batch.rows for batch in verification.samples.batches)
+    note(f"wrote {written}, and set `verification` in {address}; every replica now checks itself before it is ready")
+    warn(f"the file contains {rows} rows of your data; protect it as you protect {options.source.path.name}")

@@ -1,4 +1,4 @@
-"""`ensemblectl export`: runs each export in a runtime subprocess, which imports torch."""
+"""Exports checkpoints to ONNX, each in a runtime subprocess, which imports torch."""
 
 from __future__ import annotations
 

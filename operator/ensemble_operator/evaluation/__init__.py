@@ -1,0 +1,1 @@
+"""Evaluates an ensemble on held-out data, and tunes its weights, cascade and precisions."""

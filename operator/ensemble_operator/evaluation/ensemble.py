@@ -1,0 +1,325 @@
+"""Evaluates an ensemble's members on held-out data, or on its prediction log."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
+from ensemble_operator.data.formats import import_pyarrow
+from ensemble_operator.data.inputs import DataOptions
+from ensemble_operator.data.labels import (
+    HeldOutSet,
+    check_zero_based,
+    encode_text_output,
+    evaluated_output,
+    has_class_scores,
+    match_member_spelling,
+    read_held_out,
+)
+from ensemble_operator.evaluation.manifest_updates import write_cascade, write_weights
+from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
+from ensemble_operator.local.measured_plans import load_measured_plan
+from ensemble_operator.local.models import dump_config, fetch_digests, fetch_missing, members_to_load
+from ensemble_operator.local.planning import PlanningInput, find_best_plans, prepare_planning
+from ensemble_operator.local.serving import serve_privately
+from ensemble_operator.manifest_file import read_manifest
+from ensemble_operator.messages import format_names, note, warn
+from ensemble_operator.planner import Plan
+from ensemble_operator.reports.evaluation import (
+    parse_metric,
+)
+from ensemble_operator.scoring.prediction import predict_with_progress
+from ensemble_runtime.config import Cascade, OutputKind, SameAnswer, TensorSpec
+from ensemble_runtime.config.combination import check_cascade
+from ensemble_runtime.config.outputs import combined_spec
+from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.errors import DataError
+
+_ROWS_PER_REQUEST = 256
+_Outputs = Mapping[str, Any]
+"""The arrays of the combined outputs by name, and of the members' as `<output>@<member>`."""
+
+
+@dataclass(frozen=True)
+class EvaluateOptions:
+    """What to evaluate an ensemble on, and what to tune."""
+
+    data: Path | str
+    """A data file, or as a string the location of a prediction log."""
+    labels: str | None = None
+    """For a prediction log, a file with request IDs."""
+    reading: DataOptions = field(default_factory=DataOptions)
+    profiles: Sequence[Path] = ()
+    agreement: float | None = None
+    """If this is given, or the manifest sets it, the stages and thresholds of a cascade are tuned."""
+    metric: str | None = None
+    """Replaces the main metric of the output's kind."""
+    target: str | None = None
+    """The output to evaluate, if there are several."""
+    write: bool = False
+    """Whether `write_evaluation` will follow."""
+
+
+@dataclass(frozen=True)
+class _Predictions:
+    """The outputs of an ensemble and its members for held-out rows."""
+
+    held_out: HeldOutSet
+    outputs: _Outputs
+    plan: Plan | None
+    """The source of the members' costs, if they are needed."""
+
+
+@dataclass(frozen=True)
+class Evaluation:
+    """The report of an evaluation, and what is needed to write its results into the manifest."""
+
+    name: str
+    report: dict[str, Any]
+    predictions: _Predictions
+    cascade: Cascade | None
+    """The cascade whose thresholds were tuned."""
+    has_undeclared_logits: bool
+
+
+def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
+    """Score an ensemble and each of its members.
+
+    Raises:
+        EnsembleError: The manifest, a model or a device is invalid or missing, or the data does not match the inputs.
+    """
+    ensemble = read_manifest(file, to_evaluate=True).ensemble
+    cascade = _requested_cascade(ensemble.spec, options.agreement)
+    metric = _parse_metric_option(options)
+    evaluated = evaluated_output(ensemble.spec, options.target)
+    _check_output(ensemble.spec, evaluated, is_chosen=options.target is not None)
+
+    if isinstance(options.data, Path):
+        held_out = read_held_out(ensemble, options.data, options.labels, options.reading, options.target)
+        prepared, plan = _plan_without_cascade(file, options.profiles)
+        predictions = _Predictions(held_out, _predict_with_members(prepared, plan, held_out), plan)
+        report = _evaluate(prepared.ensemble.spec, predictions, cascade, metric)
+    else:
+        # Only a cascade needs the members' costs, and profiling them would run the models.
+        if not options.write and options.agreement is None:
+            cascade = None
+        predictions, counts = _read_log(file, ensemble, evaluated, options, needs_plan=cascade is not None)
+        # The log may have been served with other weights than the manifest's.
+        reweighted = not rule_traits(ensemble.spec.combination.rule).per_row
+        report = _evaluate(_without_cascade(ensemble.spec), predictions, cascade, metric, reweighted=reweighted)
+        report["log"] = counts
+
+    if report["nanRows"]:
+        warn(
+            f"{report['nanRows']:,} of {report['rows'] + report['nanRows']:,} rows have a NaN result, "
+            "probably from missing input values, and are excluded from all scores"
+        )
+    has_undeclared_logits = _has_undeclared_logits(ensemble.spec, predictions.held_out, predictions.outputs)
+    return Evaluation(ensemble.metadata.name, report, predictions, cascade, has_undeclared_logits)
+
+
+def write_evaluation(file: Path, evaluation: Evaluation, options: EvaluateOptions) -> None:
+    """Write the fitted weights into the manifest if they are significantly better, and then the tuned cascade.
+
+    Raises:
+        DataError: The results are unfit to be written, or the manifest cannot be edited.
+    """
+    report = evaluation.report
+    if evaluation.has_undeclared_logits:
+        raise DataError(f"--write: {file} is unchanged; set the `kind` of output '{report['output']}' first")
+    has_new_weights = options.labels is not None and write_weights(file, report)
+    if evaluation.cascade is None:
+        return
+    if has_new_weights:  # thresholds depend on the weights
+        spec = _without_cascade(read_manifest(file, to_evaluate=True).ensemble.spec)
+        metric = _parse_metric_option(options)
+        report = _evaluate(spec, evaluation.predictions, evaluation.cascade, metric, reweighted=True)
+    write_cascade(file, report, evaluation.cascade)
+
+
+def _parse_metric_option(options: EvaluateOptions) -> str | None:
+    return None if options.metric is None else parse_metric(options.metric)
+
+
+def _read_log(
+    file: Path, ensemble: InferenceEnsemble, output: TensorSpec, options: EvaluateOptions, *, needs_plan: bool
+) -> tuple[_Predictions, Mapping[str, Any]]:
+    """Return the logged predictions that have a label, and the counts of the log's rows."""
+    import_pyarrow()
+    from ensemble_operator.data.prediction_log import join_log
+
+    labels = Path(options.labels or "")
+    digests = _find_digests(ensemble.spec)
+    joined = join_log(ensemble, str(options.data), labels, options.reading.text_format, output, digests)
+    plan = _plan_without_cascade(file, options.profiles)[1] if needs_plan else None
+    return _Predictions(joined.held_out, joined.outputs, plan), joined.counts
+
+
+def _find_digests(spec: EnsembleSpec) -> dict[str, str | None]:
+    """Return the digest of each combined member's model file if it is pinned or local, and otherwise None."""
+    members = [member for member in spec.members if not member.shadow]
+    digests = {member.name: member.model.sha256 for member in members}
+    if local := [member for member in members if not member.model.sha256 and member.model.uri.startswith("file://")]:
+        with suppress(RuntimeCommandError):  # the files need not be on this machine
+            digests |= fetch_digests(local)
+    return digests
+
+
+def _plan_without_cascade(file: Path, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
+    prepared = prepare_planning(file, profiles, to_evaluate=True)
+    uncascaded = prepared.ensemble.model_copy(update={"spec": _without_cascade(prepared.ensemble.spec)})
+    prepared = replace(prepared, ensemble=uncascaded)
+    measured = load_measured_plan(prepared)
+    return prepared, measured.plan if measured else find_best_plans(prepared.problem)[0]
+
+
+def _check_output(spec: EnsembleSpec, output: TensorSpec, *, is_chosen: bool) -> None:
+    """Check that the output can be evaluated, and name it if there are others to choose from.
+
+    Raises:
+        DataError: The rule changes the output's shape, so its meaning is unknown.
+    """
+    combination = spec.combination.of(output, spec.outputs)
+    shape = combined_spec(output, combination, sum(not member.shadow for member in spec.members)).shape
+    if shape != output.shape and output.kind is not OutputKind.EMBEDDING:
+        raise DataError(
+            f"cannot evaluate output '{output.name}': rule {combination.rule} changes its shape from "
+            f"{list(output.shape)} to {list(shape)}; evaluate a copy of the manifest with another rule"
+        )
+    others = [x.name for x in spec.outputs if x.name != output.name and (x.of is None or (x.is_derived and x.rule))]
+    if others and not is_chosen:
+        note(f"evaluating output '{output.name}'; use --target for {format_names(others)}")
+
+
+def _has_undeclared_logits(spec: EnsembleSpec, held_out: HeldOutSet, result: _Outputs) -> bool:
+    """Warn if a float output without a kind is scored as a regression on 0/1 labels; return whether it has logits."""
+    output, predictions = held_out.output, result[held_out.output.name]
+    if output.kind is not None or not output.datatype.fractions or has_class_scores(spec, output):
+        return False
+    if (targets := held_out.targets(spec, predictions)) is None or not np.isin(targets, (0, 1)).all():
+        return False
+    has_logits = bool(np.nanmin(predictions) < 0 or np.nanmax(predictions) > 1)
+    kind = "Binary" if predictions[0].size == 1 else "MultiLabel"
+    warn(
+        f"all labels are 0 or 1, but output '{output.name}' has no `kind` and is scored as a regression; set "
+        f"`kind: {kind}` and `predictions: {'Logits' if has_logits else 'Probabilities'}` on it, or `kind: Regression`"
+    )
+    return has_logits
+
+
+def _requested_cascade(spec: EnsembleSpec, agreement: float | None) -> Cascade | None:
+    """Return the cascade whose thresholds must be tuned, if any.
+
+    Raises:
+        DataError: The ensemble does not support this cascade.
+    """
+    cascade = spec.combination.cascade
+    if agreement is not None:
+        cascade = (cascade or Cascade()).model_copy(update={"agreement": agreement})
+    if cascade is None or not _has_thresholds(cascade):
+        return None
+    if error := _cascade_error(spec, cascade):
+        raise DataError(f"--agreement: {error}")
+    under_load = cascade.under_load.agreement if cascade.under_load else 0
+    if cascade.agreement is not None and cascade.agreement <= under_load:
+        raise DataError(
+            f"--agreement: got {cascade.agreement:g}, expected more than underLoad.agreement, {under_load:g}"
+        )
+    return cascade
+
+
+def _cascade_error(spec: EnsembleSpec, cascade: Cascade | None) -> str | None:
+    """Return the first validation error that this cascade would cause in the spec."""
+    combination = spec.combination.model_copy(update={"cascade": cascade})
+    faults = check_cascade(combination, spec.outputs, spec.members, evaluated=False)
+    return next((message for _, message in faults), None)
+
+
+def _without_cascade(spec: EnsembleSpec) -> EnsembleSpec:
+    return spec.model_copy(update={"combination": spec.combination.model_copy(update={"cascade": None})})
+
+
+def has_tunable_cascade(file: Path) -> bool:
+    """Return whether the manifest declares a cascade with thresholds to tune.
+
+    Raises:
+        ManifestError: The manifest is unreadable or invalid.
+    """
+    return _has_thresholds(read_manifest(file, to_evaluate=True).ensemble.spec.combination.cascade)
+
+
+def _has_thresholds(cascade: Cascade | None) -> bool:
+    return cascade is not None and (cascade.agreement is not None or cascade.under_load is not None)
+
+
+def _predict_with_members(prepared: PlanningInput, plan: Plan, held_out: HeldOutSet) -> _Outputs:
+    fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
+    with serve_privately(prepared, plan) as server:
+        result = predict_with_progress(server, held_out.arrays, _ROWS_PER_REQUEST, {"return_members": True})
+    if missing := result.parameters.get("members_missing"):
+        raise DataError(f"cannot evaluate partial responses; these members failed or timed out: {missing}")
+    return result.outputs
+
+
+def _evaluate(
+    spec: EnsembleSpec,
+    predicted: _Predictions,
+    requested: Cascade | None,
+    metric: str | None,
+    *,
+    reweighted: bool = False,
+) -> dict[str, Any]:
+    held_out = predicted.held_out
+    result = predicted.outputs
+    output = held_out.output
+    dependents = [other for other in spec.outputs if other.of == output.name]
+    combination = spec.combination.of(output, spec.outputs)
+    members = [member for member in spec.members if not member.shadow]
+    predictions = result[output.name]
+    arrays = {"answers": predictions, "members": np.stack([result[f"{output.name}@{m.name}"] for m in members])}
+    if variance := next((other.name for other in dependents if other.kind is OutputKind.VARIANCE), None):
+        arrays["variances"] = result[variance]
+        arrays["memberVariances"] = np.stack([result[f"{variance}@{m.name}"] for m in members])
+    if (targets := held_out.targets(spec, predictions)) is not None:
+        arrays["truth"] = match_member_spelling(targets, arrays["members"]) if output.text else targets
+        if has_class_scores(spec, output) and targets.shape == predictions.shape[:-1] and output.scores:
+            check_zero_based(targets, predictions)
+    if output.text:
+        output, arrays = encode_text_output(output, arrays)
+    request: dict[str, Any] = {
+        "output": dump_config(output),
+        "dependents": [dump_config(other) for other in dependents],
+        "metric": metric,
+        "reweighted": reweighted,
+        "combination": dump_config(combination),
+        "members": [{"name": m.name, "weight": m.weight} | _get_costs(predicted.plan, m.name) for m in members],
+    }
+    if requested is not None:
+        under_load = requested.under_load.agreement if requested.under_load else None
+        request |= {"agreement": requested.agreement or under_load, "eased": under_load}
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder) / "arrays.npz"
+        np.savez(file, allow_pickle=False, **arrays)
+        (report,) = run_runtime_command("evaluate", document=request | {"arrays": str(file)})
+    if "cascade" in report and (error := _cascade_error(spec, Cascade(same_answer=SameAnswer.ALWAYS))):
+        report["cascade"]["refused"] = error
+    return {"output": output.name, **({"kind": output.kind.value} if output.kind else {}), **report}
+
+
+def _get_costs(plan: Plan | None, member: str) -> dict[str, Any]:
+    """Return a member's time per row (0 without a plan), its largest batch size, and its time for a single row."""
+    if plan is None:
+        return {"seconds": 0.0}
+    size, device_type = max((size, device.type) for device, name, size in plan.cells if name == member)
+    known = next(m for m in plan.problem.members if m.name == member)
+    profile = known.profiles.get(device_type) or known.pairs.get(device_type)
+    point = profile.at(1) if profile else None
+    batches = {} if point is None else {"batchSeconds": point.device_seconds, "batchSize": size}
+    return {"seconds": plan.seconds_per_row[member], **batches}

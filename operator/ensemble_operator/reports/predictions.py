@@ -1,0 +1,106 @@
+"""Summarizes predictions for the terminal, according to the kind of each output."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from rich.console import Group, RenderableType
+
+from ensemble_operator.client.results import BOX_CLASS, BOX_SCORE, find_output_spec, get_class_name, remove_padding
+from ensemble_operator.client.server import ServedModel
+from ensemble_operator.messages import format_number
+from ensemble_operator.reports.terminal import titled_table
+from ensemble_runtime.config import OutputKind, TensorSpec
+
+Arrays = Mapping[str, NDArray[Any]]
+_MAX_ROWS = 20
+_MAX_VALUES = 10
+_MAX_CHARACTERS = 60
+_TOP_CLASSES = 3
+_MAP_KINDS = (OutputKind.LABEL, OutputKind.UNCERTAINTY, OutputKind.MULTI_LABEL)
+
+
+def render_predictions(outputs: Arrays, names: Sequence[str], server: ServedModel) -> RenderableType:
+    """Return a table of the first rows."""
+
+    def format_cell(name: str, row: int) -> str:
+        spec = find_output_spec(name, server)
+        classes = server.classes.get(spec.of if spec and spec.of else name.partition("@")[0], ())
+        return format_row(outputs[name][row : row + 1], spec, classes)
+
+    total = len(next(iter(outputs.values())))
+    rows = [
+        [names[i] if names else str(i), *(format_cell(name, i) for name in outputs)]
+        for i in range(min(total, _MAX_ROWS))
+    ]
+    table = titled_table(f"{total} rows", ["row", *outputs], rows)
+    return table if total <= _MAX_ROWS else Group(table, f"and {total - _MAX_ROWS} more rows; -o json prints them all")
+
+
+def format_row(batch: NDArray[Any], spec: TensorSpec | None, classes: Sequence[str]) -> str:
+    """Summarize the only row of `batch` according to the kind of its output."""
+    if np.ma.is_masked(batch):
+        return ""
+    row, kind = np.asarray(batch)[0, ...], spec and spec.kind
+    if spec is None or kind is None or (row.dtype.kind == "f" and np.isnan(row).any()):
+        has_many = row.shape == (len(classes),) and len(classes) > _MAX_VALUES and not np.isnan(row).any()
+        return _format_scores(row, classes) if has_many else _format_values(row)
+    if kind is OutputKind.DETECTION:
+        boxes = remove_padding(row)
+        listed = [
+            f"{get_class_name(int(x[BOX_CLASS]), classes)} {x[BOX_SCORE]:.2f} ({_format_values(x[:BOX_SCORE])})"
+            for x in boxes[:_TOP_CLASSES]
+        ]
+        more = ["..."] if len(boxes) > len(listed) else []
+        return ", ".join([f"{len(boxes)} box{'' if len(boxes) == 1 else 'es'}", *listed, *more])
+    if kind is OutputKind.SEGMENTATION or (row.ndim > 1 and kind in _MAP_KINDS):
+        return _format_map(row, spec, classes)
+    if kind in (OutputKind.MULTI_CLASS, OutputKind.BINARY, OutputKind.MULTI_LABEL) and classes and row.ndim < 2:
+        scores = np.array([1 - row.item(), row.item()]) if row.size == 1 and len(classes) == 2 else row
+        return _format_scores(scores, classes, int((scores > 0.5).sum()) if kind is OutputKind.MULTI_LABEL else 0)
+    if kind is OutputKind.QUANTILES and row.shape == (len(spec.quantiles or ()),):
+        return ", ".join(f"q{level:g} {_format_value(x)}" for level, x in zip(spec.quantiles or (), row, strict=True))
+    if kind is OutputKind.MEAN_VARIANCE and row.shape == (2,):
+        return f"mean {_format_value(row[0])}, {spec.spread or 'variance'} {_format_value(row[1])}"
+    return _format_values(row)
+
+
+def _format_scores(scores: NDArray[Any], classes: Sequence[str], at_least: int = 0) -> str:
+    highest = (-scores).argsort(kind="stable")[: max(_TOP_CLASSES, min(at_least, _MAX_VALUES))]
+    return ", ".join(
+        f"{_format_value(get_class_name(index, classes))} {_format_value(scores[index])}" for index in highest
+    )
+
+
+def _format_map(row: NDArray[Any], spec: TensorSpec, classes: Sequence[str]) -> str:
+    """Summarize a mask by the share of its largest classes, or an uncertainty map by its mean and maximum."""
+    size = "x".join(map(str, row.shape))
+    if spec.kind is OutputKind.UNCERTAINTY:
+        return f"{size}: mean {_format_value(row.mean())}, max {_format_value(row.max())}"
+    if spec.kind is OutputKind.MULTI_LABEL:
+        shares = np.moveaxis(row > 0.5, spec.axis_index, 0).reshape(row.shape[spec.axis_index], -1).mean(axis=1)
+        labels = np.arange(len(shares))
+    else:
+        mask = row if spec.labels else row > 0.5 if spec.has_sigmoid else row.argmax(axis=spec.axis_index)
+        labels, counts = np.unique(mask, return_counts=True)
+        shares = counts / mask.size
+    has_names = spec.kind is not OutputKind.LABEL or not all(name.lstrip("-").isdecimal() for name in classes)
+    known = classes if (has_names and not spec.has_sigmoid) or spec.kind is OutputKind.MULTI_LABEL else ()
+    largest = (-shares).argsort(kind="stable")[:_MAX_VALUES]
+    return f"{size}: " + ", ".join(
+        f"{labels[i] if spec.text else get_class_name(int(labels[i]), known)} {shares[i]:.1%}" for i in largest
+    )
+
+
+def _format_values(row: NDArray[Any]) -> str:
+    values = [_format_value(value) for value in row.reshape(-1)[:_MAX_VALUES].tolist()]
+    return " ".join(values) + (" ..." if row.size > _MAX_VALUES else "")
+
+
+def _format_value(value: float | str) -> str:
+    if not isinstance(value, str):
+        return format_number(float(value))
+    return value if len(value) <= _MAX_CHARACTERS else f"{value[: _MAX_CHARACTERS - 3]}..."

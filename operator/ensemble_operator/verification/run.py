@@ -1,0 +1,154 @@
+"""Verifies a manifest or a running ensemble, and the manifest that `init --data` has generated."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.client.server import ServedModel, discover_model
+from ensemble_operator.data.files import TextFormat, read_rows
+from ensemble_operator.data.images import ImageFolder
+from ensemble_operator.data.inputs import DataOptions
+from ensemble_operator.data.values import fill_gaps
+from ensemble_operator.manifest_file import read_manifest
+from ensemble_operator.messages import note, note_if_no_tty
+from ensemble_operator.reports.verification import VerificationReport
+from ensemble_operator.verification.expected import pair_with_expected
+from ensemble_operator.verification.members import (
+    check_members,
+    list_shadows,
+    request_outputs,
+    serve_rows,
+    start_server,
+)
+from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, select_rows, take_rows
+from ensemble_operator.verification.samples import record_samples
+from ensemble_runtime.config import Precision
+from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
+from ensemble_runtime.errors import DataError, EnsembleError, VerificationError
+from ensemble_runtime.util.comparison import Comparison
+from ensemble_runtime.util.differences import summarize_differences
+from ensemble_runtime.util.samples import Samples
+
+_INIT_ROWS = 200
+
+
+@dataclass(frozen=True)
+class VerifyOptions:
+    """The options of `verify`."""
+
+    source: RowSource
+    expected: str | None
+    """A file with the user's predictions, or the URL of an ensemble that provides them."""
+    tolerance: float | None
+    write: bool
+    """Whether to record samples for the self-check of replicas."""
+
+
+@dataclass(frozen=True)
+class Verification:
+    """The result of verifying a manifest."""
+
+    report: VerificationReport
+    samples: Samples | None = None
+    """For `store_samples`, if they were requested and every prediction matches."""
+
+
+def verify_manifest(file: Path, options: VerifyOptions) -> Verification:
+    """Serve a manifest on this machine, and compare its predictions with their references.
+
+    Raises:
+        EnsembleError: The manifest or the data is invalid, or the ensemble does not start.
+    """
+    manifest = read_manifest(file)
+    _require_files(options)
+    if manifest.ensemble.spec.combination.cascade is not None:
+        note("the cascade is switched off, so that every member runs on every row")
+    with start_server(manifest) as server:
+        served = serve_rows(server, options.source)
+        loosest = max(map(served.choose_tolerance, served.spec.members), key=lambda tolerance: tolerance.relative)
+        expected = _compare_with_expected(server.model, served.rows, served.outputs, loosest, options)
+        members = [*check_members(served, options.source, options.tolerance), *list_shadows(manifest.ensemble.spec)]
+        report = VerificationReport(len(served.rows.indices), served.rows.total, members, expected)
+        if options.write and not report.is_mismatch:
+            return Verification(report, record_samples(manifest, server, served))
+    return Verification(report)
+
+
+def verify_server(url: str, options: VerifyOptions) -> Verification:
+    """Compare the predictions of a running ensemble with `--expected`.
+
+    Raises:
+        EnsembleError: The data is invalid, or a request failed.
+    """
+    _require_files(options)
+    server = discover_model(url)
+    rows = select_rows(options.source, server)
+    outputs = request_outputs(server, rows.inputs)
+    expected = _compare_with_expected(server, rows, outputs, get_tolerance(Precision.FP32), options)
+    return Verification(VerificationReport(len(rows.indices), rows.total, expected=expected))
+
+
+def _require_files(options: VerifyOptions) -> None:
+    """Fail before the models are loaded, which takes long."""
+    if not options.source.path.exists():
+        raise DataError(f"--data: {options.source.path}: No such file or folder")
+    if options.expected is not None and "://" not in options.expected and not Path(options.expected).is_file():
+        raise DataError(f"--expected: {options.expected}: No such file")
+
+
+def _compare_with_expected(
+    server: ServedModel, rows: SelectedRows, outputs: Arrays, default: Tolerance, options: VerifyOptions
+) -> list[Comparison]:
+    if options.expected is None:
+        return []
+    if "://" in options.expected:
+        other = discover_model(options.expected)
+        expected = request_outputs(other, select_rows(options.source, other).inputs)
+    else:
+        expected = _read_expected(Path(options.expected), server, rows, options)
+    tolerance = default if options.tolerance is None else Tolerance(options.tolerance)
+    pairs = pair_with_expected(expected, outputs, server.outputs, note)
+    return [summarize_differences(name, values, rows.indices, tolerance) for name, values in pairs.items()]
+
+
+def _read_expected(file: Path, server: ServedModel, rows: SelectedRows, options: VerifyOptions) -> Arrays:
+    text_outputs = {name.casefold() for name, spec in server.outputs.items() if spec.text}
+    arrays = read_rows(file, options.source.options.text_format, lambda name: name.casefold() in text_outputs)
+    assert not isinstance(arrays, ImageFolder)
+    _require_row_count(arrays, rows.total)
+    return take_rows({name: fill_gaps(values) for name, values in arrays.items()}, rows.indices)
+
+
+def _require_row_count(arrays: Arrays, total: int) -> None:
+    counts = {len(values) if values.ndim else 0 for values in arrays.values()}
+    if counts != {total}:
+        found = " and ".join(f"{count:,}" for count in sorted(counts)) or "0"
+        raise DataError(f"--expected: got {found} rows, expected one for each of the {total:,} rows of --data")
+
+
+def verify_new_manifest(
+    manifest: Manifest, data: Path, text_format: TextFormat, labels: str | None, *, strict: bool
+) -> None:
+    """Check the manifest that `init` has generated, and log the result.
+
+    Raises:
+        VerificationError: With `strict`, a member differs from its library.
+    """
+    note_if_no_tty("verifying the predictions; --no-verify skips this")
+    try:
+        source = RowSource(data, DataOptions(text_format=text_format), _INIT_ROWS, labels)
+        with start_server(manifest) as server:
+            served = serve_rows(server, source)
+        report = VerificationReport(len(served.rows.indices), served.rows.total, check_members(served, source))
+    except EnsembleError as error:  # the file may hold only a header, and the manifest may be for another machine
+        note(f"WARNING: nothing was verified: {error}")
+        return
+    for line in report.summarize():
+        note(line)
+    mismatches = report.describe_mismatches()
+    if strict and mismatches:
+        raise VerificationError("\n".join(f"--strict forbids wrong predictions: {line}" for line in mismatches))
+    for line in mismatches:
+        note(f"\nWARNING: WRONG PREDICTIONS: {line}\n")
