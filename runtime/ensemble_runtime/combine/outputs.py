@@ -1,7 +1,8 @@
 """Combines each output according to its kind. The server and `ensemblectl evaluate` share this code.
 
 Combination has two phases. First an accumulator applies each output's rule. Then `OutputRules.finish` enforces what
-the kind promises, and computes the outputs that depend on others: variances, labels and uncertainty maps.
+the kind promises, computes the outputs that depend on others (variances, labels and uncertainty maps), and applies
+link functions.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.combine.links import apply_link
 from ensemble_runtime.combine.rules.base import (
     ALL_ROWS,
     Accumulator,
@@ -27,7 +29,7 @@ from ensemble_runtime.combine.rules.base import (
     member_shares,
 )
 from ensemble_runtime.combine.rules.registry import make_accumulator
-from ensemble_runtime.config import Combination, OutputKind, Predictions, Spread, TensorSpec
+from ensemble_runtime.config import Combination, Link, OutputKind, Predictions, Spread, TensorSpec
 from ensemble_runtime.config.outputs import combined_spec, missing_label, source_index
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.members.labels import make_derivation, to_two_classes
@@ -103,6 +105,7 @@ class OutputRules:
             self.accumulators = [_make_accumulator(x, own, weights) for x, own in zip(outputs, rules, strict=True)]
         self._shares = member_shares(weights)
         self._steps = [(o, step) for o in range(len(outputs)) if (step := _make_step(o, outputs, rules)) is not None]
+        self._steps += [(o, partial(_link, o, spec.link)) for o, spec in enumerate(outputs) if spec.link is not None]
         self.needs_finish = bool(self._steps)
         """Whether `finish` does anything."""
 
@@ -197,6 +200,10 @@ def _make_step(output: int, outputs: Sequence[TensorSpec], rules: Sequence[Combi
             if scores is not None:
                 return partial(_clear_labels, output, scores, missing_label(spec, outputs[scores]))
     return None
+
+
+def _link(output: int, link: Link, batch: _Batch) -> Array:
+    return apply_link(link, batch.combined(output))
 
 
 def _mix_gaussians(spec: TensorSpec, output: int, means: int | None, is_weighted: bool, batch: _Batch) -> Array:

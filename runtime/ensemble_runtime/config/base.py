@@ -255,6 +255,14 @@ class Spread(Choice):
     LOG_STD_DEV = "LogStdDev"
 
 
+class Link(Choice):
+    """A function that is applied after the combination, because the members were trained on its inverse."""
+
+    EXP = "Exp"
+    EXPM1 = "Expm1"
+    EXP10 = "Exp10"
+
+
 class DetectionLayout(Choice):
     """The tensors that a detector returns."""
 

@@ -348,7 +348,7 @@ def check_inputs(inputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
             yield ("inputs", i, "classes"), "only outputs have classes; remove it"
         if spec.rule is not None:
             yield ("inputs", i, "rule"), "only outputs are combined; remove it"
-        for field in ("kind", "predictions", "axis", "of", "threshold", "spread", "quantiles", "detection"):
+        for field in ("kind", "predictions", "axis", "of", "threshold", "spread", "quantiles", "link", "detection"):
             if getattr(spec, field) is not None:
                 yield ("inputs", i, field), "only outputs have this field; remove it"
         if spec.columns is not None:

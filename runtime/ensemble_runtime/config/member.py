@@ -17,6 +17,7 @@ from ensemble_runtime.config.base import (
     ColumnType,
     Datatype,
     DetectionLayout,
+    Link,
     ModelFormat,
     Name,
     ObjectName,
@@ -205,6 +206,10 @@ class TensorSpec(Schema):
     spread: Spread | None = optional("For Variance and MeanVariance, the encoding of the variance. Default: Variance.")
     quantiles: tuple[Annotated[float, Field(gt=0, lt=1)], ...] | None = optional(
         "For Quantiles, the level of each entry along `axis`.", min_length=1, max_length=1024
+    )
+    link: Link | None = optional(
+        "For Regression and Quantiles, a function that is applied after the combination. Exp, Expm1 and Exp10 undo "
+        "the `log`, `log1p` and `log10` of a target."
     )
     detection: Detection | None = optional("For Detection, how the members' outputs are decoded.")
 

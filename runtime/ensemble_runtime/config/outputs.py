@@ -28,6 +28,7 @@ _KINDS_OF_FIELD: Mapping[str, tuple[OutputKind, ...]] = {
     "threshold": (_Kind.LABEL,),
     "spread": _GAUSSIAN,
     "quantiles": (_Kind.QUANTILES,),
+    "link": (_Kind.REGRESSION, _Kind.QUANTILES),
     "detection": (_Kind.DETECTION,),
 }
 
@@ -76,7 +77,7 @@ def combined_spec(spec: TensorSpec, combination: Combination, members: int) -> T
 
 def is_plain_mean(spec: TensorSpec, own: Combination) -> bool:
     """Return whether an output is the weighted sum of the members' values, so that groups of them can sum it."""
-    if spec.is_derived or spec.kind in _GAUSSIAN:
+    if spec.is_derived or spec.kind in _GAUSSIAN or spec.link is not None:
         return False
     return rule_traits(own.rule).linear and own.predictions is not Predictions.LOGITS
 
@@ -132,7 +133,7 @@ def check_ensemble(ensemble: Declarations, *, evaluated: bool = True, is_shard: 
 def _check_declarations(ensemble: Declarations) -> Iterator[FieldError]:
     """Yield the errors in the outputs' kinds, and in the members' settings that depend on inputs and outputs."""
     for i, spec in enumerate(ensemble.outputs):
-        for check in (_check_fields, _check_shape, _check_source, _check_rule):
+        for check in (_check_fields, _check_shape, _check_source, _check_link, _check_rule):
             if errors := list(check(spec, ensemble)):
                 yield from ((("outputs", i, field), message) for field, message in errors)
                 break  # later checks rely on the earlier ones
@@ -213,6 +214,16 @@ def _check_source(spec: TensorSpec, ensemble: Declarations) -> Iterator[tuple[st
         yield from (("datatype", message) for message in _check_label_type(spec, source))
     if spec.kind is _Kind.VARIANCE and ensemble.combination.of(spec).rule != ensemble.combination.of(source).rule:
         yield "rule", f"expected the same rule as for output '{source.name}', which holds the mean"
+
+
+def _check_link(spec: TensorSpec, ensemble: Declarations) -> Iterator[tuple[str, str]]:
+    if spec.link is None:
+        return
+    if not spec.datatype.fractions:
+        yield "datatype", f"got {spec.datatype}, expected a floating-point type for an output with a `link`"
+    for other in ensemble.outputs:
+        if other.of == spec.name:
+            yield "link", f"the variance '{other.name}' would not be on the scale of this mean; remove one of them"
 
 
 def _check_label_type(spec: TensorSpec, source: TensorSpec) -> Iterator[str]:

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from pydantic import Field
 
+from ensemble_runtime.combine.links import apply_link
 from ensemble_runtime.combine.outputs import combine_outputs
 from ensemble_runtime.config import Combination, OutputKind, Predictions, Schema, TensorSpec
 from ensemble_runtime.config.combination import can_cascade, default_stages
@@ -159,6 +160,7 @@ class _Evaluation:
 
     def _predict_alone(self, member: int) -> Array:
         own = [array[member] for array in self._values]
+        own[0] = apply_link(self._outputs[0].link, own[0])
         return self._task.arrange([softmax(own[0])] if self._rule.predictions is Predictions.LOGITS else own)
 
     def _score(self, predictions: Array) -> dict[str, Any]:
