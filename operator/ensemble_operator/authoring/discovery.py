@@ -12,6 +12,7 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from ensemble_operator.authoring.image_graph import is_image_graph
+from ensemble_operator.authoring.importers.registry import find_importer, reject_saved_ensemble
 from ensemble_operator.data.images import natural_key
 from ensemble_operator.messages import format_names, note
 from ensemble_runtime.config.formats import is_model_file, model_suffixes
@@ -21,6 +22,7 @@ from ensemble_runtime.util.model_files import identify_unsupported
 
 _SOURCE_FILES = frozenset({"MLmodel", "config.pbtxt"})
 """Files that make their folder an MLflow model or a Triton model."""
+_PICKLE_SUFFIXES = (".pkl", ".pth")
 _MAX_SKIPPED_NAMES = 200
 
 SkippedFiles = dict[str, list[Path]]
@@ -46,7 +48,7 @@ def find_model_files(arguments: Iterable[str]) -> tuple[list[ModelFile], Skipped
 
     Raises:
         ModelUnavailableError: A path does not exist, or a folder contains no models.
-        ModelInvalidError: A folder belongs to an AutoGluon predictor.
+        ModelInvalidError: A folder belongs to an ensemble that only its importer may read.
     """
     skipped: SkippedFiles = defaultdict(list)
     found = [file for argument in arguments for file in _expand_argument(argument, skipped)]
@@ -73,6 +75,13 @@ def report_skipped(skipped: SkippedFiles) -> None:
         note(f"skipped {listed} ({reason})")
 
 
+def expand_pattern(text: str) -> list[Path]:
+    """Return the path that exists under this name, or else the matches of the glob in natural order."""
+    if Path(text).exists():
+        return [Path(text)]
+    return sorted(map(Path, glob(text, recursive=True)), key=natural_key)  # noqa: PTH207
+
+
 def _expand_argument(text: str, skipped: SkippedFiles) -> list[ModelFile]:
     if text.startswith(("models:/", "runs:/", "oci://")):
         return [ModelFile(Path("/"), text, source=text)]
@@ -81,13 +90,13 @@ def _expand_argument(text: str, skipped: SkippedFiles) -> list[ModelFile]:
         path = Path("/", address.hostname or "", unquote(address.path).strip("/"))
         return [ModelFile(path, text, source=text if address.scheme == "hf" else None)]
 
-    paths = [Path(text)] if Path(text).exists() else sorted(map(Path, glob(text, recursive=True)), key=natural_key)  # noqa: PTH207
+    paths = expand_pattern(text)
     if not paths:
         raise ModelUnavailableError(f"{text}: No such file or folder")
     found = []
     for path in paths:
-        if path.suffix == ".pkl":
-            _reject_autogluon(path.parent)
+        if path.suffix in _PICKLE_SUFFIXES:
+            _reject_ancestors(path)
         if path.name in _SOURCE_FILES:
             found += _search_folder(path.parent, skipped)
         elif path.is_dir():
@@ -99,9 +108,12 @@ def _expand_argument(text: str, skipped: SkippedFiles) -> list[ModelFile]:
 
 def _search_folder(folder: Path, skipped: SkippedFiles) -> list[ModelFile]:
     """Return the models in a folder and its subfolders, and add its other entries to `skipped`."""
-    for ancestor in folder.resolve().parents:
-        _reject_autogluon(ancestor)
+    _reject_ancestors(folder)
     entries, sources = _walk_folder(folder, skipped)
+    for path in entries:
+        importer = find_importer(path)
+        if importer is not None:
+            raise ModelInvalidError(f"{path}: {importer.description}; pass it as an argument, and not its folder")
     models = sorted([*filter(is_model_file, entries), *sources], key=natural_key)
     output = find_redirected_stdout()
     others = [path for path in entries if not _belongs_to_model(path, models) and path.resolve() != output]
@@ -113,13 +125,18 @@ def _search_folder(folder: Path, skipped: SkippedFiles) -> list[ModelFile]:
     return [ModelFile(path, None, path != folder, str(path) if path in sources else None) for path in models]
 
 
+def _reject_ancestors(path: Path) -> None:
+    for ancestor in path.resolve().parents:
+        reject_saved_ensemble(ancestor)
+
+
 def _walk_folder(folder: Path, skipped: SkippedFiles) -> tuple[list[Path], set[Path]]:
     """Return the visible files in natural order, and the folders that are MLflow or Triton models."""
     entries: list[Path] = []
     sources: set[Path] = set()
     for parent, folders, names in os.walk(folder):
         here = Path(parent)
-        _reject_autogluon(here)
+        reject_saved_ensemble(here)
         # In a Triton repository, a model needs no configuration of its own.
         is_versioned = here != folder and any(map(str.isdecimal, folders)) and any(here.parent.glob("*/config.pbtxt"))
         if is_versioned or _SOURCE_FILES.intersection(names):
@@ -150,16 +167,6 @@ def _explain_no_models(folder: Path, files: Sequence[Path], kinds: dict[Path, st
     return ModelUnavailableError(
         f"{folder}: no model found; expected {', '.join(model_suffixes())} files, got {listed}"
     )
-
-
-def _reject_autogluon(folder: Path) -> None:
-    """Reject an AutoGluon predictor. Some of its models are readable, but they take its encoded features."""
-    names = ("predictor.pkl", "learner.pkl", "models")
-    if all(os.path.exists(folder / name) for name in names):  # noqa: PTH110 - false in a folder without access
-        raise ModelInvalidError(
-            f"{folder}: an AutoGluon predictor, whose models are only parts of it; to serve it, write a Python member "
-            "that calls `TabularPredictor.load`, and pass that file with --allow-code"
-        )
 
 
 def _is_external_data(path: Path, models: Iterable[Path]) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 from pathlib import Path
-from urllib.parse import quote, unquote, urlsplit
+from urllib.parse import unquote, urlsplit
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -20,12 +20,14 @@ from ensemble_operator.authoring.discovery import ModelFile, find_model_files, f
 from ensemble_operator.authoring.evidence import Hints, InspectedModel, require_runnable
 from ensemble_operator.authoring.image_graph import ImageGraph, graph_digest, write_graphs
 from ensemble_operator.authoring.images import infer_image_signature
-from ensemble_operator.authoring.manifest import MemberEntry, render_manifest
+from ensemble_operator.authoring.imports import Imports, import_ensembles
+from ensemble_operator.authoring.manifest import MemberEntry, render_manifest, render_spec
 from ensemble_operator.authoring.sample_table import describe_column
 from ensemble_operator.authoring.signature import EnsembleSignature, infer_signature
 from ensemble_operator.authoring.tasks import parse_task
 from ensemble_operator.authoring.text import infer_text_signature
 from ensemble_operator.authoring.truncation import limit_texts
+from ensemble_operator.authoring.uris import file_uri
 from ensemble_operator.choices import Normalization
 from ensemble_operator.data.files import TextFormat, read_typed_rows
 from ensemble_operator.inventory.runtime_command import run_runtime_command
@@ -39,7 +41,7 @@ from ensemble_runtime.config.model_description import (
     SampleColumn,
     TokenizerInfo,
 )
-from ensemble_runtime.config.rules import installed_rules, rule_traits
+from ensemble_runtime.config.rules import DEFAULT_RULE, installed_rules, rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.util.columns import match_columns
 
@@ -125,14 +127,6 @@ def _slug(text: str, fallback: str) -> str:
     return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:63].strip("-") or fallback
 
 
-def file_uri(file: Path, folder: Path) -> str:
-    """Return the URI of a file for a manifest in `folder`; it is relative unless the file is far away."""
-    relative = os.path.relpath(file.absolute(), folder)
-    if relative.startswith("../../../"):
-        return "file://" + quote(str(file.absolute()))
-    return "file://" + quote(relative if relative.startswith("../") else f"./{relative}")
-
-
 @dataclass(frozen=True)
 class ImageOptions:
     """Options of an ensemble whose input is raw images."""
@@ -174,7 +168,67 @@ def generate_manifest(
         _check_name(name)
     for task in hints.tasks.values():
         parse_task(task)  # fail before the models are loaded
-    files, models, source_guesses = _collect_models(arguments, shapes, text, hints)
+    output = find_redirected_stdout()
+    folder = output.parent if output else Path.cwd()
+    options = _list_overriding_options(hints, shapes, images, text=text)
+
+    with import_ensembles(arguments, folder, hints, options) as imports:
+        if imports.sources:
+            name = name or _name_imported_ensemble(imports.sources)
+        if imports.ensemble is None:
+            draft = _infer_manifest(imports, name, hints, shapes, images, text=text, folder=folder)
+        else:
+            draft = _Draft(render_spec(str(name), imports.ensemble.spec), imports.decisions)
+        _report_decisions(draft.decisions, strict=strict)
+        loaded = load_manifest(draft.text, folder=str(folder), source="the manifest")  # the rule may not fit
+        write_graphs(draft.graphs, folder)
+        verify(loaded)
+    return draft.text
+
+
+@dataclass(frozen=True)
+class _Draft:
+    """A manifest that has not been validated yet."""
+
+    text: str
+    decisions: Decisions
+    graphs: Sequence[ImageGraph] = ()
+    """The preprocessing graphs that it refers to, which are still to be written."""
+
+
+def _list_overriding_options(
+    hints: Hints, shapes: Mapping[str, Sequence[int]], images: ImageOptions | None, *, text: bool
+) -> list[str]:
+    """Return the options that the user has passed to override the evidence in the models."""
+    is_passed = {
+        "--rule": hints.rule != DEFAULT_RULE,
+        "--task": bool(hints.tasks),
+        "--classes": bool(hints.classes),
+        "--columns": bool(hints.columns),
+        "--shape": bool(shapes),
+        "--image": images is not None,
+        "--text": text,
+    }
+    return [option for option in is_passed if is_passed[option]]
+
+
+def _name_imported_ensemble(sources: Sequence[Path]) -> str:
+    """Derive the ensemble name from the imported folder, or from the folder of the imported files."""
+    return derive_ensemble_name([path.resolve() / "model" if path.is_dir() else path for path in sources])
+
+
+def _infer_manifest(
+    imports: Imports,
+    name: str | None,
+    hints: Hints,
+    shapes: Mapping[str, Sequence[int]],
+    images: ImageOptions | None,
+    *,
+    text: bool,
+    folder: Path,
+) -> _Draft:
+    """Inspect model files, and render the manifest that their evidence supports."""
+    files, models, source_guesses = _collect_models(imports.arguments, shapes, text, hints)
 
     graphs: tuple[ImageGraph, ...] = ()
     truncations: list[Truncation] = []
@@ -186,22 +240,28 @@ def generate_manifest(
         signature = infer_signature(models, hints)
 
     decisions = signature.decisions
-    decisions.guesses += source_guesses
+    decisions.notes[:0] = imports.decisions.notes
+    decisions.guesses += [*imports.decisions.guesses, *source_guesses]
     _report_file_findings(files, models, hints, decisions, has_image_input=images is not None)
-    if strict and decisions.guesses:
-        raise ModelInvalidError("\n".join(f"--strict forbids this guess: {guess}" for guess in decisions.guesses))
 
-    output = find_redirected_stdout()
-    folder = output.parent if output else Path.cwd()
     members = _build_members(files, models, signature, graphs, truncations, folder)
     name = name or derive_ensemble_name(list(map(_naming_path, files)))
     manifest = render_manifest(name, signature, members, hints.rule, _count_shared_architectures(models))
-    for line in (*decisions.notes, *(f"WARNING: this is a guess: {guess}" for guess in decisions.guesses)):
+    return _Draft(manifest, decisions, graphs)
+
+
+def _report_decisions(decisions: Decisions, *, strict: bool) -> None:
+    """Log the notes and the guesses.
+
+    Raises:
+        ModelInvalidError: There is a guess, and `strict` forbids it.
+    """
+    if strict and decisions.guesses:
+        raise ModelInvalidError("\n".join(f"--strict forbids this guess: {guess}" for guess in decisions.guesses))
+    for line in decisions.notes:
         note(line)
-    loaded = load_manifest(manifest, folder=str(folder), source="the manifest")  # the rule may not fit these outputs
-    write_graphs(graphs, folder)
-    verify(loaded)
-    return manifest
+    for guess in decisions.guesses:
+        note(f"WARNING: this is a guess: {guess}")
 
 
 def _collect_models(

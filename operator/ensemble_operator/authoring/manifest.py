@@ -45,20 +45,62 @@ def render_manifest(
 ) -> str:
     """Return the manifest as YAML; `groups` holds the sizes of the groups that share an architecture."""
     lines = [
-        f"apiVersion: {API_VERSION}",
-        "kind: InferenceEnsemble",
-        "metadata:",
-        f"  name: {_format_string(name)}",
-        "spec:",
+        *_header_lines(name),
         "  inputs:",
         *map(_tensor_line, signature.inputs),
         "  outputs:",
         *map(_tensor_line, signature.outputs),
+        *_transform_lines(signature.transforms),
         _with_comment("  members:", _architecture_comment(groups, len(members))),
         *(line for member in members for line in _member_lines(member)),
         *_combination_lines(signature, rule),
     ]
     return "\n".join(lines) + "\n"
+
+
+def render_spec(name: str, spec: Mapping[str, object]) -> str:
+    """Return the manifest of a complete `spec` as YAML."""
+    lines = _header_lines(name)
+    for key, value in spec.items():
+        lines += _block_lines(key, value, "  ")
+    return "\n".join(lines) + "\n"
+
+
+def _header_lines(name: str) -> list[str]:
+    return [
+        f"apiVersion: {API_VERSION}",
+        "kind: InferenceEnsemble",
+        "metadata:",
+        f"  name: {_format_string(name)}",
+        "spec:",
+    ]
+
+
+def _block_lines(key: str, value: object, indent: str) -> list[str]:
+    """Format a field. Mappings that do not fit on one line, and lists of mappings, get YAML's block style."""
+    heading = f"{indent}{_format_string(key)}:"
+    if isinstance(value, Mapping) and not _fits_line(value):
+        return [heading, *_mapping_lines(value, f"{indent}  ")]
+    is_list_of_mappings = isinstance(value, tuple | list) and value and all(isinstance(x, Mapping) for x in value)
+    if not isinstance(value, tuple | list) or not is_list_of_mappings:
+        return [f"{heading} {_format_value(value)}".replace("\n", f"\n{indent}")]
+    lines = [heading]
+    for item in value:
+        first, *rest = [_format_value(item)] if _fits_line(item) else _mapping_lines(item, f"{indent}    ")
+        lines += [f"{indent}  - {first.lstrip()}", *rest]
+    return lines
+
+
+def _mapping_lines(mapping: Mapping[str, object], indent: str) -> list[str]:
+    return [line for key, value in mapping.items() for line in _block_lines(key, value, indent)]
+
+
+def _fits_line(value: object) -> bool:
+    return len(_format_value(value)) <= _WIDTH
+
+
+def _transform_lines(transforms: Sequence[Mapping[str, object]]) -> list[str]:
+    return _block_lines("transforms", transforms, "  ") if transforms else []
 
 
 def _architecture_comment(counts: Sequence[int], members: int) -> str:
@@ -141,9 +183,12 @@ def _format_value(value: object) -> str:
     """Format a string, a number, or a sequence or mapping of them in YAML's flow style."""
     if isinstance(value, Mapping):
         return f"{{{', '.join(f'{_format_string(key)}: {_format_value(item)}' for key, item in value.items())}}}"
-    if isinstance(value, tuple):
+    if isinstance(value, tuple | list):
         return _format_list(value)
-    return _format_string(value) if isinstance(value, str) else json.dumps(value)
+    if isinstance(value, str):
+        return _format_string(value)
+    # YAML 1.1 reads 1e-05 as a string.
+    return re.sub(r"^(-?\d+)e", r"\1.0e", json.dumps(value))
 
 
 def _format_list(names: Sequence[object]) -> str:

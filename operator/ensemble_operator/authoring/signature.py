@@ -44,6 +44,8 @@ class EnsembleSignature:
     predictions: Predictions
     overrides: tuple[MemberOverrides, ...]
     decisions: Decisions = field(default_factory=Decisions)
+    transforms: tuple[Mapping[str, object], ...] = ()
+    """The entries of `spec.transforms`."""
 
 
 def infer_signature(models: Sequence[InspectedModel], hints: Hints = NO_HINTS) -> EnsembleSignature:

@@ -1,0 +1,66 @@
+"""The interface of an importer, which converts what one library has saved into members or a whole manifest."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from ensemble_operator.authoring.decisions import Decisions
+from ensemble_operator.authoring.evidence import Hints
+from ensemble_operator.authoring.uris import file_uri
+
+
+@dataclass(frozen=True)
+class ImportRequest:
+    """The arguments of one import."""
+
+    path: Path
+    """The folder or file that the importer has recognized."""
+    hints: Hints
+    manifest_folder: Path
+    export_folder: Path
+    """A new, empty folder for the files that the importer writes. It is removed if `init` fails."""
+    decisions: Decisions
+    """Receives the importer's notes and guesses."""
+
+    def pin_file(self, file: Path) -> dict[str, object]:
+        """Return the `uri` and `sha256` of a self-contained file, as the manifest lists them."""
+        with file.open("rb") as stream:
+            digest = hashlib.file_digest(stream, "sha256").hexdigest()
+        return {"uri": file_uri(file, self.manifest_folder), "sha256": digest}
+
+
+@dataclass(frozen=True)
+class ImportedEnsemble:
+    """A complete ensemble, to which no other model can be added."""
+
+    spec: Mapping[str, object]
+    """The manifest's `spec`, with its field names and only JSON types."""
+
+
+@dataclass(frozen=True)
+class ImportedMembers:
+    """Model files, which `init` inspects as if the user had listed them."""
+
+    files: Sequence[Path]
+
+
+@dataclass(frozen=True)
+class Importer:
+    """Reads the saved ensembles of one library."""
+
+    description: str
+    """What it reads, for messages, such as "an AutoGluon predictor"."""
+    recognize: Callable[[Path], bool]
+    """Whether a folder or file is such an ensemble. It is called for many paths, and must not unpickle or import."""
+    convert: Callable[[ImportRequest], ImportedEnsemble | ImportedMembers]
+    """Raises an `EnsembleError` for whatever it does not support."""
+    needs_pickle: bool = False
+    module: str | None = None
+    """The top-level module of the library, if the import needs it."""
+    requirement: str | None = None
+    """What to install for `module`, such as `ensemblectl[autogluon]`."""
+    options: tuple[str, ...] | None = ()
+    """The options that it applies, of those that override evidence, such as `--rule`. None allows all of them."""

@@ -1,0 +1,52 @@
+"""Lists the importers, finds the one for a path, and checks what it needs before it runs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from importlib.util import find_spec
+from pathlib import Path
+
+from ensemble_operator.authoring.evidence import Hints
+from ensemble_operator.authoring.importers import autogluon
+from ensemble_operator.authoring.importers.base import Importer
+from ensemble_runtime.errors import ManifestError, ModelInvalidError
+
+IMPORTERS: Sequence[Importer] = (
+    autogluon.IMPORTER,
+)  # fmt: skip
+"""The first importer that recognizes a path reads it."""
+
+
+def find_importer(path: Path) -> Importer | None:
+    """Return the importer that recognizes a folder or file."""
+    return next((importer for importer in IMPORTERS if importer.recognize(path)), None)
+
+
+def reject_saved_ensemble(folder: Path) -> None:
+    """Reject a folder that only its importer may read, because its models alone would give other predictions.
+
+    Raises:
+        ModelInvalidError: An importer recognizes the folder.
+    """
+    importer = find_importer(folder)
+    if importer is not None:
+        raise ModelInvalidError(
+            f"{folder}: {importer.description}, whose files are only parts of it; pass exactly this folder"
+        )
+
+
+def check_requirements(importer: Importer, path: Path, hints: Hints, options: Sequence[str]) -> None:
+    """Check the options, the opt-in and the library of an import. `options` are those that the user has passed.
+
+    Raises:
+        EnsembleError: The message names what to remove, pass or install.
+    """
+    subject = f"{path}: {importer.description}"
+    for option in options:
+        if importer.options is not None and option not in importer.options:
+            raise ManifestError(f"{option}: does not apply to {path}, which is {importer.description}; remove it")
+    if importer.needs_pickle and not hints.allow_pickle:
+        raise ModelInvalidError(f"{subject}, whose pickles can run code; if you trust it, pass --allow-pickle")
+    if importer.module is not None and find_spec(importer.module) is None:
+        requirement = importer.requirement or importer.module
+        raise ModelInvalidError(f"{subject}, but {importer.module} is not installed; pip install '{requirement}'")

@@ -1,0 +1,94 @@
+"""Runs the importers on the arguments of `init`, and manages the folders that they write."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from itertools import count
+from pathlib import Path
+
+from ensemble_operator.authoring.decisions import Decisions
+from ensemble_operator.authoring.discovery import expand_pattern
+from ensemble_operator.authoring.evidence import Hints
+from ensemble_operator.authoring.importers.base import ImportedEnsemble, ImportRequest
+from ensemble_operator.authoring.importers.registry import check_requirements, find_importer
+from ensemble_runtime.errors import ManifestError, ModelUnavailableError
+
+
+@dataclass
+class Imports:
+    """The arguments of `init` after the saved ensembles among them have been imported."""
+
+    arguments: list[str] = field(default_factory=list)
+    """The ordinary arguments, and the model files that importers have written."""
+    ensemble: ImportedEnsemble | None = None
+    sources: list[Path] = field(default_factory=list)
+    """The paths that were imported."""
+    decisions: Decisions = field(default_factory=Decisions)
+
+
+@contextmanager
+def import_ensembles(arguments: Sequence[str], folder: Path, hints: Hints, options: Sequence[str]) -> Iterator[Imports]:
+    """Import the arguments that an importer recognizes. If the block fails, the exported files are removed.
+
+    Args:
+        arguments: Files, folders, globs and URIs.
+        folder: The folder of the manifest.
+        hints: The user's options.
+        options: The names of the options that the user has passed to override evidence.
+
+    Raises:
+        EnsembleError: An import fails, or a complete ensemble is not the only argument.
+    """
+    expanded = [text for argument in arguments for text in _expand_argument(argument)]
+    imports = Imports()
+    with ExitStack() as export_folders:
+        for text in expanded:
+            path = Path(text)
+            importer = None if "://" in text else find_importer(path)
+            if importer is None:
+                imports.arguments.append(text)
+                continue
+            check_requirements(importer, path, hints, options)
+            export_folder = export_folders.enter_context(_create_export_folder(path, folder))
+            imported = importer.convert(ImportRequest(path, hints, folder, export_folder, imports.decisions))
+            imports.sources.append(path)
+            if any(export_folder.iterdir()):
+                imports.decisions.add(f"{path}: {importer.description}; its members are in {export_folder}")
+            if not isinstance(imported, ImportedEnsemble):
+                imports.arguments += map(str, imported.files)
+            elif len(expanded) == 1:
+                imports.ensemble = imported
+            else:
+                raise ManifestError(f"{path}: {importer.description}, which is a whole ensemble; pass only this path")
+        yield imports
+
+
+def _expand_argument(argument: str) -> list[str]:
+    """Expand a glob that matches a saved ensemble, and leave any other argument as it is."""
+    paths = [] if "://" in argument else expand_pattern(argument)
+    return list(map(str, paths)) if any(map(find_importer, paths)) else [argument]
+
+
+@contextmanager
+def _create_export_folder(source: Path, parent: Path) -> Iterator[Path]:
+    """Create a new folder, so that the files of an earlier manifest stay as they are."""
+    name = source.resolve().name if source.is_dir() else source.stem
+    for number in count(1):
+        folder = parent / (f"{name}-members" if number == 1 else f"{name}-members-{number}")
+        try:
+            folder.mkdir()
+        except FileExistsError:
+            continue
+        except OSError as error:
+            raise ModelUnavailableError(f"{folder}: {error.strerror}; write the manifest to another folder") from error
+        break
+    try:
+        yield folder
+    except BaseException:
+        shutil.rmtree(folder, ignore_errors=True)
+        raise
+    if not any(folder.iterdir()):
+        folder.rmdir()
