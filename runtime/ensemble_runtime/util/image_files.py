@@ -15,6 +15,8 @@ from ensemble_runtime.errors import DataError
 
 Size = tuple[int, int]
 """Width and height in pixels."""
+Box = tuple[float, float, float, float]
+"""Left, top, right and bottom in pixels."""
 
 _ORIENTATION = 274
 _TIFF_WIDTH = 256
@@ -30,6 +32,9 @@ _TRANSPOSITIONS = {
     8: "ROTATE_90",
 }
 """Pillow's operation for each EXIF orientation. From 5 on, they swap width and height."""
+_MIRRORED_HORIZONTALLY = (2, 3, 6, 7)
+_MIRRORED_VERTICALLY = (3, 4, 7, 8)
+"""The orientations that move the end of a stored axis to the left, and to the top."""
 _PNG_SIGNATURE = b"\x89PNG\r\n\x1a\n"
 _PNG_ORIENTATION_CHUNKS = (b"eXIf", b"tEXt", b"zTXt", b"iTXt")
 _MAX_PNG_CHUNKS = 2**14
@@ -56,6 +61,25 @@ class ImageFile:
     _image: Any
     _orientation: int
     size: Size
+
+    def decode_reduced(self, minimum: Size) -> tuple[Any, Box]:
+        """Decode a JPEG at 1/2, 1/4 or 1/8 of its size, but at least `minimum`. Other formats keep their size.
+
+        Returns:
+            The upright Pillow image, and the area that the picture covers in it. The decoder rounds each side up, so
+            the pixels along two edges may be covered only in part.
+        """
+        is_transposed = self._orientation >= 5
+        draft = self._image.draft(None, minimum[::-1] if is_transposed else minimum)
+        image = self.decode()
+        if draft is None:
+            return image, (0, 0, *image.size)
+        _, (_, _, width, height) = draft
+        if is_transposed:
+            width, height = height, width
+        left = image.width - width if self._orientation in _MIRRORED_HORIZONTALLY else 0
+        top = image.height - height if self._orientation in _MIRRORED_VERTICALLY else 0
+        return image, (left, top, left + width, top + height)
 
     def decode(self) -> Any:
         """Return the upright Pillow image. `ImageOps.exif_transpose` would fail on any malformed EXIF tag."""

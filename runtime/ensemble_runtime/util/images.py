@@ -60,7 +60,6 @@ class ImageLayout:
 
     def convert(self, file: ImageFile, pixels: str) -> NDArray[Any]:
         """Convert an opened image to a row: apply its EXIF orientation, resize it, and scale it to `pixels`."""
-        import numpy as np
         from PIL import Image
 
         image = file.decode()
@@ -70,6 +69,12 @@ class ImageLayout:
                 image = image.resize(size, Image.Resampling.BICUBIC, reducing_gap=2.0)
             else:
                 image = image.resize(size, Image.Resampling.BILINEAR)
+        return self.to_row(image, pixels)
+
+    def to_row(self, image: Any, pixels: str) -> NDArray[Any]:
+        """Convert a Pillow image or an array of the right size and mode to a row with the value range `pixels`."""
+        import numpy as np
+
         values: NDArray[Any] = np.asarray(image)
         if pixels != "0-255":
             values = values.astype(np.float32) / 255

@@ -1,0 +1,189 @@
+"""The options of the transform that decodes, resizes and crops photos."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from ensemble_runtime.config.base import Choice, Datatype, OutputKind, Schema, TensorName
+from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
+from ensemble_runtime.config.transforms.spatial import (
+    DEFAULT_MAX_OUTPUT_ELEMENTS,
+    MAX_SIDE,
+    Axes,
+    find_map_axes,
+    get_box_frame,
+    with_pixel_boxes,
+    with_variable_size,
+)
+from ensemble_runtime.config.transforms.spec import TransformSpec
+from ensemble_runtime.util.images import ImageLayout, infer_layout
+
+PHOTO_INPUT = "image"
+"""The name of a request's input, if the members have several."""
+MEDIA_TYPES = ("image/jpeg", "image/png")
+
+_Side = Annotated[int, Field(ge=1, le=8192)]
+
+
+class Interpolation(Choice):
+    """Pillow's resampling filter. All of them but Nearest apply antialiasing."""
+
+    BILINEAR = "Bilinear"
+    BICUBIC = "Bicubic"
+    LANCZOS = "Lanczos"
+    NEAREST = "Nearest"
+
+
+class CropRounding(Choice):
+    """The rounding of a center crop's offset, if the margins are odd."""
+
+    HALF_TO_EVEN = "HalfToEven"
+    """As torchvision and timm round."""
+    DOWN = "Down"
+    """As transformers rounds."""
+
+
+class Resize(Schema):
+    """How a photo becomes one input of a fixed size: a resize, and then a center crop to the input's size."""
+
+    input: TensorName | None = Field(None, description="The input. Default: each one that no other entry names.")
+    size: tuple[_Side, ...] | None = Field(
+        None,
+        min_length=1,
+        max_length=2,
+        description="As in torchvision: the shorter side, or the height and the width. Default: the input's size.",
+    )
+    interpolation: Interpolation = Interpolation.BILINEAR
+    crop_rounding: CropRounding = CropRounding.HALF_TO_EVEN
+
+    def crops(self, layout: ImageLayout) -> bool:
+        """Return whether a part of some photos is cut off."""
+        return self.size not in (None, (layout.height, layout.width))
+
+
+class PhotoOptions(TransformOptions):
+    """Accepts JPEG files, PNG files and RGB pixels of any size, and returns boxes and masks in the photo's pixels."""
+
+    type_name = "Photo"
+    implementation = "ensemble_runtime.transforms.vision.photo:Photo"
+
+    resize: tuple[Resize, ...] = Field((), max_length=64, description="The resizing for inputs of a fixed size.")
+    longest_side: _Side | None = Field(
+        None, description="For an input of variable size, larger photos are shrunk to this. By default none are."
+    )
+    pixels: Literal["0-255", "0-1", "imagenet"] | None = Field(None, description="The value range of float inputs.")
+    reduced_decoding: bool = Field(True, description="Decode a JPEG at a reduced size if it is shrunk anyway.")
+    max_pixels: int = Field(64_000_000, ge=1, le=2**27, description="The limit on a photo's width times its height.")
+    max_output_elements: int = Field(
+        DEFAULT_MAX_OUTPUT_ELEMENTS, ge=1, le=2**36, description="The limit on the values in the masks of one photo."
+    )
+
+    def get_resize(self, name: str) -> Resize:
+        """Return the resizing for an input."""
+        by_input = {resize.input: resize for resize in self.resize}
+        return by_input.get(name) or by_input.get(None) or Resize()
+
+    def derive_signature(self, parts: ItemSignature) -> ItemSignature:
+        """See `TransformOptions.derive_signature`."""
+        self._check_resize_names(parts)
+        for spec in parts.inputs:
+            self._check_input(spec)
+        photo = ItemSpec(
+            name=parts.inputs[0].name if len(parts.inputs) == 1 else PHOTO_INPUT,
+            datatype=Datatype.UINT8,
+            shape=(-1, -1, 3),
+            max_length=MAX_SIDE,
+            media_types=MEDIA_TYPES,
+        )
+        return ItemSignature((photo,), tuple(self._derive_output(spec, parts) for spec in parts.outputs))
+
+    def keeps_outputs(self, parts: ItemSignature) -> bool:
+        """See `TransformOptions.keeps_outputs`."""
+        has_boxes = any(spec.kind is OutputKind.DETECTION for spec in parts.outputs)
+        return not has_boxes and not find_photo_maps(parts)
+
+    def _check_resize_names(self, parts: ItemSignature) -> None:
+        names = [resize.input for resize in self.resize]
+        if len(set(names)) < len(names):
+            raise ValueError("`resize`: an input has two entries; expected at most one for each")
+        inputs = [spec.name for spec in parts.inputs]
+        for name in names:
+            if name is not None and name not in inputs:
+                raise ValueError(f"`resize`: got the input '{name}', expected one of {', '.join(inputs)}")
+
+    def _check_input(self, spec: ItemSpec) -> None:
+        layout = get_photo_layout(spec)
+        if spec.datatype.fractions and self.pixels is None:
+            raise ValueError(f"`pixels`: missing; input '{spec.name}' is float, so state 0-255, 0-1 or imagenet")
+        if not spec.datatype.fractions and self.pixels not in (None, "0-255"):
+            raise ValueError(f"`pixels`: got {self.pixels}, and input '{spec.name}' is UINT8; remove it")
+        if self.pixels == "imagenet" and layout.mode != "RGB":
+            raise ValueError(f"`pixels`: imagenet requires 3 channels, and input '{spec.name}' has 1")
+        size = self.get_resize(spec.name).size
+        if spec.fixed and self.longest_side is not None:
+            raise ValueError(f"`longestSide`: input '{spec.name}' has a fixed size; use `resize` instead")
+        if size is None:
+            return
+        if not spec.fixed:
+            raise ValueError(f"`resize`: input '{spec.name}' has a variable size; use `longestSide` instead")
+        if size[0] < layout.height or size[-1] < layout.width:
+            crop = [layout.height, layout.width]
+            raise ValueError(f"`resize`: got the size {list(size)}, expected at least {crop} for input '{spec.name}'")
+
+    def _derive_output(self, spec: ItemSpec, parts: ItemSignature) -> ItemSpec:
+        crops = any(self.get_resize(image.name).crops(get_photo_layout(image)) for image in parts.inputs)
+        if spec.kind is OutputKind.DETECTION:
+            if len(parts.inputs) > 1 and (crops or get_box_frame(spec) is None):
+                raise ValueError(f"output '{spec.name}': the members' boxes refer to different inputs; add a Letterbox")
+            return with_pixel_boxes(spec)
+        axes = find_photo_maps(parts).get(spec.name)
+        if axes is None:
+            return spec
+        if crops:
+            raise ValueError(f"output '{spec.name}' would not cover a cropped photo; remove `size` from `resize`")
+        resized = with_variable_size(spec, axes)
+        has_label = any(other.kind is OutputKind.LABEL and other.of == spec.name for other in parts.outputs)
+        # At a photo's size, the probabilities are many times as large as their labels.
+        return resized.model_copy(update={"on_request": True}) if has_label else resized
+
+
+def get_photo_layout(spec: ItemSpec) -> ImageLayout:
+    """Return the layout of an input that a photo fills.
+
+    Raises:
+        ValueError: The input cannot hold a photo.
+    """
+    layout = infer_layout(spec.shape, None)
+    holds_pixels = spec.datatype is Datatype.UINT8 or spec.datatype.fractions
+    if layout is None or not holds_pixels or spec.media_types or (layout.height == -1) != (layout.width == -1):
+        raise ValueError(
+            f"input '{spec.name}': got {spec.datatype} {list(spec.shape)}, expected UINT8 or floats with 1 or 3 "
+            "channels, and a fixed or a variable height and width"
+        )
+    return layout
+
+
+def find_photo_maps(parts: ItemSignature) -> dict[str, Axes]:
+    """Return the spatial axes of the outputs that are resized to the photo."""
+    layout = get_photo_layout(parts.inputs[0])
+    maps = {}
+    for spec in parts.outputs:
+        axes = find_map_axes(spec, parts.outputs, (layout.height, layout.width))
+        if axes is not None:
+            maps[spec.name] = axes
+    return maps
+
+
+def without_approximations(transforms: Sequence[TransformSpec]) -> tuple[TransformSpec, ...]:
+    """Return the transforms with reduced decoding turned off, as the reference for `verify`."""
+    exact = []
+    for transform in transforms:
+        if transform.type != PhotoOptions.type_name:
+            exact.append(transform)
+            continue
+        options = {key: value for key, value in (transform.options or {}).items() if key != "reduced_decoding"}
+        exact.append(transform.model_copy(update={"options": {**options, "reducedDecoding": False}}))
+    return tuple(exact)

@@ -1,0 +1,1 @@
+"""The built-in transforms for images and volumes."""

@@ -1,0 +1,157 @@
+"""Decodes, resizes and crops photos of any size."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from io import BytesIO
+
+import numpy as np
+from PIL import Image
+
+from ensemble_runtime.config.transforms.photo import PhotoOptions, get_photo_layout
+from ensemble_runtime.config.transforms.spatial import MAX_SIDE
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.transforms.base import (
+    Array,
+    InvalidItemError,
+    ItemTooLargeError,
+    OnePart,
+    Split,
+    Tensors,
+    Transform,
+    TransformContext,
+)
+from ensemble_runtime.transforms.vision.photo_geometry import Placement, place_input, resize_and_crop
+from ensemble_runtime.transforms.vision.photo_outputs import PhotoOutputs
+from ensemble_runtime.util.image_files import Box, ImageFile, Size, open_image
+
+_FORMATS = ("JPEG", "PNG")
+_REDUCING_GAP = 2
+"""A reduced JPEG is at least this many times as large as needed, so that the resize filter still shapes the result."""
+_STRIP_PIXELS = 2**20
+_EXAMPLE_SIZE = (1080, 1920)
+_EXAMPLE_QUALITY = 90
+_EXAMPLE_NOISE = 4
+"""The standard deviation of the example's grain. Its JPEG then has about 2 bits per pixel, as photos do."""
+
+
+class Photo(Transform[PhotoOptions]):
+    """Turns a photo into one part, with an image for each input."""
+
+    def __init__(self, options: PhotoOptions, context: TransformContext) -> None:
+        super().__init__(options, context)
+        self._name = context.items.inputs[0].name
+        self._layouts = {
+            spec.name: replace(get_photo_layout(spec), max_side=options.longest_side) for spec in context.parts.inputs
+        }
+        self._resizes = {name: options.get_resize(name) for name in self._layouts}
+        self._outputs = PhotoOutputs(context)
+
+    def select_part_outputs(self, wanted: frozenset[str]) -> frozenset[str]:
+        """See `Transform.select_part_outputs`."""
+        return self._outputs.select_part_outputs(wanted)
+
+    def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
+        """See `Transform.split`. The limits are checked before any pixel is decoded."""
+        content = item[self._name]
+        if content.ndim > 1:
+            height, width, _ = content.shape
+            placements = self._place_inputs((width, height), wanted)
+            part = self._fill_inputs(Image.fromarray(content), (0, 0, width, height), placements)
+            return _PhotoSplit(part, self._outputs, (width, height), placements, wanted)
+        try:
+            with open_image(BytesIO(content.tobytes()), self._name, _FORMATS) as file:
+                placements = self._place_inputs(file.size, wanted)
+                image, area = self._decode(file, placements)
+                part = self._fill_inputs(image, area, placements)
+                return _PhotoSplit(part, self._outputs, file.size, placements, wanted)
+        except DataError as error:
+            if isinstance(error.__cause__, Image.DecompressionBombError):
+                raise ItemTooLargeError(self._format_pixel_error("too many")) from None
+            raise InvalidItemError(error.message) from None
+
+    def make_example(self) -> Tensors:
+        """Return a JPEG of the typical size, with smooth colors and some grain."""
+        height, width = _EXAMPLE_SIZE
+        random = np.random.default_rng(0)
+        colors = Image.fromarray(random.integers(32, 224, (height // 32 + 1, width // 32 + 1, 3), np.uint8))
+        smooth = np.asarray(colors.resize((width, height), Image.Resampling.BILINEAR))
+        grain = _EXAMPLE_NOISE * random.standard_normal((height, width, 1), np.float32)
+        file = BytesIO()
+        Image.fromarray((smooth + grain).clip(0, 255).astype(np.uint8)).save(file, "JPEG", quality=_EXAMPLE_QUALITY)
+        return {self._name: np.frombuffer(file.getvalue(), np.uint8)}
+
+    def _place_inputs(self, size: Size, wanted: frozenset[str]) -> dict[str, Placement]:
+        self._check_limits(size, wanted)
+        return {name: place_input(size, layout, self._resizes[name]) for name, layout in self._layouts.items()}
+
+    def _check_limits(self, size: Size, wanted: frozenset[str]) -> None:
+        width, height = size
+        if min(size) < 1:
+            raise InvalidItemError(f"{self._name}: got {width} x {height} pixels, expected at least 1 x 1")
+        if width * height > self.options.max_pixels:
+            raise ItemTooLargeError(self._format_pixel_error(f"{width} x {height}"))
+        if max(size) > MAX_SIDE:
+            raise ItemTooLargeError(
+                f"{self._name}: got {width} x {height} pixels, expected sides of at most {MAX_SIDE}; resize it"
+            )
+        elements = self._outputs.count_map_elements(size, wanted)
+        if elements > self.options.max_output_elements:
+            raise ItemTooLargeError(
+                f"{self._name}: the outputs for {width} x {height} pixels have {elements} values, expected at most "
+                f"{self.options.max_output_elements}; request only the labels, or raise `maxOutputElements`"
+            )
+
+    def _format_pixel_error(self, got: str) -> str:
+        limit = self.options.max_pixels
+        return f"{self._name}: got {got} pixels, expected at most {limit}; resize it, or raise `maxPixels`"
+
+    def _decode(self, file: ImageFile, placements: Mapping[str, Placement]) -> tuple[Image.Image, Box]:
+        if not self.options.reduced_decoding:
+            return file.decode(), (0, 0, *file.size)
+        width = max(placement.resized[0] for placement in placements.values())
+        height = max(placement.resized[1] for placement in placements.values())
+        return file.decode_reduced((_REDUCING_GAP * width, _REDUCING_GAP * height))
+
+    def _fill_inputs(self, image: Image.Image, area: Box, placements: Mapping[str, Placement]) -> Tensors:
+        part = {}
+        for name, placement in placements.items():
+            layout = self._layouts[name]
+            pixels = image if image.mode == layout.mode else image.convert(layout.mode)
+            if not placement.size == placement.resized == pixels.size:
+                pixels = resize_and_crop(pixels, area, placement, self._resizes[name])
+            part[name] = layout.to_row(_copy_pixels(pixels), self.options.pixels or "0-255")
+        return part
+
+
+class _PhotoSplit(OnePart):
+    def __init__(
+        self,
+        part: Tensors,
+        outputs: PhotoOutputs,
+        size: Size,
+        placements: Mapping[str, Placement],
+        wanted: frozenset[str],
+    ) -> None:
+        super().__init__(part)
+        self._photo_outputs = outputs
+        self._size = size
+        self._placement = next(iter(placements.values()))
+        self._wanted = wanted
+
+    def finish(self) -> Tensors:
+        return self._photo_outputs.restore(self.outputs, self._size, self._placement, self._wanted)
+
+
+def _copy_pixels(image: Image.Image) -> Array:
+    """Return an image as an array. `np.asarray` alone makes two full copies, and holds the GIL for one of them."""
+    strip_height = max(1, _STRIP_PIXELS // image.width)
+    if image.height <= strip_height:
+        return np.asarray(image)
+    shape = (image.height, image.width, 3) if image.mode == "RGB" else (image.height, image.width)
+    pixels = np.empty(shape, np.uint8)
+    for top in range(0, image.height, strip_height):
+        bottom = min(top + strip_height, image.height)
+        pixels[top:bottom] = image.crop((0, top, image.width, bottom))
+    return pixels
