@@ -22,7 +22,7 @@ from ensemble_runtime.dispatch.batching import Batcher, VersionedPipeline
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions, Verdict
 from ensemble_runtime.evaluation.live_agreement import MirrorResult, VersionComparator
-from ensemble_runtime.gateway.request import InferenceService
+from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import BAD_SHAPE, NOT_FINITE, RAISED, REASONS
 from ensemble_runtime.shm.versions import Versions

@@ -29,8 +29,8 @@ from ensemble_runtime.gateway.http.aiohttp_connection import AiohttpConnection
 from ensemble_runtime.gateway.http.app import build_app, build_metrics_app
 from ensemble_runtime.gateway.http.fastlane import FastLaneConnection, FastLaneServer
 from ensemble_runtime.gateway.http.headers import HeaderParser
-from ensemble_runtime.gateway.request import InferenceService
 from ensemble_runtime.gateway.response import refresh_date_header
+from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.gateway.shard import ShardService
 from ensemble_runtime.gateway.telemetry.tracing import Tracer
 from ensemble_runtime.gateway.updates import VersionWatcher

@@ -22,8 +22,8 @@ from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, Pipeline, R
 from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.protocol.encoder import ResponseEncoder
 from ensemble_runtime.gateway.protocol.parser import InferRequest, RequestParser
-from ensemble_runtime.gateway.request import InferenceService
 from ensemble_runtime.gateway.response import Response, ResponseTemplate
+from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.shm.gateway_tables import GatewayTables
 from ensemble_runtime.workers.remote.wire import (
     PARTIAL_SUM_FIELD,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from ensemble_runtime.config.updates import UpdateState
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import Pipeline
-from ensemble_runtime.gateway.request import InferenceService
+from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.gateway_tables import SharedCounters
 from ensemble_runtime.shm.versions import Versions

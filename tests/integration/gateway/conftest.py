@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import socket
+import ssl
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -204,9 +205,11 @@ class Response:
 class Wire:
     """A raw connection that sends bytes verbatim and reads one response at a time."""
 
-    def __init__(self, address: tuple[str, int]) -> None:
+    def __init__(self, address: tuple[str, int], tls: ssl.SSLContext | None = None) -> None:
         self.socket = socket.create_connection(address, timeout=20)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls is not None:
+            self.socket = tls.wrap_socket(self.socket, server_hostname=address[0])
         self._reader = self.socket.makefile("rb")
 
     def send(self, data: bytes) -> None:
@@ -247,8 +250,8 @@ class Served:
         self.path = f"/v2/models/{self.config.name}/infer"
 
     @contextmanager
-    def wire(self) -> Iterator[Wire]:
-        with closing(Wire(self.address)) as wire:
+    def wire(self, tls: ssl.SSLContext | None = None) -> Iterator[Wire]:
+        with closing(Wire(self.address, tls)) as wire:
             yield wire
 
     def head(self, body: bytes, lane: str = "fast", *, path: str | None = None, **headers: Any) -> bytes:

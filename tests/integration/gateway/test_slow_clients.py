@@ -29,9 +29,10 @@ from ensemble_runtime.gateway.limits import (
     WRITE_TIMEOUT_SECONDS,
 )
 from ensemble_runtime.gateway.protocol.json_tensors import MAX_METADATA_BYTES
-from ensemble_runtime.gateway.request import InferenceCall, InferenceService
+from ensemble_runtime.gateway.request import InferenceCall
 from ensemble_runtime.gateway.response import Response
 from ensemble_runtime.gateway.server import HttpPort
+from ensemble_runtime.gateway.service import InferenceService
 
 TENSOR = {"name": "x", "shape": [1, 4], "datatype": "FP32"}
 

@@ -21,6 +21,7 @@ from grpc_reflection.v1alpha import reflection
 from ensemble_runtime.gateway import limits
 from ensemble_runtime.gateway.admission import Reservation
 from ensemble_runtime.gateway.auth import ApiClient, ServerCertificate
+from ensemble_runtime.gateway.body import INLINE_BYTES
 from ensemble_runtime.gateway.errors import (
     FailureReason,
     RequestError,
@@ -38,7 +39,7 @@ from ensemble_runtime.gateway.grpc.messages import (
     parse_message,
 )
 from ensemble_runtime.gateway.grpc.service import DecodedRequest, GrpcService, InferenceError, Method
-from ensemble_runtime.gateway.request import BUDGET_BODIES, INLINE_BYTES, InferenceService
+from ensemble_runtime.gateway.service import BUDGET_BODIES, InferenceService
 from ensemble_runtime.util.trace_context import TRACE_HEADERS
 
 Context: TypeAlias = Any

@@ -29,7 +29,8 @@ from ensemble_runtime.gateway.grpc.messages import (
     to_infer_response,
 )
 from ensemble_runtime.gateway.protocol import metadata
-from ensemble_runtime.gateway.request import InferenceCall, InferenceService
+from ensemble_runtime.gateway.request import InferenceCall
+from ensemble_runtime.gateway.service import InferenceService
 
 Method: TypeAlias = Callable[[Any], Any]
 """Maps a request message to a response message, or raises `RequestError`."""

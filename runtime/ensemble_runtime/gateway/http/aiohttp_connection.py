@@ -11,6 +11,7 @@ import logging
 from time import monotonic
 from typing import Any, cast
 
+import httptools
 from aiohttp import HttpVersion11, StreamReader, web
 from aiohttp.http_exceptions import LineTooLong
 from aiohttp.http_parser import RawRequestMessage
@@ -18,7 +19,7 @@ from aiohttp.http_parser import RawRequestMessage
 from ensemble_runtime.gateway import limits
 from ensemble_runtime.gateway.errors import RequestError, internal_error, request_timeout
 from ensemble_runtime.gateway.http import tcp
-from ensemble_runtime.gateway.http.fastlane import FastLaneServer
+from ensemble_runtime.gateway.http.fastlane import FastLaneConnection, FastLaneServer
 from ensemble_runtime.gateway.http.headers import MAX_HEADER_BYTES, force_http_1_1, unsupported_version
 from ensemble_runtime.gateway.response import Response, error_response
 
@@ -29,10 +30,61 @@ _MAX_TARGET_BYTES = 8190
 logger = logging.getLogger(__name__)
 
 
-class AiohttpConnection(web.RequestHandler):
-    """A connection that the fast lane has passed to aiohttp."""
+class _RequestCounter:
+    """Counts the requests in the bytes of a connection, because aiohttp does not reveal whether it holds a partial one.
 
-    __slots__ = ("_eof", "_expires", "_in_headers", "_lane", "_last_body", "_raw_transport", "_stalled", "_waited")
+    Attributes:
+        begun: The requests of which at least one byte has arrived.
+        complete: The requests whose last byte has arrived. It stops growing when the framing is in doubt.
+    """
+
+    __slots__ = ("_parser", "begun", "complete")
+
+    def __init__(self) -> None:
+        self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self)
+        self.begun = 0
+        self.complete = 0
+
+    def feed(self, data: bytes) -> None:
+        """Consume the next bytes."""
+        if self._parser is None:
+            return
+        try:
+            self._parser.feed_data(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+            self.begun += 1  # the rest of the connection counts as one endless request
+            self.close()
+
+    def close(self) -> None:
+        """Drop the parser, which forms a reference cycle with its callbacks."""
+        self._parser = None
+
+    def on_message_begin(self) -> None:
+        self.begun += 1
+
+    def on_message_complete(self) -> None:
+        self.complete += 1
+
+
+class AiohttpConnection(web.RequestHandler):
+    """A connection that the fast lane has passed to aiohttp.
+
+    It returns to the fast lane when a request for that lane arrives after all earlier requests have their responses.
+    Returning after each response would slow down the clients whose requests all need aiohttp.
+    """
+
+    __slots__ = (
+        "_eof",
+        "_expires",
+        "_in_headers",
+        "_lane",
+        "_last_body",
+        "_raw_transport",
+        "_requests",
+        "_responses",
+        "_stalled",
+        "_waited",
+    )
 
     _raw_transport: asyncio.Transport
 
@@ -55,13 +107,40 @@ class AiohttpConnection(web.RequestHandler):
         self._last_body: StreamReader | None = None
         self._stalled = False
         self._waited = 0
+        self._requests = _RequestCounter()
+        self._responses = 0
+        """The responses that were written and kept the connection alive."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Take over a connection from the fast lane."""
         self._raw_transport = cast(asyncio.Transport, transport)  # aiohttp drops its reference before it is closed
         super().connection_made(transport)
 
+    def connection_lost(self, exc: BaseException | None) -> None:
+        """Cancel the request in flight."""
+        self._requests.close()
+        super().connection_lost(exc)
+
     def data_received(self, data: bytes) -> None:
+        """Pass the data to aiohttp, or else to the fast lane together with the connection."""
+        if self._can_leave() and self._lane.can_serve(data):
+            self._return_to_fast_lane(data)
+        else:
+            self._requests.feed(data)
+            self._parse(data)
+
+    def _can_leave(self) -> bool:
+        """Return whether aiohttp has nothing left to do with the bytes that it has received."""
+        is_idle = 0 < self._responses == self._requests.begun == self._requests.complete
+        # During a shutdown, the fast lane may have finished draining already.
+        return is_idle and not self._stalled and not self._lane.closing.is_set()
+
+    def _return_to_fast_lane(self, data: bytes) -> None:
+        self.transport = None  # keeps aiohttp from closing it
+        self.connection_lost(None)
+        FastLaneConnection(self._lane).take_over(self._raw_transport, self._expires, data)
+
+    def _parse(self, data: bytes) -> None:
         """Parse the data, and track whether headers or a body are incomplete."""
         if data and self._waiter is not None and not self._in_headers:
             self._in_headers, self._waited = True, 0
@@ -101,7 +180,10 @@ class AiohttpConnection(web.RequestHandler):
             resp.force_close()
         if self._eof:
             self._close_after_last_request()
-        return await super().finish_response(request, resp, start_time)
+        sent, is_reset = await super().finish_response(request, resp, start_time)
+        if sent.keep_alive and not is_reset:
+            self._responses += 1
+        return sent, is_reset
 
     def _is_http_1_1(self) -> bool | None:
         """Return whether the current request uses HTTP/1.1, or None if its response has started."""

@@ -11,6 +11,7 @@ from typing import Any
 import orjson
 from aiohttp import ClientError, web
 
+from ensemble_runtime.gateway.body import INLINE_BYTES
 from ensemble_runtime.gateway.errors import (
     FailureReason,
     RequestError,
@@ -32,8 +33,9 @@ from ensemble_runtime.gateway.http.headers import (
 )
 from ensemble_runtime.gateway.http.middleware import CLIENT, Handler, build_middlewares
 from ensemble_runtime.gateway.protocol import metadata
-from ensemble_runtime.gateway.request import INLINE_BYTES, InferenceCall, InferenceService
+from ensemble_runtime.gateway.request import InferenceCall
 from ensemble_runtime.gateway.response import ZLIB_WBITS, Response, error_response
+from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.gateway.telemetry.prometheus import CONTENT_TYPE, render_metrics
 from ensemble_runtime.gateway.ui import build_status, load_page, read_first_row
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH

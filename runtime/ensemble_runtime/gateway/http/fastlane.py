@@ -1,8 +1,9 @@
 """The fast lane: a minimal HTTP/1.1 server that reads inference requests from the socket straight into the arena.
 
 It serves POST .../infer with a Content-Length within the limit and without Transfer-Encoding, Content-Encoding or
-Expect. On any other request, the connection and the bytes read so far move to aiohttp permanently. Each connection
-handles one request at a time, so responses to pipelined requests stay in order.
+Expect. On any other request, the connection and the bytes read so far move to aiohttp, which returns the connection
+with a later request that suits the fast lane. Each connection handles one request at a time, so responses to pipelined
+requests stay in order.
 """
 
 from __future__ import annotations
@@ -14,15 +15,24 @@ import random
 from asyncio import AbstractEventLoop, Transport
 from collections.abc import Callable
 from contextlib import suppress
+from enum import Enum, auto
 from time import monotonic
 from typing import cast
 
 from ensemble_runtime.gateway import limits
+from ensemble_runtime.gateway.body import INLINE_BYTES
 from ensemble_runtime.gateway.errors import FailureReason, RequestError, internal_error, request_timeout, unavailable
 from ensemble_runtime.gateway.http import tcp
-from ensemble_runtime.gateway.http.headers import MAX_HEADER_BYTES, HeaderParser, RequestHeaders, can_match_fast_lane
-from ensemble_runtime.gateway.request import INLINE_BYTES, InferenceCall, InferenceService
+from ensemble_runtime.gateway.http.headers import (
+    MAX_HEADER_BYTES,
+    REQUEST_LINE_PREFIX,
+    HeaderParser,
+    RequestHeaders,
+    can_match_fast_lane,
+)
+from ensemble_runtime.gateway.request import InferenceCall
 from ensemble_runtime.gateway.response import Response, error_response
+from ensemble_runtime.gateway.service import InferenceService
 
 _MAX_BATCH = 64
 """Responses per system call."""
@@ -45,9 +55,32 @@ LINGER_SECONDS = 2.0
 _YIELD_BYTES = 1 << 20
 """Bytes of a buffered body to read from one connection before yielding to the event loop."""
 _HEADER_END = b"\r\n\r\n"
-# Connection states: reading headers, reading the body, awaiting the pipeline, waiting for the client to read the
-# response, and lingering after an error.
-_HEADERS, _BODY, _INFERENCE, _WRITING, _LINGERING = range(5)
+
+
+class ConnectionState(Enum):
+    """The state of a connection in the fast lane."""
+
+    NEW = auto()
+    """No byte has arrived yet."""
+    HEADERS = auto()
+    """The connection is idle, or the headers of a request are arriving."""
+    BODY = auto()
+    """The body of a request is arriving."""
+    INFERENCE = auto()
+    """The request is complete, and awaits its response."""
+    WRITING = auto()
+    """The client has to read the response before its next request is processed."""
+    LINGERING = auto()
+    """The last response is sent. Input is discarded until the connection closes."""
+
+
+# A global is read several times faster than an attribute of an enum.
+_NEW = ConnectionState.NEW
+_HEADERS = ConnectionState.HEADERS
+_BODY = ConnectionState.BODY
+_INFERENCE = ConnectionState.INFERENCE
+_WRITING = ConnectionState.WRITING
+_LINGERING = ConnectionState.LINGERING
 
 
 class FastLaneServer:
@@ -95,6 +128,16 @@ class FastLaneServer:
         self.max_age_seconds = max_age_seconds
         self.draining = False
         self.empty = asyncio.Event()
+
+    def can_serve(self, data: bytes) -> bool:
+        """Return whether `data` starts with the complete headers of a request that suits the fast lane."""
+        if not data.startswith(REQUEST_LINE_PREFIX):
+            return False
+        header_end = data.find(_HEADER_END, 0, MAX_HEADER_BYTES)
+        if header_end < 0:
+            return False
+        raw = data[: header_end + len(_HEADER_END)]
+        return (self.header_parser.get_cached(raw) or self.header_parser.parse(raw)) is not None
 
     def add_rejected(self, connection: FastLaneConnection) -> None:
         """Track an over-limit connection, and close the oldest one if too many linger."""
@@ -161,7 +204,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
 
     def __init__(self, lane: FastLaneServer) -> None:
         self._lane = lane
-        self._state = _HEADERS
+        self._state = _NEW
         self._pending = bytearray()
         self._remaining = 0
         self._bytes_since_yield = 0
@@ -173,6 +216,19 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         self._since = lane.tick
         jitter = random.uniform(-limits.CONNECTION_AGE_JITTER, limits.CONNECTION_AGE_JITTER)
         self._expires = monotonic() + lane.max_age_seconds * (1 + jitter)
+
+    def take_over(self, transport: asyncio.Transport, expires: float, data: bytes) -> None:
+        """Take an idle connection back from aiohttp. `data` is the start of its next request."""
+        self._transport = transport
+        self._fd = self._lane.writes.get_fd(transport)
+        self._expires = expires
+        self._state = _HEADERS
+        self._lane.connections.add(self)
+        # uvloop chooses between buffered and plain reading when reading starts.
+        transport.pause_reading()
+        transport.set_protocol(self)
+        transport.resume_reading()
+        self._process(data, memoryview(data))
 
     # Event loop callbacks.
 
@@ -189,26 +245,28 @@ class FastLaneConnection(asyncio.BufferedProtocol):
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the arena rows if tensor bytes are expected, and otherwise the scratch buffer."""
         self._direct = False
-        if self._state == _BODY and (buffer := self._call.get_buffer()) is not None:
+        if self._state is _BODY and (buffer := self._call.get_buffer()) is not None:
             self._direct = True
             return buffer
-        return self._lane.scratch_view if self._state == _BODY else self._lane.first_view
+        return self._lane.scratch_view if self._state is _BODY else self._lane.first_view
 
     def buffer_updated(self, count: int) -> None:
         """Process `count` received bytes."""
         lane = self._lane
-        if self._state == _LINGERING:
+        state = self._state
+        if state is _LINGERING:
             return
         if self._direct:
             self._call.advance(count)
             self._remaining -= count
             if not self._remaining:
                 self._submit()
-        elif self._pending or self._state >= _INFERENCE:
+        elif self._pending or state is _INFERENCE or state is _WRITING:
             self._buffer_pending(lane.scratch_view[:count])
             self._process_pending()
         else:
-            if self._state == _HEADERS:
+            if state is not _BODY:
+                self._state = _HEADERS
                 self._since = lane.tick
             self._process(lane.scratch, lane.scratch_view[:count])
             self._bytes_since_yield += count
@@ -221,7 +279,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         if self._state not in (_INFERENCE, _WRITING) or not tcp.supports_half_close(self._transport):
             return False
         self._eof = True
-        tcp.watch_half_closed(self._transport, lambda: True if self._state == _INFERENCE else None)
+        tcp.watch_half_closed(self._transport, lambda: True if self._state is _INFERENCE else None)
         return True
 
     def pause_writing(self) -> None:
@@ -231,7 +289,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
     def resume_writing(self) -> None:
         """Continue with the next request, because the send buffer has drained."""
         self._stalled = False
-        if self._state == _WRITING and not self._transport.is_closing():
+        if self._state is _WRITING and not self._transport.is_closing():
             self._start_next_request()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -247,29 +305,30 @@ class FastLaneConnection(asyncio.BufferedProtocol):
     def sweep(self) -> None:
         """Enforce the timeout of the current state."""
         waited = self._lane.tick - self._since
-        if self._state == _BODY:
+        if self._state is _BODY:
             limit = self._lane.service.receive_seconds
             if waited > limit:
                 self._call.cancel(FailureReason.INVALID)
                 self._send_final(error_response(request_timeout(limit)))
-        elif self._state == _HEADERS:
+        elif self._state is _NEW:
+            # A head connects to its shards in advance, so they wait as they do for an idle connection.
+            is_shard = self._lane.service.config.shard is not None
+            if waited > (self._lane.idle_seconds if is_shard else limits.FIRST_BYTE_TIMEOUT_SECONDS):
+                self._transport.close()
+        elif self._state is _HEADERS:
             if self._pending and waited > limits.HEADER_TIMEOUT_SECONDS:
                 self._reject(request_timeout(limits.HEADER_TIMEOUT_SECONDS))
                 self._transport.close()
-            elif waited > (limits.FIRST_BYTE_TIMEOUT_SECONDS if self._is_unused() else self._lane.idle_seconds):
+            elif waited > self._lane.idle_seconds:
                 self._transport.close()
-        elif self._state == _WRITING and waited > limits.WRITE_TIMEOUT_SECONDS:
+        elif self._state is _WRITING and waited > limits.WRITE_TIMEOUT_SECONDS:
             self._transport.abort()
-        elif self._state == _LINGERING and waited > LINGER_SECONDS:
+        elif self._state is _LINGERING and waited > LINGER_SECONDS:
             self._transport.close()
-
-    def _is_unused(self) -> bool:
-        """Return whether no request has arrived yet. A head connects to its shards in advance, so they wait."""
-        return not hasattr(self, "_headers") and not self._pending and self._lane.service.config.shard is None
 
     def drain(self) -> None:
         """Close the connection if it is idle."""
-        if self._state == _LINGERING or (self._state == _HEADERS and not self._pending):
+        if self._state in (_NEW, _LINGERING) or (self._state is _HEADERS and not self._pending):
             self._transport.close()
 
     def abort(self) -> None:
@@ -278,12 +337,17 @@ class FastLaneConnection(asyncio.BufferedProtocol):
 
     # Request handling.
 
+    def _is_reading(self) -> bool:
+        """Return whether received bytes are processed now, and not buffered behind a request."""
+        return self._state is _HEADERS or self._state is _BODY
+
     def _process(self, buffer: bytes | bytearray, view: memoryview) -> None:
         """Process received bytes. `view` is the filled prefix of `buffer`."""
         self._processing = True
-        at, end = 0, len(view)
+        at = 0
+        end = len(view)
         while at < end:
-            if self._state == _BODY:
+            if self._state is _BODY:
                 count = end - at if end - at < self._remaining else self._remaining  # several times faster than `min`
                 self._call.feed(view[at : at + count])
                 at += count
@@ -292,46 +356,51 @@ class FastLaneConnection(asyncio.BufferedProtocol):
                     self._submit()
                 elif self._call.is_waiting:
                     self._pause_until_admitted()
-            elif self._state == _HEADERS:
-                header_end = buffer.find(_HEADER_END, at, end) + len(_HEADER_END)
-                if header_end < len(_HEADER_END):
-                    if end - at > MAX_HEADER_BYTES or not can_match_fast_lane(view[at:end]):
-                        self._fall_back(bytes(view[at:end]))
-                        return
+            elif self._state is _HEADERS:
+                blank_line = buffer.find(_HEADER_END, at, end)
+                is_partial = blank_line < 0
+                header_end = blank_line + len(_HEADER_END)
+                if is_partial and can_match_fast_lane(view[at:end]):
                     break
-                raw = view[at:header_end].tobytes()
-                header_parser = self._lane.header_parser
-                headers = header_parser.get_cached(raw) or header_parser.parse(raw)
-                if headers is None:
+                if is_partial or not self._begin(view[at:header_end].tobytes()):
                     self._fall_back(bytes(view[at:end]))
                     return
                 at = header_end
-                self._begin(headers)
             else:
                 break
         self._processing = False
-        if self._eof and self._state < _INFERENCE:  # every complete request has its response
+        if at < end or self._state is not _INFERENCE:
+            self._await_input(view[at:end])
+
+    def _await_input(self, unprocessed: memoryview) -> None:
+        """Keep the bytes that cannot be processed yet, or close the connection if no more will arrive."""
+        if self._eof and self._is_reading():  # every complete request has its response
             self._lane.writes.flush()
             self._transport.close()
             return
-        if at < end:
-            self._buffer_pending(view[at:end])
-        if self._state < _INFERENCE and (self._pending or self._state == _BODY):
+        if unprocessed:
+            self._buffer_pending(unprocessed)
+        has_partial_headers = self._state is _HEADERS and len(self._pending) > 0
+        if has_partial_headers or self._state is _BODY:
             tcp.send_quick_ack(self._transport)
 
-    def _begin(self, headers: RequestHeaders) -> None:
+    def _begin(self, raw_headers: bytes) -> bool:
+        """Start a request. Return False if aiohttp must serve it."""
+        lane = self._lane
+        headers = lane.header_parser.get_cached(raw_headers) or lane.header_parser.parse(raw_headers)
+        if headers is None:
+            return False
         self._headers = headers
         self._remaining = headers.length
-        self._call = InferenceCall(
-            self._lane.service, headers.length, headers.json_bytes, headers.client, headers.trace
-        )
+        self._call = InferenceCall(lane.service, headers.length, headers.json_bytes, headers.client, headers.trace)
         self._state = _BODY
-        self._since = self._lane.tick
+        self._since = lane.tick
+        return True
 
     def _yield_to_loop(self) -> None:
         """Pause for one iteration, because uvloop reads a connection up to 32 times before serving the next."""
         self._bytes_since_yield = 0
-        if self._state == _BODY and not self._call.is_waiting and not self._transport.is_closing():
+        if self._state is _BODY and not self._call.is_waiting and not self._transport.is_closing():
             self._transport.pause_reading()
             asyncio.get_running_loop().call_soon(self._resume_reading)
 
@@ -363,9 +432,9 @@ class FastLaneConnection(asyncio.BufferedProtocol):
 
     def _submit(self) -> None:
         self._state = _INFERENCE
-        self._call.end_body(self._on_response)
+        self._call.end_body(self._write if self._headers.encoding is None else self._write_encoded)
 
-    def _on_response(self, response: Response) -> None:
+    def _write_encoded(self, response: Response) -> None:
         encoding = self._headers.encoding
         if encoding is not None and response.should_compress():
             self._compress(response, encoding)
@@ -413,14 +482,14 @@ class FastLaneConnection(asyncio.BufferedProtocol):
 
     def _process_pending(self) -> None:
         """Process the buffered bytes of pipelined requests."""
-        if (self._pending or self._eof) and self._state < _INFERENCE:
+        if (self._pending or self._eof) and self._is_reading():
             data = bytes(self._pending)
             self._pending.clear()
             self._process(data, memoryview(data))
 
     def _buffer_pending(self, data: memoryview) -> None:
         self._pending += data
-        if len(self._pending) > MAX_PIPELINED_BYTES and self._state >= _INFERENCE:
+        if len(self._pending) > MAX_PIPELINED_BYTES and not self._is_reading():
             self._paused = True
             self._transport.pause_reading()
 

@@ -25,7 +25,7 @@ MAX_HEADER_BYTES = 16_384
 """The largest header block that the fast lane buffers, and the largest single header that aiohttp accepts."""
 _TRACE_LINE = re.compile(rb"\r\n(" + "|".join(TRACE_HEADERS).encode() + rb"):([ -~\t]*)(?=\r\n[^ \t])", re.IGNORECASE)
 """Matches a trace header. Folded headers do not match and are left to the parser."""
-_REQUEST_LINE_PREFIX = b"POST /v2/"
+REQUEST_LINE_PREFIX = b"POST /v2/"
 _ENCODINGS = ("gzip", "deflate")
 _FALLBACK_HEADERS = frozenset(b"transfer-encoding content-encoding expect upgrade trailer te origin".split())
 
@@ -181,7 +181,9 @@ class HeaderParser:
 
 def can_match_fast_lane(view: memoryview) -> bool:
     """Return whether a partial header block may still suit the fast lane. Bare line feeds rule it out."""
-    return _REQUEST_LINE_PREFIX.startswith(bytes(view[: len(_REQUEST_LINE_PREFIX)])) and b"\n\n" not in bytes(view)
+    if len(view) > MAX_HEADER_BYTES:
+        return False
+    return REQUEST_LINE_PREFIX.startswith(bytes(view[: len(REQUEST_LINE_PREFIX)])) and b"\n\n" not in bytes(view)
 
 
 class _HeaderCollector:

@@ -13,8 +13,8 @@ from ensemble_runtime.gateway.auth import ApiClient, ApiKeyStore
 from ensemble_runtime.gateway.errors import RequestError, internal_error, not_found, unauthorized
 from ensemble_runtime.gateway.http.aiohttp_connection import to_aiohttp_response
 from ensemble_runtime.gateway.http.headers import expects_continue, validate_headers
-from ensemble_runtime.gateway.request import InferenceService
 from ensemble_runtime.gateway.response import ZLIB_WBITS, error_response
+from ensemble_runtime.gateway.service import InferenceService
 
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

@@ -15,7 +15,7 @@ from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.dispatch.port import CascadeStatus, Health
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.gateway.errors import bad_request
-from ensemble_runtime.gateway.request import InferenceService
+from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS
 from ensemble_runtime.util.csv_tables import read_table
 from ensemble_runtime.util.table_schema import TableSchema
