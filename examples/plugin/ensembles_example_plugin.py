@@ -1,23 +1,39 @@
-"""An example plug-in: the model format `Npz` and the combination rule `Midrange`."""
+"""An example plug-in: the model format `Npz`, the engine `linear.cpu.pruned` and the combination rule `Midrange`."""
 
 from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
 
-from ensemble_runtime.backends.base import Array, ModelBackend
-from ensemble_runtime.combine.rules.base import Accumulator, ElementwiseRule, Shares
-from ensemble_runtime.config import Datatype, Device, Member, TensorSpec
-from ensemble_runtime.config.model_description import Signature, TensorSignature
-from ensemble_runtime.config.rules import RuleTraits
+from ensemble_runtime.plugins import (
+    Accumulator,
+    Array,
+    Datatype,
+    Device,
+    ElementwiseRule,
+    Engine,
+    Member,
+    Model,
+    ModelBackend,
+    ModelTarget,
+    RuleTraits,
+    Shares,
+    Signature,
+    TensorSignature,
+    TensorSpec,
+    UnsupportedBatchError,
+)
 
 
 class LinearModel:
     """Computes x @ weights + bias from the arrays in an .npz file."""
 
+    framework = "linear"  # engines named linear.cpu.* are tried on this model
+
     def __init__(self, path: Path) -> None:
         with np.load(path) as arrays:
-            self.weights, self.bias = arrays["weights"], arrays["bias"]
+            self.weights = arrays["weights"]
+            self.bias = arrays["bias"]
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """Return one array for each output, with the batch on the first axis."""
@@ -39,6 +55,35 @@ class NpzBackend(ModelBackend):
     ) -> LinearModel:
         """Load the model. It runs on the CPU, whatever the device."""
         return LinearModel(path)
+
+
+class PrunedModel:
+    """A linear model without the features whose weights are all zero."""
+
+    def __init__(self, reference: LinearModel) -> None:
+        self.features = np.flatnonzero(reference.weights.any(axis=1))
+        self.weights = reference.weights[self.features]
+        self.bias = reference.bias
+
+    def predict(self, inputs: Sequence[Array]) -> list[Array]:
+        """Return what the reference model returns."""
+        rows = inputs[0]
+        if not np.isfinite(rows).all():  # NaN times zero is NaN, so a pruned feature would matter
+            raise UnsupportedBatchError("the rows hold NaN or infinity")
+        return [(rows[:, self.features] @ self.weights + self.bias).astype(np.float32)]
+
+
+class PruningEngine(Engine[ModelTarget, Model]):
+    """Skips unused features, such as those that L1 regularization leaves. The runtime verifies and times it."""
+
+    def applies(self, target: ModelTarget) -> bool:
+        """Return whether the model has an unused feature."""
+        return isinstance(target.model, LinearModel) and not target.model.weights.any(axis=1).all()
+
+    def build(self, target: ModelTarget) -> PrunedModel:
+        """Build the faster model, and leave the reference model as it is."""
+        assert isinstance(target.model, LinearModel)
+        return PrunedModel(target.model)
 
 
 class Midrange(ElementwiseRule):

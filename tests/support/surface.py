@@ -37,6 +37,8 @@ MODULES = (
 """The public modules, including their submodules."""
 PLANNER = "ensemble_operator.planner"
 """Public only through its `__all__`. Earlier releases also promised its submodules."""
+PLUGINS = "ensemble_runtime.plugins"
+"""Public only through its `__all__`."""
 BOUNDS = ("minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "maxLength", "minItems", "maxItems")
 
 Line = tuple[str, str, dict[str, Any]]
@@ -55,6 +57,7 @@ def surface() -> Iterator[Line]:
     for name in MODULES:
         yield from _module(importlib.import_module(name))
     yield from _exports(importlib.import_module(PLANNER))
+    yield from _exports(importlib.import_module(PLUGINS))
 
 
 def import_promise(kind: str, name: str) -> dict[str, Any] | None:

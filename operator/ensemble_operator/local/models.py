@@ -224,7 +224,8 @@ def dump_config(document: Schema) -> dict[str, Any]:
 
 def dump_tensors(spec: EnsembleSpec) -> dict[str, Any]:
     """Serialize an ensemble's inputs and outputs for a runtime command."""
-    return {"inputs": list(map(dump_config, spec.inputs)), "outputs": list(map(dump_config, spec.outputs))}
+    outputs = spec.combination.to_member_outputs(spec.outputs)
+    return {"inputs": list(map(dump_config, spec.inputs)), "outputs": list(map(dump_config, outputs))}
 
 
 def build_request(

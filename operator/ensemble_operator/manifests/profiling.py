@@ -30,6 +30,7 @@ from ensemble_operator.planner.variants.partitioning import pair_type
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import dump_known_point, parse_point
 from ensemble_runtime.config import DeviceKind, Member, ModelSource, TensorSpec, core_count
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 from ensemble_runtime.util.termination_message import unpack
 
@@ -151,7 +152,9 @@ def build_profiling_objects(
     extent = {"devices": [_dump_device_slot(each) for each in devices], "batchSizes": sizes}
     request: Object
     if second is None:
-        outputs = [_dump_tensor(tensor) for tensor in ensemble.spec.outputs]
+        outputs = [
+            _dump_tensor(tensor) for tensor in ensemble.spec.combination.to_member_outputs(ensemble.spec.outputs)
+        ]
         request = {"members": [dump_without_defaults(profiled)], "inputs": inputs, "outputs": outputs, **extent}
         if can_be_fused(ensemble.spec, member, device.kind):
             request |= {"folds": True, **({"known": [dump_known_point(point) for point in known]} if known else {})}
@@ -173,6 +176,8 @@ def hash_profiling_inputs(spec: EnsembleSpec, member: MemberSpec) -> str:
     fields = dump_without_defaults(
         spec, include={"inputs", "outputs", "placement"}, exclude={"placement": _NODE_SELECTION_FIELDS}
     )
+    if rule_traits(spec.combination.rule).pads_members:  # a narrower member fails under any other rule
+        fields["padsMembers"] = True
     if member_fields := dump_without_defaults(member, include=_MODEL_FIELDS):
         fields["member"] = member_fields
     return hash_json([*map(dump_without_defaults, member.sources), fields], 8)

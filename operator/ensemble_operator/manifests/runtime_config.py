@@ -132,7 +132,7 @@ def build_shard_config(
         name=ensemble.metadata.name,
         members=tuple(_to_shard_member(m, None if has_kinds else predictions) for m in members),
         inputs=spec.inputs,
-        outputs=spec.outputs,
+        outputs=spec.combination.to_member_outputs(spec.outputs),
         devices=tuple(_build_slot(device, part, plan) for device in part.devices),
         cells=tuple(_build_cell(*cell, plan) for cell in part.cells),
         shard=config.Shard(

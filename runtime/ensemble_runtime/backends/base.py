@@ -13,7 +13,8 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelSource, TensorSpec
+from ensemble_runtime.backends.pickles import ALLOW_PICKLE, has_pickle
+from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelSource, Precision, TensorSpec
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.model_description import ModelEvidence, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
@@ -36,7 +37,7 @@ _TEXT = Datatype.BYTES  # enum attribute access is slow
 
 
 class Model(Protocol):
-    """A loaded model."""
+    """A loaded model. It may also have the attributes that `ModelAttributes` declares."""
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """Run inference on one batch.
@@ -59,7 +60,7 @@ class ModelBackend(ABC):
 
     Register a subclass in the entry-point group ``ensembles.backends``, under the name that manifests use as
     `model.format`. Import heavy libraries inside the methods, since format detection imports every backend. Check the
-    result with `ensemble_runtime.backends.conformance.check_backend`.
+    result with `check_backend`.
 
     Example::
 
@@ -111,9 +112,25 @@ class ModelBackend(ABC):
     def detect(self, path: Path) -> bool:
         """Return whether a file is in this format.
 
-        The default checks the suffix. Check the content instead to detect downloaded files too.
+        The default checks the suffix. Check the content instead to detect downloaded files too. This is called on files
+        of any format and without the user's permission, so it must not unpickle them.
         """
         return path.suffix.lower() in format_info(self.name).suffixes
+
+    def reject_pickle(self, path: Path) -> None:
+        """Reject a file that could run code, without unpickling it.
+
+        If the format's `FormatInfo` sets `may_contain_pickle` and the user has not set `allowPickle`, this is called
+        before the file is read or loaded. The default finds what `has_pickle` does; override it for other containers.
+
+        Raises:
+            ModelInvalidError: The file needs `allowPickle`.
+        """
+        if has_pickle(path):
+            raise ModelInvalidError(
+                "holds pickled objects, which can run code when they are loaded; if you trust the file, set "
+                "`model.allowPickle: true`, or pass --allow-pickle to `ensemblectl init`"
+            )
 
     def read_source_signature(self, path: Path, source: ModelSource) -> Signature:
         """Read the signature of the model that a manifest's source selects. Most files hold only one."""
@@ -135,6 +152,10 @@ class ModelBackend(ABC):
         """Return the last operators and the metadata, from which `ensemblectl init` infers the kind of each output."""
         return ModelEvidence()
 
+    def read_lowest_precision(self, path: Path) -> Precision:
+        """Return the lowest precision that the file itself computes in. Checks of its outputs use that tolerance."""
+        return Precision.FP32
+
     def architecture_parts(self, path: Path) -> Iterable[bytes] | None:
         """Return bytes that are equal for models that differ only in their weights, or None if that is unknown."""
         return None
@@ -148,7 +169,7 @@ def make_trusted_source(path: Path, signature: Signature) -> ModelSource:
         format=signature.format,
         class_name=name,
         allow_code=bool(name),
-        allow_pickle=bool(signature.modules),
+        allow_pickle=bool(signature.modules) or (signature.is_pickled and ALLOW_PICKLE.get()),
         modules=signature.modules or None,
     )
 

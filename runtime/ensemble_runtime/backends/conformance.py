@@ -9,11 +9,12 @@ from pathlib import Path
 
 import numpy as np
 
+from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Array, Model, default_cpu_device, make_trusted_source, signature_specs
 from ensemble_runtime.backends.checks import check_outputs, relative_difference, synthetic_inputs
 from ensemble_runtime.backends.registry import detect_format, get_backend, read_signature
 from ensemble_runtime.config import Member, TensorSpec
-from ensemble_runtime.config.model_description import TensorSignature
+from ensemble_runtime.config.model_description import Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 
 _TOLERANCE = 1e-3
@@ -36,20 +37,17 @@ def check_backend(name: str, path: Path, outputs: Sequence[TensorSpec] = ()) -> 
     assert (detected := detect_format(path)) == name, f"the file is detected as {detected}"
     signature = read_signature(path, name)
     assert signature.format == name, f"the signature names the format {signature.format}"
-    if outputs:
-        stated = (TensorSignature(name=x.name, datatype=x.datatype, shape=(-1, *x.shape)) for x in outputs)
-        input_specs, output_specs = signature_specs(signature.model_copy(update={"outputs": tuple(stated)}))
-    else:
-        input_specs, output_specs = signature_specs(signature)
+    input_specs, output_specs = resolve_specs(signature, outputs)
 
     with tempfile.TemporaryDirectory() as folder:
         cached = shutil.copyfile(path, Path(folder, "cached"))  # files in the model cache have no suffix
         member = Member(name="model", model=make_trusted_source(cached, signature))
         model = backend.load(member, cached, input_specs, output_specs, default_cpu_device())
+        _check_attributes(model)
         batch = synthetic_inputs(model, input_specs, _BATCH_SIZE)
-        expected = _predict(model, batch, output_specs)
+        expected = predict_checked(model, batch, output_specs)
         for row in range(_BATCH_SIZE):
-            single = _predict(model, [values[row : row + 1] for values in batch], output_specs)
+            single = predict_checked(model, [values[row : row + 1] for values in batch], output_specs)
             gap = relative_difference([values[row : row + 1] for values in expected], single)
             assert gap <= _TOLERANCE, f"row {row} gives a different output alone than in a batch"
         unchecked = backend.open_unchecked(path, signature)(batch)
@@ -57,12 +55,32 @@ def check_backend(name: str, path: Path, outputs: Sequence[TensorSpec] = ()) -> 
         _check_invalid_file(name, Path(folder, "invalid"))
 
 
-def _predict(model: Model, batch: Sequence[Array], specs: Sequence[TensorSpec]) -> list[Array]:
+def resolve_specs(
+    signature: Signature, outputs: Sequence[TensorSpec]
+) -> tuple[tuple[TensorSpec, ...], tuple[TensorSpec, ...]]:
+    """Return the inputs and outputs of a signature. `outputs` replaces the latter, unless it is empty."""
+    if outputs:
+        stated = (TensorSignature(name=x.name, datatype=x.datatype, shape=(-1, *x.shape)) for x in outputs)
+        signature = signature.model_copy(update={"outputs": tuple(stated)})
+    return signature_specs(signature)
+
+
+def predict_checked(model: Model, batch: Sequence[Array], specs: Sequence[TensorSpec]) -> list[Array]:
+    """Return a copy of a model's outputs, after checking them and that the inputs are unchanged."""
     copies = [values.copy() for values in batch]
     outputs = model.predict(copies)
     check_outputs("model", outputs, specs, len(batch[0]))
     assert all(map(np.array_equal, copies, batch)), "predict modifies its inputs"
     return [values.copy() for values in outputs]
+
+
+def _check_attributes(model: Model) -> None:
+    attributes = read_attributes(model)
+    framework = attributes.framework
+    is_prefix = framework is None or (isinstance(framework, str) and "." not in framework)
+    assert is_prefix, "`framework` is not a string without dots"
+    for flag in (attributes.runs_file, attributes.ignores_precision):
+        assert isinstance(flag, bool), "`runs_file` and `ignores_precision` must be bools"
 
 
 def _check_invalid_file(name: str, path: Path) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from ensemble_runtime.backends.base import NOT_A_MODEL, ModelBackend
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.backends.pickles import ALLOW_PICKLE
 from ensemble_runtime.config import ModelFormat, ModelSource
 from ensemble_runtime.config.formats import BACKENDS_GROUP, canonical_format, format_info
 from ensemble_runtime.config.model_description import Signature
@@ -84,13 +85,35 @@ def read_signature(path: Path, model_format: str, source: ModelSource | None = N
     """
     try:
         backend = get_backend(model_format)
-        return backend.read_signature(path) if source is None else backend.read_source_signature(path, source)
+        enforce_pickle_policy(path, model_format, ALLOW_PICKLE.get() if source is None else source.allow_pickle)
+        if source is not None:
+            return backend.read_source_signature(path, source)
+        return _mark_pickled(backend.read_signature(path), path, model_format)
     except ModelInvalidError:
         raise
     except ImportError as error:
         raise ModelInvalidError(describe_missing_package(model_format, error)) from error
     except Exception as error:  # model libraries raise arbitrary exceptions on damaged files
         raise ModelInvalidError(f"cannot be read as {model_format}: {summarize_error(error)}") from error
+
+
+def enforce_pickle_policy(path: Path, model_format: str, is_allowed: bool) -> None:
+    """Check a file before its backend reads it.
+
+    Raises:
+        ModelInvalidError: The file holds pickled objects, and the user has not allowed them.
+    """
+    if format_info(model_format).may_contain_pickle and not is_allowed:
+        get_backend(model_format).reject_pickle(path)
+
+
+def _mark_pickled(signature: Signature, path: Path, model_format: str) -> Signature:
+    """Set `is_pickled` if only the opt-in let the file through, so that a generated manifest has it too."""
+    try:
+        enforce_pickle_policy(path, model_format, is_allowed=False)
+    except ModelInvalidError:
+        return signature.model_copy(update={"is_pickled": True})
+    return signature
 
 
 def describe_missing_package(model_format: str, error: ImportError) -> str:
@@ -103,6 +126,7 @@ def describe_missing_package(model_format: str, error: ImportError) -> str:
 def architecture_hash(path: Path, model_format: str) -> str | None:
     """Return a hash that is equal for models that differ only in their weights, or None if it cannot be computed."""
     try:
+        enforce_pickle_policy(path, model_format, ALLOW_PICKLE.get())
         parts = get_backend(model_format).architecture_parts(path)
         if parts is None:
             return None

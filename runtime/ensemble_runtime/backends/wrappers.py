@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Array, Model
 
 
@@ -18,7 +19,7 @@ class FixedBatchModel:
         self._model = model
         self.size = size
         self._step = 1 if apart else size
-        self.ignores_precision: bool = getattr(model, "ignores_precision", False)
+        self.ignores_precision = read_attributes(model).ignores_precision
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         rows = len(inputs[0])

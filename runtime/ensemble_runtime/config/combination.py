@@ -14,14 +14,20 @@ from ensemble_runtime.config.base import (
     Name,
     OutputKind,
     Predictions,
-    Rule,
     RuleName,
     SameAnswer,
     Schema,
     optional,
 )
 from ensemble_runtime.config.member import Member, ModelSource, TensorSpec
-from ensemble_runtime.config.rules import DEFAULT_RULE, LABEL_RULE, builtin_rules, is_installed, rule_traits
+from ensemble_runtime.config.rules import (
+    DEFAULT_RULE,
+    LABEL_RULE,
+    MEAN_REPLACEMENTS,
+    builtin_rules,
+    is_installed,
+    rule_traits,
+)
 
 FieldError = tuple[tuple[str | int, ...], str]
 """The path of an invalid field, and the error message."""
@@ -187,6 +193,20 @@ class Combination(Schema):
         predictions = Predictions.VALUES if output.labels else self.predictions
         return self.model_copy(update={"rule": output.rule or LABEL_RULE, "predictions": predictions})
 
+    def to_member_outputs(self, outputs: Sequence[TensorSpec]) -> tuple[TensorSpec, ...]:
+        """Return the outputs with which members are loaded.
+
+        Members are also loaded without the combination: on a shard, and to be profiled. An embedding that this rule
+        pads therefore names the rule itself.
+        """
+        if not rule_traits(self.rule).pads_members:
+            return tuple(outputs)
+        member_outputs = []
+        for spec in outputs:
+            inherits_rule = spec.kind is OutputKind.EMBEDDING and spec.rule is None
+            member_outputs.append(spec.model_copy(update={"rule": self.rule}) if inherits_rule else spec)
+        return tuple(member_outputs)
+
     def _of_kind(self, output: TensorSpec) -> Combination:
         rule, predictions = output.rule or self.rule, Predictions.VALUES
         if output.has_probabilities and not output.has_sigmoid:
@@ -195,8 +215,8 @@ class Combination(Schema):
             rule = DEFAULT_RULE  # unused, because the output is computed from its source
         elif output.labels and output.rule is None:
             rule = LABEL_RULE
-        elif output.kind is OutputKind.DETECTION and rule_traits(rule).linear:
-            rule = Rule.WEIGHTED_BOXES_FUSION
+        elif rule_traits(rule).linear:
+            rule = MEAN_REPLACEMENTS.get(output.kind, rule)
         return self.model_copy(update={"rule": rule, "predictions": predictions})
 
     def _holds_labels(self, output: TensorSpec, outputs: Sequence[TensorSpec]) -> bool:

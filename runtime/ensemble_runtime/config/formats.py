@@ -52,7 +52,7 @@ class FormatInfo:
     supports_partitioning: bool = False
     """A model can be split over two devices."""
     may_contain_pickle: bool = False
-    """Files may hold pickled objects, which the backend must load only if `model.allowPickle` is set."""
+    """Files may hold pickled objects. Without `model.allowPickle`, they must pass `ModelBackend.reject_pickle`."""
     runs_code: bool = False
     """The file is a program. A source needs `allowCode` and `className`, and a cluster needs `allowCustomCode`."""
     has_external_data: bool = False
@@ -71,6 +71,12 @@ class FormatInfo:
     """A regular expression for the start of a file. It identifies files with a common suffix such as `.json`."""
     is_tabular: bool = False
     """The backend matches the file's features to the inputs' `columns` by name, and always computes on CPU."""
+    gpu_framework: Literal["onnx", "torch"] | None = None
+    """The library in the GPU images that computes the format. It decides which CUDA build a GPU needs."""
+    supports_int8: bool = False
+    """An engine can quantize the model from a member's `calibration`."""
+    imports_modules: bool = False
+    """A pickled file may import the Python files that `model.modules` lists."""
 
 
 def _describe_tabular(extra: str, suffixes: tuple[str, ...], magic: bytes, *modules: str) -> FormatInfo:
@@ -91,6 +97,7 @@ _TORCH = FormatInfo(
         "torch.onnx._internal.torchscript_exporter.symbolic_opset17",
     ),
     has_global_tf32=True,
+    gpu_framework="torch",
 )
 _BUILT_IN: dict[str, FormatInfo] = {
     ModelFormat.ONNX: FormatInfo(
@@ -103,6 +110,8 @@ _BUILT_IN: dict[str, FormatInfo] = {
         reshapes_inputs=True,
         has_fixed_precision=True,
         checks_gpu_indices=True,
+        gpu_framework="onnx",
+        supports_int8=True,
     ),
     ModelFormat.TORCH_EXPORT: replace(
         _TORCH,
@@ -127,6 +136,7 @@ _BUILT_IN: dict[str, FormatInfo] = {
             *("skops.io", "pandas"),
         ),
         may_contain_pickle=True,
+        imports_modules=True,
     ),
     ModelFormat.TOKENIZER: FormatInfo(
         extra="tokenizers", preload=("ensemble_runtime.backends.tokenizer",), is_tokenizer=True, can_preprocess=True

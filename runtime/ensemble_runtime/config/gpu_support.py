@@ -104,8 +104,8 @@ def format_install_command(platform: GpuPlatform, framework: str) -> str:
 
 
 def get_framework(model_format: str) -> str | None:
-    """Return the key in `FRAMEWORKS` that computes a format, or None for tokenizers and plug-ins."""
-    return {"runtime": "onnx", "torch": "torch"}.get(format_info(model_format).extra or "")
+    """Return the key in `FRAMEWORKS` that computes a format, or None if the format declares none."""
+    return format_info(model_format).gpu_framework
 
 
 def list_frameworks(members: Iterable[Member]) -> frozenset[str]:

@@ -18,7 +18,6 @@ from ensemble_runtime.config.base import (
     Datatype,
     DetectionLayout,
     Link,
-    ModelFormat,
     Name,
     ObjectName,
     OutputKind,
@@ -108,7 +107,7 @@ class ModelSource(Schema):
 
     @model_validator(mode="after")
     def _check_truncation(self) -> Self:
-        if self.truncation is not None and self.format != ModelFormat.TOKENIZER:
+        if self.truncation is not None and not format_info(self.format).is_tokenizer:
             raise ValueError(f"`truncation` is for format Tokenizer, and `format` is {self.format}; remove it")
         return self
 
@@ -119,8 +118,8 @@ class ModelSource(Schema):
             raise ValueError(f"`allowCode`: format {self.format} runs the file's code; if you trust it, set it to true")
         if runs_code != (self.class_name is not None):
             raise ValueError("`className` is required by format Python and by no other")
-        is_pickle = self.format == ModelFormat.SKLEARN and self.allow_pickle
-        if self.modules is not None and not is_pickle:
+        can_import = format_info(self.format).imports_modules and self.allow_pickle
+        if self.modules is not None and not can_import:
             raise ValueError("`modules` requires format SKLearn and `allowPickle: true`")
         return self
 
@@ -465,7 +464,7 @@ class Member(Schema):
     @property
     def can_quantize(self) -> bool:
         """Whether the member's format and settings allow INT8."""
-        return self.model.format == ModelFormat.ONNX and self.partition is None
+        return format_info(self.model.format).supports_int8 and self.partition is None
 
     @property
     def digest(self) -> str | None:

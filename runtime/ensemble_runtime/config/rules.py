@@ -47,6 +47,10 @@ class RuleTraits:
     """The rule feeds `combination.model` with the members' single output, concatenated along the last axis."""
     output_shape: Callable[[TensorSpec, int], tuple[int, ...]] | None = None
     """Maps (member output, number of members) to the fixed shape of a combined row. None keeps the shape."""
+    pads_members: bool = False
+    """Members may return narrower embeddings than the output declares, which are padded with zeros."""
+    implies_classes: bool = False
+    """The rule is meant for classifiers, so `ensemblectl init --rule` takes the main output for class scores."""
 
     def can_stream(self, predictions: Predictions) -> bool:
         """Return whether the rule streams on this kind of prediction."""
@@ -58,8 +62,8 @@ _SUM = RuleTraits(weighted=True, needs_positive_weight=True, streaming=True, sup
 BUILTIN_TRAITS: Mapping[str, RuleTraits] = {
     Rule.MEAN: RuleTraits(weighted_variant=Rule.WEIGHTED_MEAN, streaming=True, linear=True, supports_cascade=True),
     Rule.WEIGHTED_MEAN: replace(_SUM, linear=True),
-    Rule.SOFT_VOTE: replace(_SUM, linear=True),
-    Rule.HARD_VOTE: replace(_SUM, needs_classes=True, votes=True),
+    Rule.SOFT_VOTE: replace(_SUM, linear=True, implies_classes=True),
+    Rule.HARD_VOTE: replace(_SUM, needs_classes=True, votes=True, implies_classes=True),
     Rule.MEDIAN: RuleTraits(needs_classes=True),
     Rule.TRIMMED_MEAN: RuleTraits(needs_classes=True),
     Rule.GEOMETRIC_MEAN: replace(_SUM, needs_positive_weight=False, needs_classes=True, needs_non_negative=True),
@@ -71,6 +75,7 @@ BUILTIN_TRAITS: Mapping[str, RuleTraits] = {
         needs_all_members=True,
         kind=OutputKind.EMBEDDING,
         output_shape=lambda spec, members: (*spec.shape[:-1], members * spec.shape[-1]),
+        pads_members=True,
     ),
     Rule.WEIGHTED_BOXES_FUSION: RuleTraits(weighted=True, kind=OutputKind.DETECTION),
     Rule.NMS: RuleTraits(weighted=True, kind=OutputKind.DETECTION),
@@ -79,6 +84,8 @@ BUILTIN_TRAITS: Mapping[str, RuleTraits] = {
 DEFAULT_RULE = Rule.MEAN
 LABEL_RULE = Rule.HARD_VOTE
 """Combines outputs that hold class labels or text, unless they name a rule of their own."""
+MEAN_REPLACEMENTS: Mapping[OutputKind | None, str] = {OutputKind.DETECTION: Rule.WEIGHTED_BOXES_FUSION}
+"""The rule that replaces a linear one, for each kind of output whose values have no elementwise mean."""
 
 RULES: Registry[Any] = Registry("ensembles.rules")
 """The rule classes by name. Use `combine.rules.registry` to instantiate them."""

@@ -1,8 +1,8 @@
 """The `Engine` extension point: a faster way to execute a loaded model on a device.
 
 An engine registers in the entry-point group ``ensembles.engines`` as ``<framework>.<kind>.<name>``. The framework is
-the ``framework`` attribute of the loaded model, such as ``onnx`` or ``torch``. The kind determines when the engine is
-tried, and its types:
+`ModelAttributes.framework` of the loaded model, such as ``onnx`` or ``torch``. The kind determines when the engine is
+tried, and its types. Only ``cpu`` and ``gpu`` are public; the types of the others may change in any release.
 
 ================  ==========================  ===============================================================
 kind              target                      result
@@ -10,6 +10,7 @@ kind              target                      result
 ``cpu``, ``gpu``  `ModelTarget`               A `Model` that replaces the member's.
 ``fusion``        `fusion.group.FusionGroup`  A `Model` that returns the outputs of all members, in order.
 ``stream``        `Model`                     A `cuda.streams.CompilerFactory`.
+``partition``     `PartitionTarget`           A `Model` that computes on two devices.
 ================  ==========================  ===============================================================
 
 An engine is imported only when a model of its framework needs its kind, so its module may import heavy libraries.
@@ -30,7 +31,7 @@ Example::
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -39,6 +40,7 @@ from typing import Any, Generic, TypeVar
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import Device, Member, TensorSpec
 from ensemble_runtime.devices.resources import available_memory
+from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.storage.external_data import total_model_bytes
 
@@ -95,10 +97,16 @@ class Candidate(Generic[ResultT]):
     tolerance: float | None = None
     propagates_out_of_memory: bool = False
     close: Callable[[ResultT], None] | None = None
+    tuner: Tuner | None = None
+    """Replaces the default autotuning of a member, where random inputs would not verify this engine."""
 
     def with_build(self, build: Callable[[], OtherT | None]) -> Candidate[OtherT]:
         """Return the candidate under the same name and terms, with a build that makes more of its result."""
         return Candidate(self.name, build, self.max_time_ratio, self.tolerance, self.propagates_out_of_memory)
+
+
+Tuner = Callable[[ModelTarget, Sequence[Candidate[Model]], TuningCache], Model]
+"""Verifies and times the candidates for a member, and returns the model to serve."""
 
 
 class Engine(ABC, Generic[TargetT, ResultT]):

@@ -6,6 +6,7 @@ import logging
 from abc import abstractmethod
 from typing import Any
 
+from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import DeviceKind, Precision
@@ -114,7 +115,7 @@ def _fuse_dynamo_export(target: ModelTarget) -> Any:
 
 def _needs_fp16(target: ModelTarget) -> bool:
     """Return whether the member asks for FP16 and has an FP32 graph."""
-    return target.member.precision is Precision.FP16 and getattr(target.model, "ignores_precision", False)
+    return target.member.precision is Precision.FP16 and read_attributes(target.model).ignores_precision
 
 
 def _read_graph(target: ModelTarget) -> Any:

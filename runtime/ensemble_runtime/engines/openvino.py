@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.config import Precision
 from ensemble_runtime.devices.binding import thread_count
@@ -86,13 +87,13 @@ class OpenVinoEngine(Engine[ModelTarget, Model]):
         member = target.member
         if not self.supports(target.model) or member.precision not in self.precisions or member.dropout:
             return False
-        is_worth_trying = target.file_bytes >= SMALL_MODEL_BYTES or getattr(target.model, "ignores_precision", False)
+        is_worth_trying = target.file_bytes >= SMALL_MODEL_BYTES or read_attributes(target.model).ignores_precision
         has_text = any(spec.text for spec in (*target.inputs, *target.outputs))
         return (is_worth_trying or member.is_engine_pinned(self.name)) and not has_text and is_installed()
 
     def supports(self, model: Model) -> bool:
         """Return whether `build` can get an ONNX graph of a reference model."""
-        return bool(getattr(model, "runs_file", False))
+        return read_attributes(model).runs_file
 
     def bind(self, target: ModelTarget) -> Candidate[Model]:
         return replace(super().bind(target), max_time_ratio=_FP32_TIME_RATIO if target.member.precision.full else 1.0)

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import (
     find_working_length,
@@ -23,7 +24,6 @@ from ensemble_runtime.backends.checks import (
     summarize_error,
     synthetic_inputs,
 )
-from ensemble_runtime.backends.trees.model import TabularModel
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
@@ -31,9 +31,8 @@ from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.engines.autotune import NARROW_TOLERANCE, ModelBenchmark, are_outputs_close, autotune, time_calls
-from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget
+from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget, Tuner
 from ensemble_runtime.engines.guard import PaddedModel
-from ensemble_runtime.engines.trees.nodes import tune_trees
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.artifacts import ArtifactCache
@@ -66,7 +65,7 @@ def find_candidates(member: Member, model: Model, kind: str, target: object) -> 
 
     Only engines of the model's framework are imported. A model without a ``framework`` attribute has none.
     """
-    prefix = f"{getattr(model, 'framework', None)}.{kind}."
+    prefix = f"{read_attributes(model).framework}.{kind}."
     engines = []
     for name in ENGINES.list_names():
         try:
@@ -109,7 +108,8 @@ def optimize_model(
     artifacts = open_artifacts(member, path, (*inputs, *outputs), device)
     target = ModelTarget(member, model, path, inputs, outputs, device, artifacts=artifacts)
     if candidates := find_candidates(member, model, kind, target):
-        select = tune_trees if isinstance(model, TabularModel) else _select_engine
+        tuners = (candidate.tuner for candidate in candidates if candidate.tuner is not None)
+        select: Tuner = next(tuners, _select_engine)
         model = select(target, candidates, cache or TuningCache())
     return PaddedModel(model) if kind == "gpu" and not isinstance(model, FixedBatchModel) else model
 
@@ -121,7 +121,7 @@ def open_artifacts(member: Member, path: Path, tensors: Sequence[TensorSpec], de
     return ArtifactCache(path, repr(context))
 
 
-def _select_engine(target: ModelTarget, candidates: list[Candidate[Model]], cache: TuningCache) -> Model:
+def _select_engine(target: ModelTarget, candidates: Sequence[Candidate[Model]], cache: TuningCache) -> Model:
     """Autotune a member, or repeat the decision that an earlier start on the same kind of CPU has stored."""
     member, subject, size = target.member, f"member '{target.member.name}'", target.file_bytes
     benchmark = _create_benchmark(target)
@@ -182,7 +182,8 @@ class _MemberBenchmark(ModelBenchmark):
 
     def verify(self, result: Model, tolerance: float | None) -> str | None:
         """See `Benchmark.verify`. With a wide tolerance, labels are not compared."""
-        if (emulate := getattr(result, "emulate", None)) is not None:  # synthetic rows may exceed calibrated ranges
+        emulate = read_attributes(result).emulate
+        if emulate is not None:  # synthetic rows may exceed calibrated ranges
             emulation = replace(self, reference=emulate(), matches=_are_scores_close)
             emulation.record_cases(NARROW_TOLERANCE)
             return ModelBenchmark.verify(emulation, result, _EMULATION_TOLERANCE)

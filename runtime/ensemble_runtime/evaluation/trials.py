@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import check_outputs, classify_error, summarize_error
 from ensemble_runtime.config import Device, DeviceKind, Member, RuntimeConfig
@@ -149,8 +150,9 @@ def _run_trial(
     size = min(size, next(cell.batch_size for cell in config.cells if cell.member == member.name))
     if trial.calibrates:  # single rows have no padding
         member, size = member.model_copy(update={"engines": Engines(disable=("*",))}), 1
+    outputs = config.combination.to_member_outputs(config.outputs)
     model = load_member(
-        *(member, verified_path(trial.model), config.inputs, config.outputs, device, config.combination.predictions),
+        *(member, verified_path(trial.model), config.inputs, outputs, device, config.combination.predictions),
         prepare=verified_prepare_path(trial.model),
         adapt=recorder.attach if trial.calibrates else _require_precision,
     )
@@ -206,7 +208,7 @@ def join_rows(parts: Sequence[Array]) -> Array:
 
 
 def _require_precision(model: Model) -> Model:
-    if getattr(unwrap_engine(model), "ignores_precision", False):
+    if read_attributes(unwrap_engine(model)).ignores_precision:
         raise EnsembleError("no engine runs it in this precision both correctly and faster")
     return model
 
@@ -249,7 +251,7 @@ class _ActivationRecorder:
         from ensemble_runtime.backends.onnx.model import create_session, session_options
         from ensemble_runtime.backends.onnx.quantization import ChannelStatistics, find_layers
 
-        if not getattr(model, "runs_file", False):
+        if not read_attributes(model).runs_file:
             return model  # type: ignore[no-any-return]
         graph = model.read_graph()
         self._statistics = {name: ChannelStatistics(layers) for name, layers in find_layers(graph).items()}

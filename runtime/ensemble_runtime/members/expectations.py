@@ -10,7 +10,8 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model, dtype_of
 from ensemble_runtime.backends.checks import find_working_length
-from ensemble_runtime.config import DeviceKind, Member, ModelFormat, Precision, RuntimeConfig, TensorSpec
+from ensemble_runtime.backends.registry import get_backend
+from ensemble_runtime.config import DeviceKind, Member, Precision, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.engines.autotune import varied_rows
@@ -46,12 +47,10 @@ class Expectation:
     ) -> str | None:
         """Return how a member's outputs differ, or None if they match. `path` is its model file."""
         mismatch = describe_mismatch(specs, self.outputs, actual, self._widen(get_tolerance(member.precision, device)))
-        if mismatch is None or member.model.format != ModelFormat.ONNX:
-            return mismatch
-        # Only now, because it reads the whole file.
-        from ensemble_runtime.backends.onnx.graph import find_lowest_precision
-
-        precision = find_lowest_precision(path)
+        if mismatch is None:
+            return None
+        # Only now, because it may read the whole file.
+        precision = get_backend(member.model.format).read_lowest_precision(path)
         if precision is Precision.FP32:
             return mismatch
         return describe_mismatch(specs, self.outputs, actual, self._widen(get_tolerance(precision)))

@@ -10,9 +10,15 @@ from typing import TypeVar
 
 import numpy as np
 
+from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Model, default_cpu_device
 from ensemble_runtime.backends.checks import classify_errors, summarize_error
-from ensemble_runtime.backends.registry import describe_missing_package, explain_format_mismatch, get_backend
+from ensemble_runtime.backends.registry import (
+    describe_missing_package,
+    enforce_pickle_policy,
+    explain_format_mismatch,
+    get_backend,
+)
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -247,6 +253,7 @@ def _load_file(
     name = member.model.format
     backend = get_backend(name)
     with classify_errors(f"cannot be loaded as {name}", EnsembleError, ImportError):  # a plug-in may raise anything
+        enforce_pickle_policy(path, name, member.model.allow_pickle)
         try:
             reference = backend.load(member, path, inputs, outputs, device)
         except ModelInvalidError as error:
@@ -255,7 +262,7 @@ def _load_file(
     if member.model == optimize:
         model = optimize_model(reference, member, path, inputs, outputs, device, cache)
         model = model if adapt is None else adapt(model)
-    if getattr(unwrap_engine(model), "ignores_precision", False):
+    if read_attributes(unwrap_engine(model)).ignores_precision:
         reason = "a GPU converts only to FP16, and only if the result passes verification and is not slower"
         if device.kind is not DeviceKind.GPU:
             reason = explain_fp32_fallback(member.precision)

@@ -12,8 +12,9 @@ import numpy as np
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import find_working_length, is_out_of_memory, random_rows
 from ensemble_runtime.backends.wrappers import PostprocessedModel
-from ensemble_runtime.config import Combination, Member, OutputKind, Predictions, Rule, TensorSpec
+from ensemble_runtime.config import Combination, Member, OutputKind, Predictions, TensorSpec
 from ensemble_runtime.config.outputs import source_index
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.labels import make_derivation
 
@@ -134,14 +135,20 @@ def _steps_of_kind(
         yield from _reordering(spec, member, logits=keeps_logits)
     elif spec.kind is OutputKind.EMBEDDING:
         yield to_unit_length
-        if spec.rule is Rule.CONCATENATE:  # zeros change no cosine, so members may differ in width
-            yield lambda x: np.pad(x, [*[(0, 0)] * (x.ndim - 1), (0, max(0, spec.shape[-1] - x.shape[-1]))])
+        yield from _padding(spec)
     elif spec.labels:
         if spec.classes and member.classes not in ((), spec.classes):
             indices = np.array([spec.classes.index(name) for name in member.classes], spec.numpy)
             yield lambda mask: indices[mask.astype(np.intp)]
     elif spec.kind is not OutputKind.DETECTION:
         yield from _reordering(spec, member, logits=False)
+
+
+def _padding(spec: TensorSpec) -> list[_Step]:
+    """Return the step that widens an embedding with zeros, which change no cosine, if its rule allows that."""
+    if spec.rule is None or not rule_traits(spec.rule).pads_members:
+        return []
+    return [lambda x: np.pad(x, [*[(0, 0)] * (x.ndim - 1), (0, max(0, spec.shape[-1] - x.shape[-1]))])]
 
 
 def _to_binary(spec: TensorSpec, are_logits: bool, is_reversed: bool, values: Array) -> Array:

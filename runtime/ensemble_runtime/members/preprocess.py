@@ -28,7 +28,8 @@ from ensemble_runtime.backends.tokenizer import (
     find_truncation_length,
     token_specs,
 )
-from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, Precision, TensorSpec
+from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, Precision, TensorSpec
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.model_description import TensorSignature
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.errors import ModelInvalidError
@@ -153,9 +154,9 @@ def load_with_graph(
 
 
 def _load_step(step: Member, path: Path, inputs: Specs, outputs: Specs, device: Device, load: LoadFile) -> Model:
-    """Load a preprocessing step. An ONNX graph that computes differently on a GPU runs on a CPU instead."""
+    """Load a preprocessing step. A graph that computes differently on a GPU runs on a CPU instead."""
     on_device = load(step, path, inputs, outputs, device)
-    if device.kind is not DeviceKind.GPU or step.model.format != ModelFormat.ONNX:
+    if device.kind is not DeviceKind.GPU or format_info(step.model.format).gpu_framework is None:
         return on_device
     try:
         on_cpu = load(step, path, inputs, outputs, default_cpu_device())

@@ -240,12 +240,13 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
 
     path = verified_path(models[member.name])
     combined = config.predictions
+    outputs = config.combination.to_member_outputs(config.outputs)
     cache = arena.tuning_caches[cell]
     model: Model
     if second is None:
         prepare = verified_prepare_path(models[member.name])
         shared = arena.prepared.get(cell)
-        model = load_member(member, path, config.inputs, config.outputs, device, combined, prepare, shared, cache)
+        model = load_member(member, path, config.inputs, outputs, device, combined, prepare, shared, cache)
     else:
         from ensemble_runtime.members.validation import ensure_row_independence
         from ensemble_runtime.partition.partitioned_model import (
@@ -262,7 +263,7 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
             reclaim_cores(left)
         model = guard_partition(model, PartitionTarget(*arguments), cache)
         model = ensure_row_independence(member, model, config.inputs, device)
-        model = add_postprocessing(combined, member, model, config.inputs, config.outputs)
+        model = add_postprocessing(combined, member, model, config.inputs, outputs)
     arena.state[cell] = WARMING
     warm_up(member.name, model, config.inputs, config.outputs, batch_size)
     check_class_axis(member.name, model, config.inputs, config.outputs, config.combination)

@@ -158,8 +158,9 @@ class CellCheck:
             return None
         config = self._config
         files = verified_path(file), verified_prepare_path(file)
+        outputs = config.combination.to_member_outputs(config.outputs)
         try:
-            reference = load_cpu_reference(member, files, config.inputs, config.outputs, config.predictions)
+            reference = load_cpu_reference(member, files, config.inputs, outputs, config.predictions)
             return compute_expectation(member, reference, config, self._batch_size)
         except Exception as error:  # some models run only on a GPU
             reason = error if isinstance(error, UnverifiableError | EnsembleError) else summarize_error(error)

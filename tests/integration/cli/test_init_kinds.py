@@ -278,6 +278,12 @@ def test_quantiles_and_embeddings(init: Init) -> None:
     assert_mean(found.predict(X)["y"], [nn.functional.normalize(nets[0].run() + nets[1].run())])
 
 
+def test_embeddings_of_different_widths_are_concatenated(init: Init) -> None:
+    nets = [Net(nn.functional.normalize, width) for width in (3, 5)]
+    found = init(*save_all(nets), "--rule", "Concatenate", "--strict")
+    assert found.spec.outputs[0].shape == (5,) and found.spec.combination.rule == "Concatenate"
+
+
 def test_hard_vote_of_masks_is_the_majority_per_voxel(init: Init) -> None:
     x = torch.randn(2, 1, 3, 3, 3)
     nets = [Net(lambda z: (9 * z).softmax(1), layer=nn.Conv3d(1, 3, 3, padding=1)) for _ in range(3)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,13 +14,14 @@ import torch
 from pydantic import ValidationError
 
 from ensemble_runtime.backends import registry
-from ensemble_runtime.backends.base import ModelBackend
-from ensemble_runtime.backends.conformance import check_backend
+from ensemble_runtime.backends.base import ModelBackend, default_cpu_device
 from ensemble_runtime.backends.torch.graph import suppress_warnings
-from ensemble_runtime.config import Datatype, ModelFormat, ModelSource
+from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource
 from ensemble_runtime.config.formats import format_info, installed_formats
 from ensemble_runtime.config.model_description import DescriptionRequest, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.plugins import FormatInfo, check_backend
 from ensemble_runtime.tools.describe import describe
 from support.trees import make_table, save, train
 
@@ -47,6 +49,22 @@ class LinearBackend(ModelBackend):
         return LinearModel(np.load(path))
 
 
+class UnpicklingBackend(LinearBackend):
+    """A backend that never looks at `allowPickle`."""
+
+    def read_signature(self, path):
+        np.load(path, allow_pickle=True)
+        x = TensorSignature(name="x", datatype=Datatype.FP32, shape=(-1, 4))
+        y = TensorSignature(name="y", datatype=Datatype.FP32, shape=(-1, 3))
+        return Signature(format=self.name, inputs=(x,), outputs=(y,))
+
+    def load(self, member, path, inputs, outputs, device):
+        return LinearModel(np.load(path, allow_pickle=True))
+
+
+WEIGHTS_FORMAT = FormatInfo(suffixes=(".weights",), may_contain_pickle=True)
+
+
 @pytest.fixture
 def plugin_file(tmp_path, monkeypatch) -> Iterator[Path]:
     """Register `LinearBackend` as `Npy` and a backend that cannot be imported, and yield a model file."""
@@ -55,6 +73,7 @@ def plugin_file(tmp_path, monkeypatch) -> Iterator[Path]:
     (metadata / "METADATA").write_text("Name: linear-plugin\nVersion: 1\n")
     (metadata / "entry_points.txt").write_text(
         "[ensembles.backends]\nNpy = linear_plugin:LinearBackend\nBroken = absent_package:Backend\n"
+        "Weights = linear_plugin:UnpicklingBackend\n[ensembles.formats]\nWeights = linear_plugin:WEIGHTS_FORMAT\n"
     )
     monkeypatch.syspath_prepend(metadata.parent)
     monkeypatch.setitem(sys.modules, "linear_plugin", sys.modules[__name__])
@@ -99,6 +118,31 @@ def test_conformance_check_finds_modified_inputs(plugin_file, monkeypatch):
     monkeypatch.setattr(LinearModel, "predict", lambda _, inputs: [np.negative(inputs[0], out=inputs[0]) @ WEIGHTS])
     with pytest.raises(AssertionError, match="modifies its inputs"):
         check_backend("Npy", plugin_file)
+
+
+def test_conformance_check_finds_invalid_attribute(plugin_file, monkeypatch):
+    monkeypatch.setattr(LinearModel, "framework", "linear.cpu", raising=False)
+    with pytest.raises(AssertionError, match="`framework`"):
+        check_backend("Npy", plugin_file)
+
+
+def test_plugin_format_with_pickles_needs_the_opt_in(plugin_file, spec, tmp_path):
+    def load(path, **fields):
+        member = Member(name="m", model=ModelSource(uri=path.as_uri(), format="Weights", **fields))
+        return load_member(member, path, (spec("x", 4),), (spec("y", 3),), default_cpu_device())
+
+    def describe_file(**fields):
+        (described,) = describe(DescriptionRequest(files=(str(pickled),), **fields), tmp_path / "cache")
+        return described
+
+    pickled = tmp_path / "model.weights"
+    pickled.write_bytes(pickle.dumps(WEIGHTS))
+    with pytest.raises(ModelInvalidError, match="allowPickle"):
+        load(pickled)
+    assert "--allow-pickle" in describe_file().refused
+    assert describe_file(allow_pickle=True).signature.is_pickled
+    for model in (load(pickled, allow_pickle=True), load(plugin_file)):  # a file without pickles needs none
+        np.testing.assert_array_equal(model.predict([np.eye(4, dtype=np.float32)])[0], WEIGHTS)
 
 
 def test_plugin_file_is_described_and_loaded(plugin_file, loaded, spec, tmp_path):

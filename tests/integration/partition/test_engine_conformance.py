@@ -9,6 +9,7 @@ import subprocess
 import sys
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -24,10 +25,12 @@ from ensemble_runtime.engines.cuda.streams import create_stream_executor, padded
 from ensemble_runtime.engines.fusion.group import FusionGroup
 from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.engines.registry import ENGINES, load_engine
+from ensemble_runtime.plugins import check_engine
 from support.engines import build_with
 from support.gpu.deferred_torch import CORE, DeferredTorchStream
 from support.gpu.fake_gpu import DEVICE
 from support.gpu.member_checks import LARGEST, SMALL, Member, check_batches, save_onnx
+from support.trees import make_table, save, train
 
 SUFFIXES = {"onnx": "onnx", "torch": "pt"}
 SPECIALIZED = ("attention", "float16", "int8", "tensorrt")
@@ -58,12 +61,54 @@ def test_engine_is_named_by_framework_and_kind(name: str) -> None:
 @pytest.mark.parametrize("name", [name for name in engines_of("cpu", "gpu") if not name.endswith(SPECIALIZED)])
 def test_model_engine_matches_reference_and_leaves_it_usable(name: str, tmp_path: Path) -> None:
     member = Member(tmp_path, SUFFIXES[name.split(".")[0]], SMALL, CORE)
+    check_engine(name, member.path, member.outputs)
     files = member.path, member.inputs, member.outputs, CORE
     reference = get_backend(member.member.model.format).load(member.member, *files)
     pinned = member.member.model_copy(update={"engines": Engines(pin=(name,))})  # some engines skip small models
     check_outputs(build_with(name, ModelTarget(pinned, reference, *files)), [member])
-    check_outputs(reference, [member])
     assert not load_engine(name).applies(ModelTarget(member.member, object(), *files))
+
+
+@pytest.mark.parametrize("name", [name for name in ENGINES.list_names() if name.startswith("trees.")])
+def test_tree_engine_conforms(name: str, tmp_path: Path) -> None:
+    check_engine(name, save(train("LightGBM", make_table()), tmp_path))
+
+
+def scale_outputs(predict, factor: float):
+    return lambda inputs: [factor * values for values in predict(inputs)]
+
+
+def build_wrong_model(target: ModelTarget):
+    return SimpleNamespace(predict=scale_outputs(target.model.predict, 1.01))
+
+
+def build_and_break_reference(target: ModelTarget):
+    original = target.model.predict
+    target.model.predict = scale_outputs(original, 2)
+    return SimpleNamespace(predict=original)
+
+
+def build_model_that_clears_inputs(target: ModelTarget):
+    return SimpleNamespace(predict=lambda inputs: (target.model.predict(inputs), inputs[0].fill(0))[0])
+
+
+@pytest.mark.parametrize(
+    ("name", "build", "message"),
+    [
+        ("onnx.cpu.broken", build_wrong_model, "differ from the reference's"),
+        ("onnx.cpu.broken", build_and_break_reference, "changes the reference model"),
+        ("onnx.cpu.broken", build_model_that_clears_inputs, "modifies its inputs"),
+        ("onnx.cpu.broken", lambda _: None, "returns None"),
+        ("onxx.cpu.broken", lambda target: target.model, "never tried"),
+        ("onnx.stream.broken", lambda target: target.model, "expected cpu or gpu"),
+    ],
+)
+def test_conformance_check_finds_broken_engine(name: str, build, message: str, tmp_path: Path, monkeypatch) -> None:
+    member = Member(tmp_path, "onnx", SMALL, CORE)
+    engine = type("Broken", (Engine,), {"applies": lambda *_: True, "build": staticmethod(build)})
+    monkeypatch.setattr(ENGINES, "load", {name: engine}.get)
+    with pytest.raises(AssertionError, match=message):
+        check_engine(name, member.path, member.outputs)
 
 
 @pytest.mark.parametrize("name", engines_of("fusion"))

@@ -1,9 +1,11 @@
-"""The package in examples/plugin adds a format and a rule without any change to this project."""
+"""The package in examples/plugin adds a format, an engine and a rule without any change to this project."""
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -38,18 +40,42 @@ def installed(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("installed")
-def test_ensemble_is_served_with_plugin_format_and_rule(serve, config, tmp_path: Path) -> None:
+def test_ensemble_is_served_with_plugin_format_engine_and_rule(serve, config, tmp_path: Path) -> None:
     random = np.random.default_rng(0)
     weights, rows = random.random((3, 4, 3), "f4"), random.random((5, 4), "f4")
+    weights[:, 1] = 0
     for i, matrix in enumerate(weights):
         np.savez(tmp_path / f"m{i}.npz", weights=matrix, bias=np.ones(3, "f4"))
     config["members"] = [
         {"name": f"m{i}", "model": {"uri": (tmp_path / f"m{i}.npz").as_uri(), "format": "Npz"}} for i in range(3)
     ]
+    config["members"][0]["engines"] = {"pin": ["linear.cpu.pruned"]}  # timing would decide otherwise
+    config["members"][0]["model"]["sha256"] = hashlib.sha256((tmp_path / "m0.npz").read_bytes()).hexdigest()
     config["cells"] = [{"device": "cpu", "member": f"m{i}", "batchSize": 8} for i in range(3)]
     config["combination"]["rule"] = "Midrange"
     members = rows @ weights + 1
-    np.testing.assert_allclose(serve(config).infer(rows), (members.min(axis=0) + members.max(axis=0)) / 2, rtol=1e-5)
+    server = serve(config)
+    np.testing.assert_allclose(server.infer(rows), (members.min(axis=0) + members.max(axis=0)) / 2, rtol=1e-5)
+    engines = server.metric("ensemble_cell_engine")
+    assert any('member="m0"' in labels and "linear.cpu.pruned" in labels for labels in engines), engines
+
+
+@pytest.mark.usefixtures("installed")
+def test_example_passes_its_conformance_checks(site: Path) -> None:
+    source = site.parent / "source"
+    subprocess.run([sys.executable, "-m", "pytest", "-q", "test_conformance.py"], cwd=source, check=True, timeout=120)
+
+
+def test_example_imports_only_the_stable_module() -> None:
+    for file in EXAMPLE.glob("*.py"):
+        imported = re.findall(r"^\s*(?:from|import) (ensemble_\S+)", file.read_text(), re.MULTILINE)
+        assert imported == ["ensemble_runtime.plugins"]
+
+
+def test_stable_module_imports_no_heavy_library() -> None:
+    heavy = {"aiohttp", "grpc", "onnx", "onnxruntime", "openvino", "pandas", "PIL", "scipy", "sklearn", "torch"}
+    code = "import sys; from ensemble_runtime.plugins import *; print(*sys.modules)"
+    assert not heavy & set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
 
 
 @pytest.mark.usefixtures("installed")

@@ -135,6 +135,17 @@ def test_each_head_is_combined_by_its_kind(serve, heads, folds) -> None:
     assert found["name"].tolist() == found["name@m0"].tolist() == [b""] and (found["flags"] == -1).all()
 
 
+def test_ensemble_rule_pads_narrower_embeddings(serve, tmp_path: Path) -> None:
+    nets = [torch.nn.Linear(4, width) for width in (3, 5)]
+    members = [member(export(net, ROWS, tmp_path / f"m{i}.onnx", ["y"])) for i, net in enumerate(nets)]
+    outputs = [tensor("y", 5, kind="Embedding")]
+    config = make_config(members, [tensor("x", 4)], outputs, combination={"rule": "Concatenate"})
+    joined = infer(serve(config), {"x": ROWS.numpy()})["y"]
+    narrow, wide = (torch.nn.functional.normalize(net(ROWS)).detach().numpy() for net in nets)
+    expected = np.hstack((narrow, np.zeros((len(ROWS), 2)), wide)) / np.sqrt(2)
+    np.testing.assert_allclose(joined, expected, atol=1e-5)
+
+
 @pytest.mark.extended
 def test_quorum_combines_the_members_that_arrived(serve, heads) -> None:
     members, own = heads

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import onnx
@@ -14,26 +13,20 @@ from onnx import TensorProto, helper, numpy_helper
 from ensemble_runtime.combine.combiner import OutputAccumulators
 from ensemble_runtime.combine.rules.base import (
     Array,
-    ElementwiseMaximum,
     PerRowRule,
     Shares,
     WeightedSum,
-    combine_at_once,
-    member_shares,
 )
-from ensemble_runtime.combine.rules.registry import check_rules, load_rule, make_accumulator, make_row_rule
+from ensemble_runtime.combine.rules.registry import check_rules
 from ensemble_runtime.config import Rule, RuntimeConfig
 from ensemble_runtime.config.rules import RULES, RuleTraits, rule_traits
 from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.plugins import BufferedAccumulator, ElementwiseRule, check_rule, normalise_shares
 from support.stepped_pipeline import arena_of, make_config
 
 MEMBERS, ROWS, CLASSES = "abc", 40, 4
 WEIGHTS = (1.0, 2.0, 4.0)
 VALUES = np.random.default_rng(0).dirichlet(np.ones(CLASSES), (len(MEMBERS), ROWS)).astype(np.float32)
-
-
-GENERAL_RULES = [name for name in RULES.list_names() if rule_traits(name).kind is None]
-"""Rules for a single kind of output are tested with that kind."""
 
 
 def config_with(name: str, weights: Sequence[float] = WEIGHTS) -> RuntimeConfig:
@@ -62,51 +55,46 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def combine(name: str, model: Path, values: Array, weights: Sequence[float] = WEIGHTS, arrived: Any = None) -> Array:
-    config = config_with(name, weights)
-    if rule_traits(name).per_row:
-        chosen = slice(None) if arrived is None else arrived
-        return make_row_rule(config, model).combine([values[chosen]], member_shares(weights)[chosen])[0]
-    result = np.full(values.shape[1:], np.nan, values.dtype)
-    accumulator = make_accumulator(config.combination, weights, values.dtype)
-    combine_at_once(accumulator, result, slice(None), list(values), arrived)
-    return result
-
-
 def test_all_builtin_rules_are_registered() -> None:
     assert set(Rule) <= set(RULES.list_names())
 
 
-@pytest.mark.parametrize("name", GENERAL_RULES)
-def test_rule_combines_each_row_independently(name: str, model: Path) -> None:
-    values = VALUES.copy()
-    result = combine(name, model, values)
-    assert result.shape == (ROWS, *config_with(name).combined_outputs[0].shape) and np.isfinite(result).all()
-    np.testing.assert_array_equal(values, VALUES)
-    np.testing.assert_allclose(combine(name, model, values[:, 3:4]), result[3:4], rtol=1e-5)
+@pytest.mark.parametrize("name", RULES.list_names())
+def test_registered_rule_conforms(name: str, model: Path) -> None:
+    check_rule(name, model=model if rule_traits(name).needs_model else None)
 
 
-@pytest.mark.parametrize("name", GENERAL_RULES)
-def test_rule_matches_its_traits(name: str, model: Path) -> None:
-    traits, result = rule_traits(name), combine(name, model, VALUES)
-    assert load_rule(name).traits == traits
-    assert np.allclose(result, combine(name, model, VALUES, WEIGHTS[::-1]), atol=1e-6) is not traits.weighted
-    if traits.weighted_variant is not None:
-        np.testing.assert_allclose(combine(traits.weighted_variant, model, VALUES, (1, 1, 1)), result, rtol=1e-5)
-    if not traits.needs_all_members:
-        without_second = np.where(np.arange(3)[:, None, None] == 1, np.nan, VALUES).astype(np.float32)
-        assert np.isfinite(combine(name, model, without_second, arrived=np.array([True, False, True]))).all()
-    if traits.per_row:
-        assert not (traits.streaming or traits.linear or traits.supports_cascade)
-        return
-    assert traits.output_shape is None and not traits.needs_model
-    accumulator = make_accumulator(config_with(name).combination, WEIGHTS, np.float32)
-    assert isinstance(accumulator, WeightedSum | ElementwiseMaximum) is traits.streaming
-    if traits.linear:
-        np.testing.assert_allclose(np.tensordot(accumulator.shares, VALUES, axes=1), result, rtol=1e-5)
-    if traits.supports_cascade:
-        terms = VALUES if accumulator.prepare is None else accumulator.prepare(VALUES)
-        assert np.ptp(terms, axis=-1).max() <= accumulator.term_range
+def first_member(values: Array, positions: Array) -> Array:
+    return values[0]
+
+
+def negate_in_place(values: Array) -> Array:
+    return np.negative(values, out=values)
+
+
+@pytest.mark.parametrize(
+    ("traits", "make", "message"),
+    [
+        (RuleTraits(), lambda shares: WeightedSum(normalise_shares(shares)), "`weighted` is False"),
+        (RuleTraits(weighted=True), lambda _: BufferedAccumulator(first_member), "`weighted` is True"),
+        (RuleTraits(streaming=True), lambda _: BufferedAccumulator(first_member), "`streaming` requires"),
+        (RuleTraits(linear=True), lambda _: WeightedSum((0.2, 0.3, 0.5), np.sqrt), "not the weighted sum"),
+        (RuleTraits(supports_cascade=True), lambda _: WeightedSum((0.2, 0.3, 0.5), np.log), "`term_range`"),
+        (RuleTraits(), lambda _: BufferedAccumulator(lambda x, _: x[0] - x[0].mean(axis=0)), "alone than in a batch"),
+        (RuleTraits(), lambda _: WeightedSum((0.2, 0.3, 0.5), negate_in_place), "modifies the members' values"),
+        (
+            RuleTraits(),
+            lambda _: BufferedAccumulator(lambda x, _: x[0] * (1 if len(x) == 3 else np.nan)),
+            "without one",
+        ),
+    ],
+)
+def test_conformance_check_finds_broken_rule(traits, make, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    rule = type("Broken", (ElementwiseRule,), {"traits": traits, "accumulator": lambda _, shares: make(shares)})
+    monkeypatch.setitem(RULES._entry_points, "Broken", set())
+    monkeypatch.setattr(RULES, "load", {"Broken": rule}.get)
+    with pytest.raises(AssertionError, match=message):
+        check_rule("Broken")
 
 
 def test_runtime_rejects_rule_that_is_not_installed() -> None:
@@ -126,6 +114,7 @@ class Range(PerRowRule):
 def test_per_row_rule_writes_its_own_shape(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(RULES._entry_points, "Range", set())
     monkeypatch.setattr(RULES, "load", {"Range": Range}.get)
+    check_rule("Range")
     with arena_of(config_with("Range")) as (arena, _):
         for member, values in enumerate(VALUES):
             arena.member_rows(member, 0)[:ROWS] = values

@@ -15,6 +15,8 @@ from ensemble_operator.authoring.samples import MatchedOutput, row_shape
 from ensemble_operator.authoring.tasks import Task, format_levels
 from ensemble_operator.authoring.tensors import merge_tensors, sanitize_name, with_fields
 from ensemble_runtime.config.base import OutputKind, Spread
+from ensemble_runtime.config.model_description import TensorSignature
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import ManifestError
 
 
@@ -26,7 +28,8 @@ def build_values(
     Raises:
         EnsembleError: The models are incompatible, or no output of a model can have this kind.
     """
-    tensor = merge_tensors(output.models, output.samples, output.name, is_input=False)
+    samples = _pad_embeddings(output.samples, task, evidence.hints.rule)
+    tensor = merge_tensors(output.models, samples, output.name, is_input=False)
     targets = NO_CLASSES
     if task.kind is OutputKind.REGRESSION and output.has_class_names:  # the names are those of its targets
         declared = [sample.classes for sample in output.samples]
@@ -43,6 +46,17 @@ def build_values(
         quantiles=task.quantiles,
     )
     return BuiltOutput(tensor, output, member_classes=targets.by_member)
+
+
+def _pad_embeddings(samples: Sequence[TensorSignature], task: Task, rule: str | None) -> Sequence[TensorSignature]:
+    """Give all embeddings the width of the widest, if the rule pads the others."""
+    pads_members = rule is not None and rule_traits(rule).pads_members
+    shapes = [sample.shape for sample in samples if sample.shape and len(sample.shape) > 1]
+    if task.kind is not OutputKind.EMBEDDING or not pads_members or len(shapes) < len(samples):
+        return samples
+    width = max(shape[-1] for shape in shapes)
+    pairs = zip(samples, shapes, strict=True)
+    return [sample.model_copy(update={"shape": (*shape[:-1], width)}) for sample, shape in pairs]
 
 
 def _guess_levels(task: Task, shape: tuple[int, ...]) -> Task:

@@ -26,10 +26,9 @@ from ensemble_operator.authoring.samples import (
     row_shape,
 )
 from ensemble_operator.authoring.tasks import Task, TaskOptions
-from ensemble_runtime.config import Rule
 from ensemble_runtime.config.base import OutputKind
 from ensemble_runtime.config.model_description import LastOperator, SampleOutput
-from ensemble_runtime.config.rules import LABEL_RULE
+from ensemble_runtime.config.rules import LABEL_RULE, rule_traits
 
 
 @dataclass(frozen=True)
@@ -172,7 +171,8 @@ def guess_scores_from_class_names(evidence: OutputEvidence) -> Task | None:
 
 def guess_scores_from_vote(evidence: OutputEvidence) -> Task | None:
     """A user who asks for a vote expects class scores in the main output."""
-    if evidence.is_main and evidence.hints.rule in (Rule.SOFT_VOTE, Rule.HARD_VOTE):
+    rule = evidence.hints.rule
+    if evidence.is_main and rule is not None and rule_traits(rule).implies_classes:
         return _guess_classifier("--rule is a vote", evidence.output)
     return None
 

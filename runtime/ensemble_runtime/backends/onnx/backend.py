@@ -9,7 +9,7 @@ from typing import Any
 from ensemble_runtime.backends.base import NOT_A_MODEL, Array, Model, ModelBackend, UncheckedModel
 from ensemble_runtime.backends.evidence import read_onnx_evidence
 from ensemble_runtime.backends.onnx.batch_axis import BatchLayout, batch_first_shape, find_batch_axes
-from ensemble_runtime.config import Datatype, Device, Member, TensorSpec
+from ensemble_runtime.config import Datatype, Device, Member, Precision, TensorSpec
 from ensemble_runtime.config.model_description import ModelEvidence, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.external_data import attach_external_data
@@ -114,6 +114,11 @@ class OnnxBackend(ModelBackend):
         from ensemble_runtime.backends.onnx.graph import read_graph
 
         return read_onnx_evidence(read_graph(path))
+
+    def read_lowest_precision(self, path: Path) -> Precision:
+        from ensemble_runtime.backends.onnx.graph import find_lowest_precision
+
+        return find_lowest_precision(path)
 
     def architecture_parts(self, path: Path) -> Iterable[bytes]:
         from ensemble_runtime.backends.onnx.graph import architecture_parts

@@ -67,6 +67,9 @@ class TorchExportBackend(_TorchBackend):
         is_export = "archive_format" in names or "serialized_exported_program.json" in names
         return is_export and "constants.pkl" not in names
 
+    def reject_pickle(self, path: Path) -> None:
+        """Leave it to `load_export`. Every archive holds pickles, and it accepts those that hold only tensors."""
+
     def read_signature(self, path: Path) -> Signature:
         program = _read_program(path)
         values, specs = program["graph"]["tensor_values"], program["signature"]

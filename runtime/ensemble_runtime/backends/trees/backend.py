@@ -10,7 +10,6 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
-from contextvars import ContextVar
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model, ModelBackend, UncheckedModel
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.backends.pickles import ALLOW_PICKLE
 from ensemble_runtime.backends.tables import SAMPLE_TABLE
 from ensemble_runtime.backends.trees.features import is_exact_in_float32
 from ensemble_runtime.backends.trees.model import Estimator, TabularModel
@@ -38,8 +38,6 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.external_data import external_data_folder
 from ensemble_runtime.util.process import describe_exit
 
-ALLOW_PICKLE = ContextVar("ALLOW_PICKLE", default=False)
-"""Stands for `model.allowPickle` where there is no manifest yet, as in `ensemblectl init --allow-pickle`."""
 MAX_FEATURES = 65536
 _MAX_MESSAGE_BYTES = 1024
 _TRIAL_BYTES, _THREAD_BYTES, _MAX_EXPANSION = 2**29, 2**24, 200
@@ -61,6 +59,9 @@ class TabularBackend(ModelBackend):
     def is_pickled(self, path: Path) -> bool:
         """Return whether `parse` would unpickle the file."""
         return False
+
+    def reject_pickle(self, path: Path) -> None:
+        """Leave it to `_open`, which rejects a file by `is_pickled` on every path to the library."""
 
     def detect(self, path: Path) -> bool:
         return has_magic(path, self.name) or super().detect(path)

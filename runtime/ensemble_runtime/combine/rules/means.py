@@ -28,13 +28,19 @@ _SUM_TOLERANCE = 0.02
 
 
 class WeightedMean(ElementwiseRule):
-    """sum(w p) / sum(w). It is also registered as SoftVote, its usual name for class probabilities."""
+    """sum(w p) / sum(w)."""
 
     traits = BUILTIN_TRAITS[Rule.WEIGHTED_MEAN]
 
     def accumulator(self, shares: Shares) -> WeightedSum:
         term_range = 1.0 if self.to_probabilities else 1.0 + _SUM_TOLERANCE
         return WeightedSum(normalise_shares(shares), self.to_probabilities, term_range=term_range)
+
+
+class SoftVote(WeightedMean):
+    """The weighted mean, under its usual name for class probabilities."""
+
+    traits = BUILTIN_TRAITS[Rule.SOFT_VOTE]
 
 
 class Mean(WeightedMean):

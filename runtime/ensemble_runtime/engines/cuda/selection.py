@@ -14,6 +14,7 @@ from statistics import median
 
 import numpy as np
 
+from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Array, Model, Rows
 from ensemble_runtime.backends.checks import classify_errors, max_magnitude
 from ensemble_runtime.backends.wrappers import strip_postprocessing
@@ -124,8 +125,10 @@ def reopen_model(model: Model) -> None:
     if isinstance(model, Preprocessed):
         reopen_model(model.step)
         reopen_model(model.model)
-    elif hasattr(model, "reopen"):
-        model.reopen()
+        return
+    reopen = read_attributes(model).reopen
+    if reopen is not None:
+        reopen()
 
 
 class SyntheticWorkload:

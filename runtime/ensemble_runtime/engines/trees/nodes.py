@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property, partial
 from itertools import cycle
 from time import perf_counter, process_time
@@ -124,6 +125,9 @@ class TreeEngine(Engine[ModelTarget, Model]):
             return None
         base = nodes.forest.base
         return target.model.with_predictor(lambda matrix: link(add_up(matrix) + base))
+
+    def bind(self, target: ModelTarget) -> Candidate[Model]:
+        return replace(super().bind(target), tuner=tune_trees)
 
     @abstractmethod
     def compile(self, nodes: Nodes, target: ModelTarget) -> Transform | None:

@@ -1,0 +1,32 @@
+"""The optional attributes of a model that engines and autotuning rely on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, fields
+
+from ensemble_runtime.backends.base import Model
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ModelAttributes:
+    """What a model may declare besides `predict`, as attributes of its own with these names and defaults."""
+
+    framework: str | None = None
+    """The first part of the names of the engines that may apply, such as `onnx`. With None, no engine is tried."""
+    runs_file: bool = False
+    """The model computes what its file holds. If the backend has changed it, an engine must not compile the file."""
+    ignores_precision: bool = False
+    """The model computes in FP32, although the member asks for a reduced precision. The member logs a warning."""
+    emulate: Callable[[], Model] | None = None
+    """On a quantized engine's result: returns the quantized model in FP32 arithmetic, to verify the result against."""
+    reopen: Callable[[], object] | None = None
+    """Restores the model's own GPU session, after a stream engine that has replaced it is discarded."""
+
+
+_NAMES = tuple(field.name for field in fields(ModelAttributes))
+
+
+def read_attributes(model: Model) -> ModelAttributes:
+    """Return the attributes that a model declares, and the defaults of the others."""
+    return ModelAttributes(**{name: getattr(model, name) for name in _NAMES if hasattr(model, name)})

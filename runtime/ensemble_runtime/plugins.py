@@ -1,0 +1,68 @@
+"""Everything that a plug-in imports. The names in `__all__` are stable; the modules that define them are not.
+
+Importing this module loads NumPy, but no model library and no server, so the operator can import a plug-in too.
+"""
+
+from ensemble_runtime.backends.attributes import ModelAttributes, read_attributes
+from ensemble_runtime.backends.base import Array, Model, ModelBackend, cast_output, match_tensors
+from ensemble_runtime.backends.conformance import check_backend
+from ensemble_runtime.combine.rules.base import (
+    Accumulator,
+    BufferedAccumulator,
+    CombinationRule,
+    ElementwiseMaximum,
+    ElementwiseRule,
+    PerRowRule,
+    Shares,
+    WeightedSum,
+    normalise_shares,
+)
+from ensemble_runtime.combine.rules.conformance import check_rule
+from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, OutputKind, Precision, TensorSpec
+from ensemble_runtime.config.formats import FormatInfo
+from ensemble_runtime.config.model_description import Signature, TensorSignature
+from ensemble_runtime.config.rules import RuleTraits
+from ensemble_runtime.engines.base import Engine, ModelTarget, UnsupportedBatchError
+from ensemble_runtime.engines.conformance import check_engine
+from ensemble_runtime.errors import ModelInvalidError
+
+__all__ = [  # noqa: RUF022  # grouped by extension point
+    # Shared
+    "Array",
+    "Datatype",
+    "Device",
+    "DeviceKind",
+    "Member",
+    "ModelInvalidError",
+    "OutputKind",
+    "Precision",
+    "TensorSpec",
+    # Model formats
+    "FormatInfo",
+    "Model",
+    "ModelBackend",
+    "Signature",
+    "TensorSignature",
+    "cast_output",
+    "match_tensors",
+    "check_backend",
+    # Engines
+    "Engine",
+    "ModelAttributes",
+    "ModelTarget",
+    "UnsupportedBatchError",
+    "read_attributes",
+    "check_engine",
+    # Combination rules
+    "Accumulator",
+    "BufferedAccumulator",
+    "CombinationRule",
+    "ElementwiseMaximum",
+    "ElementwiseRule",
+    "PerRowRule",
+    "RuleTraits",
+    "Shares",
+    "WeightedSum",
+    "normalise_shares",
+    "check_rule",
+]
