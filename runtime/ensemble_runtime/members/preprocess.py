@@ -34,6 +34,7 @@ from ensemble_runtime.config.model_description import TensorSignature
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.gpu_preprocess import CpuStep, find_step_difference
+from ensemble_runtime.members.narrow_images import is_center_crop_graph, trim_narrow_images
 from ensemble_runtime.members.preprocess_cache import PreprocessCache
 from ensemble_runtime.members.validation import find_max_length
 
@@ -105,7 +106,14 @@ class PreprocessedModel:
         """
         self.model, self.given = model, given
         self.step, self.taken, self.passed = graph, taken, passed
+        self.crops_center = False
+        """Whether the step keeps only the center of an image; see `members.narrow_images`."""
         self._prepare: Callable[[Sequence[Array]], list[Array]] = graph.predict
+
+    def select_step_inputs(self, inputs: Sequence[Array]) -> list[Array]:
+        """Return what the step needs of the manifest's inputs."""
+        selected = [inputs[index] for index in self.taken]
+        return [trim_narrow_images(images) for images in selected] if self.crops_center else selected
 
     def use_cache(self, rows: PreprocessCache) -> None:
         """Share preprocessed rows with other members through a cache, if that pays off for these shapes."""
@@ -114,7 +122,7 @@ class PreprocessedModel:
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
-        prepared = self._prepare([inputs[index] for index in self.taken])
+        prepared = self._prepare(self.select_step_inputs(inputs))
         return self.model.predict([*prepared, *(inputs[index] for index in self.passed)])
 
     def before(self, model: Model) -> Self:
@@ -150,7 +158,11 @@ def load_with_graph(
     model, specs, passed = _load_downstream_model(
         lambda x: load(member, path, x, outputs, device), prepared, taken, inputs
     )
-    return PreprocessedModel(graph, model, specs, taken, passed)
+    chain = PreprocessedModel(graph, model, specs, taken, passed)
+    takes_any_size = [inputs[index].shape for index in taken] == [(-1, -1, 3)]
+    if takes_any_size and member.prepare.format == ModelFormat.ONNX:
+        chain.crops_center = is_center_crop_graph(graph_path)
+    return chain
 
 
 def _load_step(step: Member, path: Path, inputs: Specs, outputs: Specs, device: Device, load: LoadFile) -> Model:

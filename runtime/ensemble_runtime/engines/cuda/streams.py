@@ -79,6 +79,9 @@ class Preprocessed(Protocol):
     taken: Sequence[int]
     passed: Sequence[int]
 
+    def select_step_inputs(self, inputs: Sequence[Array]) -> list[Array]:
+        """Return what the step needs of the manifest's inputs."""
+
 
 def allocate_rows(cuda: CudaContext, stream: Stream, tables: Sequence[Array], count: int) -> list[DeviceRows]:
     """Return zeroed device buffers of `count` rows, with the dtypes and row shapes of the tables."""
@@ -367,7 +370,9 @@ class DevicePreprocessedModel:
 
     def __init__(self, chain: Preprocessed, model: BlockingStreamModel, step_factory: CompilerFactory) -> None:
         """Chain the step of `chain` with its compiled model, whose inputs have fixed shapes."""
-        self._taken, self._passed, self._model = chain.taken, chain.passed, model
+        self._select_step_inputs = chain.select_step_inputs
+        self._passed = chain.passed
+        self._model = model
         (self._program,) = model.programs.values()
         # Only compilers of formats that can preprocess have this method.
         self._run_step: Callable[..., None] = getattr(step_factory(model.stream), "run_from_host")  # noqa: B009
@@ -380,7 +385,7 @@ class DevicePreprocessedModel:
         prepared = len(buffers) - len(self._passed)
         for buffer, index in zip(buffers[prepared:], self._passed, strict=True):
             self._model.upload(buffer, inputs[index])
-        self._run_step([inputs[index] for index in self._taken], buffers[:prepared])
+        self._run_step(self._select_step_inputs(inputs), buffers[:prepared])
         return self._model.run(self._program, len(inputs[0]))
 
 
