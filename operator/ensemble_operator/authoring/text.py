@@ -11,7 +11,6 @@ from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.model_description import SampleOutput, TensorSignature
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 
-_TEXT_INPUT = TensorSignature(name="text", datatype=Datatype.BYTES, shape=(-1, 1))
 _TEXT_COMMENTS: dict[tuple[int, ...], str] = {
     (1,): "truncated to maxLength tokens; shape [2] takes pairs of texts",
     (2,): "a pair of texts, truncated to maxLength tokens in total",
@@ -31,17 +30,18 @@ def infer_text_signature(
         ManifestError: The shape of `text` is neither [1] nor [2].
         ModelInvalidError: A model has no token inputs or no tokenizer, or the models are incompatible.
     """
-    inferred = infer_signature([_with_text_input(model) for model in models], hints)
     shape = tuple(shapes.get("text", (2 if any(model.pairs for model in models) else 1,)))
     if shape not in _TEXT_COMMENTS:
         got = ",".join(map(str, shape))
         raise ManifestError(f"--shape: got text={got}, expected text=1, or text=2 for pairs of texts")
+    text_input = TensorSignature(name="text", datatype=Datatype.BYTES, shape=(-1, *shape))
+    inferred = infer_signature([_with_text_input(model, text_input) for model in models], hints)
     text = replace(inferred.inputs[0], shape=shape, comment=_TEXT_COMMENTS[shape])
     overrides = tuple(replace(o, precision=infer_precision(m)) for o, m in zip(inferred.overrides, models, strict=True))
     return replace(inferred, inputs=(text,), overrides=overrides)
 
 
-def _with_text_input(model: InspectedModel) -> InspectedModel:
+def _with_text_input(model: InspectedModel, text_input: TensorSignature) -> InspectedModel:
     """Return the model with text as its input.
 
     Raises:
@@ -63,7 +63,7 @@ def _with_text_input(model: InspectedModel) -> InspectedModel:
             f"{model.file}: returns one output per token, which requires client-side tokenization; omit --text, or "
             "export the model with one output per text"
         )
-    return model.with_input(_TEXT_INPUT).with_sample(outputs=outputs)
+    return model.with_input(text_input).with_sample(outputs=outputs)
 
 
 def _mask_per_token_output(output: SampleOutput) -> SampleOutput:

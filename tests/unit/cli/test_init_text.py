@@ -95,6 +95,15 @@ def test_truncation_is_written_and_reported(
     assert "skipped" not in done.stderr
 
 
+def test_text_pairs_take_two_columns_of_the_data(ensemblectl: Run, tmp_path: Path) -> None:
+    folder = write_repository(tmp_path / "a", {"good": (0, 4), "bad": (4, 0)})
+    (tmp_path / "rows.csv").write_text("id,query,passage\n1,good,bad\n")
+    done = ensemblectl("init", folder, "--text", "--shape", "text=2", "--data", tmp_path / "rows.csv", "--no-verify")
+    assert done.returncode == 0, done.stderr
+    (text,) = load_manifest(done.stdout, folder=str(tmp_path)).ensemble.spec.inputs
+    assert (text.shape, text.columns) == ((2,), ("query", "passage"))
+
+
 def test_damaged_tokenizer_config_is_rejected(ensemblectl: Run, tmp_path: Path) -> None:
     folder = write_repository(tmp_path / "a", {"good": (0, 4), "bad": (4, 0)})
     (folder / "tokenizer_config.json").write_text('{"truncation_side": "le')
