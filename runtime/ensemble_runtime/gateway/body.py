@@ -1,7 +1,8 @@
 """Reads the body of an inference request.
 
-Binary tensors after a small JSON header stream straight into the arena, through a `BodyReader`. Any other body is
-collected in a `BodyBuffer` and parsed first, and its tensors then pass through the same reader.
+Binary tensors after a small JSON header stream straight into the lease through a `BodyReader`, as does a file for
+the transforms. Any other body is collected in a `BodyBuffer` and parsed first, and its tensors then pass through the
+same reader.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from ensemble_runtime.gateway.service import InferenceService
 
 INLINE_BYTES = CHUNK_BYTES
 """JSON up to this size is decoded on the event loop, and larger JSON in a thread."""
+_SNIFFED_BYTES = 64
 _NO_BYTES = memoryview(b"")
 
 
@@ -94,9 +96,9 @@ class BodyReader:
             or request.arrays
             or request.encoded_sizes
             or request.shared_inputs
-            or service.bool_inputs
+            or service.always_stages
         ):
-            self.staged = StagedInputs(service.config.inputs, request, lease, service.regions, service.value_check)
+            self.staged = service.stage_inputs(request, lease)
             get_buffer = self.staged.get_buffer
         if len(request.binary) == 1 and len(data) == request.binary_bytes:  # the common case: one tensor, all at once
             get_buffer(request.binary[0])[:] = data
@@ -177,7 +179,7 @@ class BodyBuffer:
         size = len(self._data) + len(data)
         if size > service.max_body:
             raise payload_too_large(service.max_body)
-        if size > INLINE_BYTES and self._json_bytes is None and not is_image(view_body(self._data) or data):
+        if size > INLINE_BYTES and self._json_bytes is None and self._is_json(view_body(self._data) or data):
             self._commas += count_commas(data)
             service.parser.check_commas(self._commas)
         if not service.body_budget.try_reserve(owner, len(data), is_small=size <= INLINE_BYTES):
@@ -197,6 +199,14 @@ class BodyBuffer:
             raise payload_too_large(self._service.max_body)
         self._append(data, size)
 
+    def parse_file_start(self, start: memoryview | bytes) -> InferRequest | None:
+        """Return the request if these first bytes are those of a file of known size, which needs no buffer.
+
+        Raises:
+            RequestError: The ensemble cannot take the file, or a query parameter is invalid.
+        """
+        return None if self._length is None else self._parse_file(start, self._length)
+
     def has_image(self) -> bool:
         """Return whether the body is a JPEG or PNG file."""
         return self._json_bytes is None and is_image(view_body(self._data))
@@ -212,6 +222,9 @@ class BodyBuffer:
             RequestError: The body is invalid.
         """
         body = view_body(self._data)
+        file_request = None if self._service.parse_file is None else self._parse_file(body, len(body))
+        if file_request is not None:
+            return file_request, body
         json_end = len(body) if self._json_bytes is None else self._json_bytes
         parser = self._service.parser
         if self._json_bytes == 0:
@@ -242,6 +255,22 @@ class BodyBuffer:
         if size > LARGE_BODY_BYTES and isinstance(self._data, bytearray):
             self._data = LargeBodyBuffer(self._data, self._length or self._service.max_body)
         self._data.extend(data)
+
+    def _is_json(self, start: memoryview | bytes) -> bool:
+        """Return whether a body without Inference-Header-Content-Length is JSON. Content-Type is often a default."""
+        if self._service.parse_file is None:
+            return not is_image(start)
+        return bytes(start[:_SNIFFED_BYTES]).lstrip()[:1] in (b"{", b"")
+
+    def _parse_file(self, start: memoryview | bytes, size: int) -> InferRequest | None:
+        """Return the request if the body is a file for the transforms."""
+        parse_file = self._service.parse_file
+        assert parse_file is not None
+        if self._json_bytes == 0:
+            return self._service.parser.parse_raw(size)
+        if self._json_bytes is None and not self._is_json(start):
+            return parse_file(size, self._query or {}, self._is_v1)
+        return None
 
     def _parse_raw(self, body: memoryview) -> InferRequest:
         try:

@@ -80,7 +80,7 @@ def request_timeout(seconds: float) -> RequestError:
 
 def payload_too_large(limit: int) -> RequestError:
     """Return the 413 error for a body above `limit` bytes."""
-    message = f"the uncompressed body is larger than {limit} bytes (serving.maxBodyMib); send fewer rows"
+    message = f"the uncompressed body is larger than {limit} bytes (serving.maxBodyMib); send fewer rows, or raise it"
     return RequestError(413, message)
 
 

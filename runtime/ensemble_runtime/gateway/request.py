@@ -11,6 +11,7 @@ from enum import Enum, auto
 from functools import partial
 from secrets import token_hex
 from time import perf_counter_ns
+from typing import Any
 
 from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, Verdict
 from ensemble_runtime.gateway.auth import ApiClient
@@ -41,9 +42,11 @@ logger = logging.getLogger(__name__)
 class Phase(Enum):
     """The phases of a request, in order. A request skips those that it does not need.
 
-    It starts in READING_JSON or BUFFERING, and only WAITING_FOR_MEMORY leads back to an earlier phase.
+    It starts in one of the first three, and only WAITING_FOR_MEMORY leads back to an earlier phase.
     """
 
+    DETECTING_FORMAT = auto()
+    """The ensemble accepts files, and the first bytes will show whether the body is one."""
     READING_JSON = auto()
     """The small JSON header of a binary request is arriving."""
     BUFFERING = auto()
@@ -90,6 +93,7 @@ class InferenceCall:
     """
 
     __slots__ = (
+        "__weakref__",
         "_buffer",
         "_client",
         "_done",
@@ -132,7 +136,7 @@ class InferenceCall:
             json_bytes: Inference-Header-Content-Length: None if absent, and -1 if malformed.
             client: The authenticated client, if API keys are configured.
             trace_headers: The request's trace headers, if it has any.
-            query: The URL's query parameters, which only apply to an image.
+            query: The URL's query parameters, which only apply to a body that is a file.
             is_v1: Whether the request uses the V1 protocol.
         """
         self._service = service
@@ -144,7 +148,7 @@ class InferenceCall:
             self._phase = _READING_JSON
             self._buffer = None
         else:
-            self._phase = _BUFFERING
+            self._phase = _BUFFERING if service.parse_file is None else Phase.DETECTING_FORMAT
             self._buffer = BodyBuffer(service, length, json_bytes, query, is_v1)
         self._request: InferRequest | None = None
         self._template: ResponseTemplate | None = None
@@ -176,6 +180,14 @@ class InferenceCall:
         """Whether the request has failed, so that the rest of its body is ignored."""
         return self._error is not None
 
+    @property
+    def progress(self) -> float | None:
+        """The finished fraction of the work of a request with transforms, or None unless it is running."""
+        if self._phase is not _RUNNING:
+            return None
+        lease: Any = self._lease
+        return float(lease.progress)
+
     def get_buffer(self) -> memoryview | None:
         """Return the buffer for the next tensor bytes, or None. Call `advance` after receiving into it."""
         return self._reader.get_buffer() if self._phase is _READING_TENSORS else None
@@ -201,6 +213,8 @@ class InferenceCall:
                     self._wait_for_memory(data)
             elif phase in _WAITING_PHASES:
                 self._reader.hold(data)
+            elif phase is Phase.DETECTING_FORMAT and data:
+                self._detect_format(data)
         except Exception as error:
             self._fail(_to_request_error(error, "process a request body"))
 
@@ -214,7 +228,7 @@ class InferenceCall:
         try:
             if phase is _READING_TENSORS:
                 self._finish_inputs()
-            elif phase is _BUFFERING:
+            elif phase is _BUFFERING or phase is Phase.DETECTING_FORMAT:
                 self._parse_buffer()
             elif phase is _READING_JSON:
                 raise bad_request("the body is shorter than Inference-Header-Content-Length")
@@ -261,11 +275,13 @@ class InferenceCall:
         """The number of body bytes held while the request is queued."""
         return len(self._reader.held)
 
-    def admit(self, grant: Lease | int) -> None:
-        """Resume a queued request with a lease of arena rows, or with buffer memory for its pending bytes."""
+    def admit(self, grant: Lease | int | RequestError) -> None:
+        """Resume a queued request with a lease, with buffer memory for its pending bytes, or with an error."""
         held = self._reader.take_held()
         try:
-            if isinstance(grant, int):
+            if isinstance(grant, RequestError):
+                self._fail(grant)
+            elif isinstance(grant, int):
                 assert self._buffer is not None
                 self._phase = _BUFFERING
                 self._buffer.append_reserved(self, held)
@@ -284,6 +300,17 @@ class InferenceCall:
         self._resume()
 
     # From the body to the lease.
+
+    def _detect_format(self, data: memoryview | bytes) -> None:
+        assert self._buffer is not None
+        request = self._buffer.parse_file_start(data)
+        if request is None:
+            self._phase = _BUFFERING
+            self.feed(data)
+        else:
+            self._buffer = None
+            self._service.log_hint(request)
+            self._request_lease(request, data)
 
     def _wait_for_memory(self, data: memoryview | bytes) -> None:
         self._phase = Phase.WAITING_FOR_MEMORY
@@ -337,8 +364,15 @@ class InferenceCall:
         else:
             self._reader.held = tensors  # the buffer outlives the wait, so it needs no copy
         deadline_ns = self._get_deadline_ns(min(service.receive_seconds, request.options.timeout or math.inf))
-        service.queue.enqueue(self, request.options.priority, deadline_ns, partial(service.try_lease, request))
+        service.queue.enqueue(self, request.options.priority, deadline_ns, partial(self._try_lease_queued, request))
         service.queue.admit()
+
+    def _try_lease_queued(self, request: InferRequest) -> Lease | RequestError | None:
+        """Return an error as the grant, because the queue often runs on behalf of another request."""
+        try:
+            return self._service.try_lease(request)
+        except RequestError as error:
+            return error.detach()
 
     def _get_deadline_ns(self, seconds: float) -> int:
         """Return when to reject the queued request, given a timeout of `seconds` from its start."""
@@ -407,7 +441,7 @@ class InferenceCall:
             if self._pipeline is not service.pipeline:
                 request = self._change_version(request)
             if service.sample_inputs is not None:
-                service.sample_inputs(self._lease)
+                service.sample_request(self._lease)
         self._submitted = perf_counter_ns()
         options = request.options
         age_ns = self._submitted - self._started
@@ -419,6 +453,10 @@ class InferenceCall:
         log = service.prediction_log
         if log is not None and log.should_sample():
             options, on_outcome = log.watch(self._ensure_id(request), self._lease, options, on_outcome)
+        if service.progress is not None:
+            request_id = request.id or self.request_id
+            if request_id:
+                service.progress.add(self._client, request_id, self)
         self._phase = _RUNNING
         self._pipeline.submit(self._lease, options, on_outcome)
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from email.utils import formatdate
 from http import HTTPStatus
@@ -26,6 +27,7 @@ _ARRAY_PLACEHOLDER = token_hex(16).encode()
 MIN_COMPRESS_BYTES = 1024
 """Smaller bodies fit into one packet and are not compressed."""
 ZLIB_WBITS = {"gzip": 16 + zlib.MAX_WBITS, "deflate": zlib.MAX_WBITS}
+PARAMETERS_HEADER = "Inference-Response-Parameters"
 _REASON_PHRASES = {status.value: status.phrase for status in HTTPStatus}
 
 
@@ -46,12 +48,16 @@ class ChunkedArrayWriter:
         """
         if values.size <= CHUNK_ELEMENTS:
             return to_json(values)
-        parts = []
+        parts: list[bytes | memoryview] = []
         for at in range(0, values.size, CHUNK_ELEMENTS):
             text = orjson.dumps(to_json(values[at : at + CHUNK_ELEMENTS]), option=orjson.OPT_SERIALIZE_NUMPY)
             self.has_null |= b"null" in text
             parts.append(memoryview(b"%b%b" % (b"," if at else b"[", text[1:-1])))
-        self._texts.append([*parts, memoryview(b"]")])
+        return self.insert([*parts, b"]"])
+
+    def insert(self, parts: Sequence[bytes | memoryview]) -> object:
+        """Return the value that represents JSON that is already serialized, in parts."""
+        self._texts.append([memoryview(part) for part in parts])
         return orjson.Fragment(_ARRAY_PLACEHOLDER)
 
     def parts(self, document: bytes) -> Sequence[bytes | memoryview]:
@@ -161,6 +167,32 @@ class Response:
         """Return the complete HTTP/1.1 response as buffers, without copying the body."""
         status = f"HTTP/1.1 {self.status} {_REASON_PHRASES[self.status]}\r\n".encode("latin-1")
         return status, _CachedHeaders.date, serialize_headers(self, self.size, keep_alive), *self.parts
+
+
+class FileResponse(Response):
+    """A response whose body is one file. The parameters that its JSON would have are in a header."""
+
+    __slots__ = ("_media_type", "_parameters")
+
+    def __init__(self, file: bytes | memoryview, media_type: str, parameters: Mapping[str, object]) -> None:
+        super().__init__(200, (file,))
+        self._media_type = media_type
+        self._parameters = parameters
+
+    def headers(self) -> dict[str, str]:
+        """See `Response.headers`."""
+        headers = {"Content-Type": self._media_type, "X-Content-Type-Options": "nosniff"}
+        if self._parameters:
+            headers[PARAMETERS_HEADER] = json.dumps(self._parameters)  # unlike orjson, this escapes all but ASCII
+        return headers
+
+    def should_compress(self) -> bool:
+        """Return False, because most file formats are compressed already."""
+        return False
+
+    def join(self) -> Response:
+        """Return this response, whose body is one part."""
+        return self
 
 
 @dataclass(frozen=True, slots=True)

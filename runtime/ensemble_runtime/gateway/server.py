@@ -142,11 +142,7 @@ async def serve(
     """
     closing = closing or asyncio.Event()
     config = pipeline.config
-    service = (
-        InferenceService(pipeline, tables, gateway)
-        if config.shard is None
-        else ShardService(pipeline, config.shard, tables, gateway)
-    )
+    service = _create_service(pipeline, tables, gateway)
     service.tracer = _create_tracer(config)
     if config.serving.prediction_log is not None:
         from ensemble_runtime.gateway.telemetry.prediction_log import PredictionLogger  # imports PyArrow
@@ -196,6 +192,17 @@ async def serve(
             await asyncio.to_thread(service.prediction_log.close, config.serving.drain_ms / 1e3 + 1)
         if service.tracer is not None:
             await asyncio.to_thread(service.tracer.stop, _SPAN_FLUSH_SECONDS)
+
+
+def _create_service(pipeline: Pipeline[Any], tables: GatewayTables | None, gateway: int) -> InferenceService:
+    config = pipeline.config
+    if config.shard is not None:
+        return ShardService(pipeline, config.shard, tables, gateway)
+    if config.transforms:
+        from ensemble_runtime.gateway.items.service import ItemService  # imported on demand
+
+        return ItemService(pipeline, tables, gateway)
+    return InferenceService(pipeline, tables, gateway)
 
 
 def _create_tracer(config: RuntimeConfig) -> Tracer | None:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any
 
-from ensemble_runtime.config import Datatype
+from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.config.updates import UpdateState
 from ensemble_runtime.dispatch.port import Lease, OverloadedError, Pipeline, RequestTooLargeError
 from ensemble_runtime.gateway.admission import AdmissionQueue, BodyMemoryBudget
@@ -17,9 +17,10 @@ from ensemble_runtime.gateway.errors import FailureReason, RequestError, bad_req
 from ensemble_runtime.gateway.protocol.encoder import ResponseEncoder
 from ensemble_runtime.gateway.protocol.parser import InferRequest, ParseCache, RequestParser
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
-from ensemble_runtime.gateway.protocol.staging import ValueCheck
+from ensemble_runtime.gateway.protocol.staging import StagedInputs, ValueCheck
 from ensemble_runtime.gateway.response import ResponseTemplate
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters, RequestHistory
+from ensemble_runtime.gateway.telemetry.progress import ProgressTable
 from ensemble_runtime.gateway.telemetry.tracing import Tracer
 from ensemble_runtime.gateway.telemetry.unknown_categories import UnknownCategoryReporter
 from ensemble_runtime.shm.gateway_tables import GatewayTables, RecentErrors, SharedCounters
@@ -51,6 +52,8 @@ class InferenceService:
         )
         self.history = RequestHistory(self.counters)
         self.regions = SharedMemoryRegistry(config.serving.shared_memory, tables.regions)
+        self.parse_file: Callable[[int, Mapping[str, str], bool], InferRequest] | None = None
+        """Set if a body that is not JSON is a file for the transforms. It takes the size, the query and `is_v1`."""
         self.use_pipeline(pipeline)
         self.refresh_version: Callable[[], None] | None = None
         """Switches to the current version; set if the runtime watches an update file."""
@@ -59,7 +62,10 @@ class InferenceService:
         """Receives the lease of each request before it is submitted, while an analysis needs rows."""
         self.max_body = config.serving.max_body_mib << 20
         self.body_budget = BodyMemoryBudget(self.max_body * BUDGET_BODIES)
-        self.bool_inputs = tuple(i for i, spec in enumerate(config.inputs) if spec.datatype is Datatype.BOOL)
+        self.inputs: Sequence[TensorSpec] = config.inputs
+        """The inputs that clients send."""
+        self.always_stages = any(spec.datatype is Datatype.BOOL for spec in config.inputs)
+        """Whether even binary inputs need the checks of `StagedInputs`."""
         self.value_check = ValueCheck(config.inputs if config.shard is None else ())  # a shard's head has checked
         self.file_executor = ThreadPoolExecutor(_FILE_THREADS, "decode")
         self.authorization: bytes | None = None
@@ -69,6 +75,8 @@ class InferenceService:
         self.tracer: Tracer | None = None
         """Set if traces are exported or propagated to shards."""
         self.prediction_log: PredictionLogger | None = None
+        self.progress: ProgressTable | None = None
+        """Set if the pipeline reports the progress of requests."""
         self.queue = AdmissionQueue()
         self._overload = OverloadedError("the queue is full", 1.0)
         self._was_ready = False
@@ -140,6 +148,15 @@ class InferenceService:
             return None
         except RequestTooLargeError as error:
             raise bad_request(str(error)) from None
+
+    def stage_inputs(self, request: InferRequest, lease: Lease) -> StagedInputs:
+        """Return the writer of the inputs that cannot stream into their lease."""
+        return StagedInputs(self.inputs, request, lease, self.regions, self.value_check)
+
+    def sample_request(self, lease: Lease) -> None:
+        """Offer the rows of a request to the running analysis."""
+        if self.sample_inputs is not None:
+            self.sample_inputs(lease)
 
     def overload_error(self) -> RequestError:
         """Return the 503 error for a request that was not admitted in time."""

@@ -19,7 +19,8 @@ Array = NDArray[Any]
 ENCODED_TYPES = frozenset({"BYTES", "BF16"})
 """The datatypes whose wire format differs from their layout in memory."""
 
-_LENGTH = struct.Struct("<I")
+LENGTH_PREFIX = struct.Struct("<I")
+"""The length that precedes each element of a binary BYTES tensor."""
 _EXCERPT_BYTES = 40
 _CHUNK_TEXTS = 8_192
 """The number of texts processed at once, which holds the GIL for about a millisecond."""
@@ -39,7 +40,7 @@ class _Tensor(Protocol):
 
 def encoded_size_bounds(spec: _Tensor, count: int) -> tuple[int, int]:
     """Return the minimum and maximum wire size of `count` BYTES or BF16 elements."""
-    least = _LENGTH.size * count if spec.text else 2 * count
+    least = LENGTH_PREFIX.size * count if spec.text else 2 * count
     return least, least + (spec.itemsize * count if spec.text else 0)
 
 
@@ -69,10 +70,10 @@ def _iter_texts(raw: bytes | bytearray | memoryview, count: int) -> Iterator[byt
     view, at = memoryview(raw), 0
     for place in range(count):
         try:
-            (size,) = _LENGTH.unpack_from(view, at)
+            (size,) = LENGTH_PREFIX.unpack_from(view, at)
         except struct.error:
             raise ValueError(f"expected {count} elements, each with a length prefix, got {place}") from None
-        at += _LENGTH.size + size
+        at += LENGTH_PREFIX.size + size
         yield view[at - size : at].tobytes()
     if at != len(view):
         raise ValueError(f"expected {count} elements in {len(view)} bytes, but their length prefixes add up to {at}")
@@ -80,7 +81,7 @@ def _iter_texts(raw: bytes | bytearray | memoryview, count: int) -> Iterator[byt
 
 def encode_texts(texts: Iterable[bytes]) -> bytes:
     """Encode texts as a binary BYTES tensor."""
-    return b"".join(part for text in texts for part in (_LENGTH.pack(len(text)), text))
+    return b"".join(part for text in texts for part in (LENGTH_PREFIX.pack(len(text)), text))
 
 
 def validate_texts(texts: Sequence[bytes], most: int) -> Sequence[bytes]:

@@ -11,7 +11,7 @@ import ssl
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -19,6 +19,7 @@ import pytest
 import uvloop
 from numpy.typing import NDArray
 
+from ensemble_runtime.combine.disagreement import SIGNALS
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.port import (
     COMPLETE,
@@ -33,6 +34,7 @@ from ensemble_runtime.dispatch.port import (
 )
 from ensemble_runtime.gateway.server import serve
 from ensemble_runtime.supervise.listeners import Listeners
+from ensemble_runtime.util.wire_elements import decode_texts
 from support.browser import Browser
 
 DIGEST = "0" * 64
@@ -184,6 +186,75 @@ class ArrayPipeline:
         )
 
 
+@dataclass(eq=False)
+class ArrayItemLease:
+    """A lease of items, in which a file is bytes."""
+
+    config: RuntimeConfig
+    rows: int
+    shapes: Sequence[tuple[int, ...] | None]
+    inputs: list[bytearray]
+    results: list[dict[str, Any]] = field(default_factory=list)
+    progress: float = 0.0
+    timers: list[asyncio.TimerHandle] = field(default_factory=list)
+
+    def input(self, index: int) -> memoryview:
+        return memoryview(self.inputs[index])
+
+    def list_items(self) -> list[dict[str, Any]]:
+        columns = {}
+        for spec, shape, data in zip(self.config.request_signature.inputs, self.shapes, self.inputs, strict=True):
+            if shape is None:
+                columns[spec.name] = decode_texts(data, self.rows)
+            else:
+                columns[spec.name] = list(np.frombuffer(data, spec.numpy).reshape(self.rows, *shape))
+        return [{name: values[item] for name, values in columns.items()} for item in range(self.rows)]
+
+    def output(self, index: int) -> list[NDArray[Any]]:
+        values = [result[self.config.request_signature.outputs[index].name] for result in self.results]
+        return [np.frombuffer(value, np.uint8) if isinstance(value, bytes) else np.asarray(value) for value in values]
+
+    def member_output(self, member: str, index: int) -> list[NDArray[Any]]:
+        return [values + [m.name for m in self.config.members].index(member) for values in self.output(index)]
+
+    def disagreement(self) -> dict[str, NDArray[np.float32]]:
+        return {name: np.zeros(self.rows, np.float32) for name in SIGNALS}
+
+
+class ArrayItemPipeline(ArrayPipeline):
+    """A fake transform stage. `transform` maps an item to its result, or to the outcome of a failure."""
+
+    transform: Callable[[dict[str, Any]], dict[str, Any] | Outcome]
+
+    def __init__(self, config: RuntimeConfig) -> None:
+        super().__init__(config)
+        self.delay = 0.0
+        self.outcome = COMPLETE
+        self.max_bytes = 1 << 30
+        self.leases: list[ArrayItemLease] = []
+
+    def lease(self, rows: int, shapes: Any, sizes: Sequence[int] = ()) -> Any:
+        if not self.has_capacity:
+            raise OverloadedError("the queue is full", 2.5)
+        if sum(sizes) > self.max_bytes:
+            raise RequestTooLargeError("the inputs need too much memory")
+        self.in_flight += 1
+        self.leases.append(ArrayItemLease(self.config, rows, shapes, [bytearray(size) for size in sizes]))
+        return self.leases[-1]
+
+    def submit(self, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+        def finish() -> None:
+            for index, item in enumerate(lease.list_items()):
+                result = self.transform(item)
+                if isinstance(result, Outcome):
+                    return done(replace(result, item=index))
+                lease.results.append(result)
+            return done(self.outcome)
+
+        lease.timers.append(asyncio.get_running_loop().call_later(self.delay, finish))
+        self.seen.append(options)
+
+
 @dataclass
 class Response:
     """A parsed HTTP response."""
@@ -301,7 +372,7 @@ def running(config: RuntimeConfig) -> Iterator[Served]:
     while (sock := socket.create_server(("127.0.0.1", 0))).getsockname()[1] in config.serving.ports.values():
         sock.close()  # the kernel can reuse a port that `free_ports` has just released
     address = sock.getsockname()
-    pipeline = ArrayPipeline(config)
+    pipeline = ArrayItemPipeline(config) if config.transforms else ArrayPipeline(config)
     failures: list[dict[str, Any]] = []
     loop = uvloop.new_event_loop()
     loop.set_exception_handler(lambda _, context: failures.append(context))
@@ -338,6 +409,22 @@ def start() -> Iterator[Starter]:
     """Return a function that starts a gateway with overrides to the default configuration."""
     with ExitStack() as stack:
         yield lambda **changes: stack.enter_context(running(make_config(**changes)))
+
+
+@pytest.fixture
+def start_items(start: Starter) -> Starter:
+    """Return a function that starts a gateway with this request signature, in front of a fake transform."""
+
+    def start_with_transform(inputs: Any, outputs: Any, transform: Any, **changes: Any) -> Served:
+        options = {"className": "Fake", "inputs": inputs, "outputs": outputs}
+        files = {"code": {"uri": "file://./fake.py"}}
+        served = start(
+            transforms=[{"type": "Python", "options": options, "files": files, "allowCode": True}], **changes
+        )
+        served.pipeline.transform = transform
+        return served
+
+    return start_with_transform
 
 
 @pytest.fixture

@@ -89,6 +89,7 @@ def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Applic
         ((f"{_REGIONS}/unregister", f"{_REGIONS}/region/{{region}}/unregister"), "POST", endpoints.unregister),
         (("/v2/ensemble/devices",), "GET", endpoints.devices),
         (("/v2/ensemble/load",), "GET", endpoints.traffic),
+        (("/v2/ensemble/progress/{id}",), "GET", endpoints.progress),
         (("/v2/ensemble/status",), "GET", endpoints.status),
         (("/v2/ensemble/table",), "POST", endpoints.table),
         (("/metrics",), "GET", endpoints.metrics if serving.metrics_port is None else endpoints.metrics_moved),
@@ -144,7 +145,7 @@ class Endpoints:
         """Return the first row of a CSV or TSV file for the web UI's form."""
         self._check_ui()
         raw, loop = await self._read_small_body(request, INLINE_BYTES), asyncio.get_running_loop()
-        row = await loop.run_in_executor(self._service.file_executor, read_first_row, raw, self._service.config.inputs)
+        row = await loop.run_in_executor(self._service.file_executor, read_first_row, raw, self._service.inputs)
         return _json_response(row)
 
     def _check_ui(self) -> None:
@@ -290,6 +291,16 @@ class Endpoints:
             "pending": self._service.pipeline.health().in_flight + len(self._service.queue.entries),
         }
         return _json_response(load)
+
+    async def progress(self, request: web.Request) -> web.Response:
+        """Return the finished fraction of one of the client's running requests."""
+        if self._service.progress is None:
+            raise not_found("only an ensemble with transforms reports progress")
+        request_id = request.match_info["id"]
+        progress = self._service.progress.read(request.get(CLIENT), request_id)
+        if progress is None:
+            raise not_found(f"no request with the ID '{request_id[:80]}' is running in this gateway")
+        return _json_response({"id": request_id, "progress": progress})
 
     async def metrics(self, request: web.Request) -> web.Response:
         """Return the Prometheus metrics."""

@@ -13,7 +13,7 @@ from ensemble_runtime.gateway.auth import ApiClient, ApiKeyStore
 from ensemble_runtime.gateway.errors import RequestError, internal_error, not_found, unauthorized
 from ensemble_runtime.gateway.http.aiohttp_connection import to_aiohttp_response
 from ensemble_runtime.gateway.http.headers import expects_continue, validate_headers
-from ensemble_runtime.gateway.response import ZLIB_WBITS, error_response
+from ensemble_runtime.gateway.response import PARAMETERS_HEADER, ZLIB_WBITS, error_response
 from ensemble_runtime.gateway.service import InferenceService
 
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -24,7 +24,7 @@ CLIENT = web.RequestKey("client", ApiClient)
 _REQUEST_HEADERS = (
     "Authorization, Content-Type, Content-Encoding, Inference-Header-Content-Length, traceparent, tracestate"
 )
-_RESPONSE_HEADERS = "Inference-Header-Content-Length, Retry-After"
+_RESPONSE_HEADERS = f"Inference-Header-Content-Length, {PARAMETERS_HEADER}, Retry-After"
 _PREFLIGHT_MAX_AGE_SECONDS = 600
 _SIMPLE_CONTENT_TYPES = ("", "text/plain", "application/x-www-form-urlencoded", "multipart/form-data")
 """A browser sends these content types to any origin without a CORS preflight."""

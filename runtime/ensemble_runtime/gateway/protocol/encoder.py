@@ -10,7 +10,7 @@ import numpy as np
 import orjson
 from numpy.typing import NDArray
 
-from ensemble_runtime.config import Datatype, OutputKind, Predictions, RuntimeConfig
+from ensemble_runtime.config import Datatype, OutputKind, Predictions, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, Verdict
 from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
@@ -40,9 +40,11 @@ from ensemble_runtime.util.wire_elements import (
 
 _MAX_CLASSIFIED_VALUES, _MAX_CLASS_LABELS = 2**20, 2**16
 """Per-response limits of the classification extension. More would delay other requests."""
-_MAX_INLINE_OBJECTS = 512
-"""Serializing this many rows of a V1 response one at a time takes about a millisecond."""
 _FLOAT32 = np.dtype("<f4")
+_ITEM_STATUSES = {Verdict.BAD_ITEM: 400, Verdict.ITEM_TOO_LARGE: 413}
+
+EncodedOutput = tuple[dict[str, Any], bytes | memoryview | None]
+"""An output's entry in the JSON, and its binary tensor if it has one."""
 
 
 def top_classes(values: NDArray[Any], top_k: int, names: Sequence[str] = ()) -> list[list[str]]:
@@ -68,32 +70,43 @@ class ResponseEncoder:
     """Datatypes whose wire format differs from their arena format."""
 
     def __init__(
-        self, config: RuntimeConfig, regions: SharedMemoryRegistry | None = None, revision: str | None = None
+        self,
+        config: RuntimeConfig,
+        regions: SharedMemoryRegistry | None = None,
+        revision: str | None = None,
+        outputs: Sequence[TensorSpec] | None = None,
     ) -> None:
-        """`regions` receives the outputs that clients request in shared memory; `revision` names the version."""
+        """Prepare the responses of one version.
+
+        Args:
+            config: The ensemble.
+            regions: Receives the outputs that clients request in shared memory.
+            revision: The name of the version.
+            outputs: What clients receive, if that is not the combined outputs of rows.
+        """
         self._revision = {} if revision is None else {"revision": revision}
         self._regions = regions
         self._model = {"model_name": config.name, "model_version": config.version}
-        self._specs = config.combined_outputs
-        self._classes = tuple(encode_class_names(spec) for spec in config.outputs)
-        self._types = tuple(np.dtype(spec.numpy) for spec in config.outputs)
+        self._specs = outputs or config.combined_outputs
+        self._classes = tuple(encode_class_names(spec) for spec in self._specs)
+        self._types = tuple(np.dtype(spec.numpy) for spec in self._specs)
         self._members = tuple(member.name for member in config.members if not member.shadow)
         rules = [config.combination.of(spec, config.outputs) for spec in config.outputs]
         self._non_negative = {
-            i
-            for i, (spec, own) in enumerate(zip(config.outputs, rules, strict=True))
+            spec.name
+            for spec, own in zip(config.outputs, rules, strict=True)
             if own.predictions is Predictions.VALUES
             and rule_traits(own.rule).needs_non_negative
             and not (spec.text or spec.has_probabilities)
         }
-        """Indices of the outputs whose rule is undefined for negative values."""
+        """Names of the outputs whose rule is undefined for negative values."""
 
     def template(self, request: InferRequest, outcome: Outcome = COMPLETE) -> ResponseTemplate | None:
         """Return a template if the request and the outcome determine the whole response except its tensors."""
         choices = request.outputs
         if any(
             self._specs[c.index].datatype in self.encoded_types
-            or c.index in self._non_negative
+            or c.name in self._non_negative
             or c.member
             or c.signal
             or c.top_k
@@ -143,21 +156,23 @@ class ResponseEncoder:
         read = [choice for choice in request.outputs if choice.top_k or not choice.binary]
         numbers = sum(request.rows if choice.signal else outputs[choice.index].size for choice in read)
         size = sum(outputs[choice.index].nbytes for choice in request.outputs if not choice.signal)
-        has_many_objects = request.v1_key is not None and request.rows * (len(read) - 1) > _MAX_INLINE_OBJECTS
+        has_many_objects = request.v1_key is not None and request.rows * (len(read) - 1) > v1.MAX_INLINE_OBJECTS
         return numbers > CHUNK_ELEMENTS or size > LARGE_BODY_BYTES or has_many_objects
 
     def _encode_v1(self, key: str, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
         choices = [choice for choice in request.outputs if choice.member not in outcome.missing]
         self._check_finite(choices, lease)
-        outputs = {choice.name: self._read_output(choice, lease) for choice in choices}
-        for choice in choices:
-            if choice.signal is None and self._specs[choice.index].datatype is Datatype.BF16:
-                outputs[choice.name] = round_to_bf16(outputs[choice.name])
+        outputs = {choice.name: self._read_v1_output(choice, lease) for choice in choices}
         parameters = self._parameters(request, outcome)
         extra = {name: value for name, value in (("id", request.id), ("parameters", parameters)) if value}
         parts = v1.encode_predictions(key, outputs, extra)
         is_large = sum(map(len, parts)) > LARGE_BODY_BYTES
         return Response(200, (join_buffers(parts) if is_large else b"".join(parts),))
+
+    def _read_v1_output(self, choice: RequestedOutput, lease: Lease) -> v1.Rows:
+        values = self._read_output(choice, lease)
+        is_bf16 = choice.signal is None and self._specs[choice.index].datatype is Datatype.BF16
+        return round_to_bf16(values) if is_bf16 else values
 
     def _encode_outputs(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
         entries: list[dict[str, Any]] = []
@@ -166,30 +181,35 @@ class ResponseEncoder:
         for choice in request.outputs:
             if choice.member in outcome.missing:
                 continue
-            array = self._read_output(choice, lease)
-            is_encoded = choice.signal is None and self._specs[choice.index].datatype in self.encoded_types
-            if choice.region_slice is not None and self._regions is not None:
-                data = memoryview(encode_elements(array)) if is_encoded else array.data.cast("B")
-                self._regions.write(choice.region_slice, data)
-                entry = self._region_entry(choice, choice.region_slice, array, len(data))
-            elif choice.top_k:
-                entry, tensor = self._classify(choice, array)
-                tensors += [tensor] if choice.binary else []
-            elif is_encoded and choice.binary:
-                tensors.append(encode_elements(array))
-                entry = self._entry(choice, array.shape, len(tensors[-1]))
-            elif choice.binary:
-                entry = self._entry(choice, array.shape, array.nbytes)
-                tensors.append(copy_tensor(array) if array.nbytes > LARGE_BODY_BYTES else array.tobytes())
-            else:
-                written = arrays.data(array.ravel(), to_json_elements if is_encoded else lambda numbers: numbers)
-                entry = self._entry(choice, array.shape) | {"data": written}
+            entry, tensor = self._encode_output(choice, lease, arrays)
             entries.append(entry)
+            if tensor is not None:
+                tensors.append(tensor)
         document = self._json(request, outcome, entries)
         if arrays.has_null or b"null" in document:
             self._check_finite([c for c in request.outputs if c.member not in outcome.missing], lease)
         parts = arrays.parts(document)
         return Response(200, (*parts, *tensors), sum(map(len, parts)) if tensors else None)
+
+    def _encode_output(self, choice: RequestedOutput, lease: Lease, arrays: ChunkedArrayWriter) -> EncodedOutput:
+        array = self._read_output(choice, lease)
+        is_encoded = choice.signal is None and self._specs[choice.index].datatype in self.encoded_types
+        if choice.region_slice is not None and self._regions is not None:
+            data = memoryview(encode_elements(array)) if is_encoded else array.ravel().view(np.uint8).data
+            self._regions.write(choice.region_slice, data)
+            return self._region_entry(choice, choice.region_slice, array, len(data)), None
+        if choice.top_k:
+            return self._classify(choice, array)
+        if not choice.binary:
+            entry = self._entry(choice, array.shape)
+            entry["data"] = arrays.data(array.ravel(), to_json_elements if is_encoded else np.asarray)
+            return entry, None
+        tensor: bytes | memoryview
+        if is_encoded:
+            tensor = encode_elements(array)
+        else:
+            tensor = copy_tensor(array) if array.nbytes > LARGE_BODY_BYTES else array.tobytes()
+        return self._entry(choice, array.shape, len(tensor)), tensor
 
     def _check_finite(self, choices: Iterable[RequestedOutput], lease: Lease) -> None:
         """Reject NaN and infinity in JSON outputs. A model may return NaN for a row with missing values."""
@@ -211,10 +231,15 @@ class ResponseEncoder:
             values = lease.member_output(choice.member, choice.index)
         else:
             values = lease.output(choice.index)
-            if choice.index in self._non_negative and np.isnan(values).any():
-                problem = "GeometricMean requires non-negative values, but a member returned a negative one"
-                raise RequestError(500, f"output '{choice.name}': {problem}", FailureReason.MEMBER_FAILED)
+            if self._non_negative:
+                self._check_defined(choice, values)
         return np.ascontiguousarray(values, self._types[choice.index])
+
+    def _check_defined(self, choice: RequestedOutput, values: NDArray[Any]) -> None:
+        """Reject a combined output whose rule is undefined for the members' values."""
+        if choice.name in self._non_negative and np.isnan(values).any():
+            problem = "GeometricMean requires non-negative values, but a member returned a negative one"
+            raise RequestError(500, f"output '{choice.name}': {problem}", FailureReason.MEMBER_FAILED)
 
     def _region_entry(
         self, choice: RequestedOutput, region: RegionSlice, array: NDArray[Any], size: int
@@ -227,13 +252,13 @@ class ResponseEncoder:
         }
         return entry
 
-    def _classify(self, choice: RequestedOutput, values: NDArray[Any]) -> tuple[dict[str, Any], bytes]:
+    def _classify(self, choice: RequestedOutput, values: NDArray[Any]) -> EncodedOutput:
         spec = self._specs[choice.index]
         names = () if spec.kind is OutputKind.DETECTION else spec.classes
         texts = top_classes(values, choice.top_k, names if values[0].size == len(names) else ())
         entry = {"name": choice.name, "shape": (len(texts), len(texts[0])), "datatype": "BYTES"}
         if not choice.binary:
-            return entry | {"data": [text for row in texts for text in row]}, b""
+            return entry | {"data": [text for row in texts for text in row]}, None
         tensor = encode_texts(text.encode() for row in texts for text in row)
         return entry | {"parameters": {"binary_data_size": len(tensor)}}, tensor
 
@@ -283,9 +308,15 @@ def outcome_error(outcome: Outcome) -> RequestError:
     """Return the error for a failed outcome, naming the missing members and their reasons."""
     if outcome.verdict is Verdict.INTERRUPTED:
         return unavailable("the combiner is restarting; retry the request")
+    item = "" if outcome.item is None else f"item {outcome.item}: "
+    if outcome.verdict in _ITEM_STATUSES:
+        return RequestError(_ITEM_STATUSES[outcome.verdict], item + outcome.message)
+    if outcome.verdict is Verdict.TRANSFORM_FAILED:
+        return RequestError(500, f"{item}a transform failed: {outcome.message}", FailureReason.INTERNAL)
     members = _describe_missing(outcome)
     if outcome.verdict is Verdict.TIMED_OUT:
-        return RequestError(504, f"timed out; missing members: {members}", FailureReason.TIMED_OUT)
+        cause = f"missing members: {members}" if members else outcome.message or "the transforms did not finish"
+        return RequestError(504, f"timed out; {cause}", FailureReason.TIMED_OUT)
     return RequestError(500, f"members failed: {members}", FailureReason.MEMBER_FAILED)
 
 

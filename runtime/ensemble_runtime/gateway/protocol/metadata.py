@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from importlib.metadata import version
 from itertools import cycle, islice
 from math import prod
@@ -13,6 +14,8 @@ from ensemble_runtime.combine.disagreement import SIGNALS
 from ensemble_runtime.config import Datatype, DeviceKind, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.combination import members_per_row
 from ensemble_runtime.config.outputs import compared_output
+from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
+from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.dispatch.port import Health
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.util.synthetic_tables import DEFAULT_EXAMPLES
@@ -47,12 +50,13 @@ def server_metadata(config: RuntimeConfig) -> dict[str, Any]:
 
 def model_metadata(config: RuntimeConfig) -> dict[str, Any]:
     """Return the document for `GET /v2/models/{name}`. Shapes include the batch dimension."""
+    signature = config.request_signature
     return {
         "name": config.name,
         "versions": [config.version],
         "platform": "ensemble",
-        "inputs": [_tensor_metadata(spec) for spec in config.inputs],
-        "outputs": [_tensor_metadata(spec) for spec in config.combined_outputs],
+        "inputs": [_tensor_metadata(spec) for spec in signature.inputs],
+        "outputs": [_tensor_metadata(spec) for spec in signature.outputs],
     }
 
 
@@ -81,13 +85,9 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
         "predictions": config.combination.predictions.value,
         "members": ",".join(member.name for member in config.members),
     }
-    for spec in config.inputs:
-        parameters |= _list_input_parameters(spec)
-    parameters |= {f"classes.{spec.name}": encode_class_names(spec) for spec in config.outputs if spec.classes}
-    parameters |= {
-        f"output.{spec.name}": spec.model_dump_json(by_alias=True, exclude_defaults=True, exclude={"classes"})
-        for spec in config.combined_outputs
-    }
+    signature = config.request_signature
+    parameters |= _list_tensor_parameters(signature)
+    parameters |= _list_transform_parameters(config)
     if compared_output(config.outputs) is None:
         parameters["disagreement"] = "false"
     if config.predicted_rows_per_second is not None:  # lets benchmarks compare against the plan
@@ -99,8 +99,8 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
         "platform": "ensemble",
         "ensemble_scheduling": {"step": []},  # perf_analyzer reads the steps of this platform without a check
         "max_batch_size": max_rows,
-        "input": [_config_tensor(spec) for spec in config.inputs],
-        "output": [_config_tensor(spec) for spec in config.combined_outputs],
+        "input": [_config_tensor(spec) for spec in signature.inputs],
+        "output": [_config_tensor(spec) for spec in signature.outputs],
         "instance_group": [
             {"name": f"{member}@{device}", "kind": kinds[device], "count": 1} for member, device in cells
         ],
@@ -108,11 +108,42 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
     }
 
 
-def _list_input_parameters(spec: TensorSpec) -> dict[str, str]:
+def _list_tensor_parameters(signature: ItemSignature) -> dict[str, str]:
+    parameters: dict[str, str] = {}
+    for spec in signature.inputs:
+        parameters |= _list_input_parameters(spec)
+    parameters |= {f"classes.{spec.name}": encode_class_names(spec) for spec in signature.outputs if spec.classes}
+    for spec in signature.outputs:
+        description = spec.model_dump_json(by_alias=True, exclude_defaults=True, exclude={"classes"})
+        parameters[f"output.{spec.name}"] = description
+    return parameters
+
+
+def _list_transform_parameters(config: RuntimeConfig) -> dict[str, str]:
+    """Return what a client needs to know before it sends large items, or waits long for their results."""
+    if not config.transforms:
+        return {}
+    parameters = {
+        "transforms": ",".join(transform.type for transform in config.transforms),
+        "timeout_ms": f"{config.serving.timeout_ms:.9g}",
+        "max_body_bytes": str(config.serving.max_body_mib << 20),
+    }
+    if not _has_member_outputs(config):
+        parameters["return_members"] = "false"
+        parameters["disagreement"] = "false"
+    return parameters
+
+
+def _has_member_outputs(config: RuntimeConfig) -> bool:
+    return not config.transforms or keeps_outputs(config)
+
+
+def _list_input_parameters(spec: ItemSpec) -> dict[str, str]:
     """Return what the protocol's metadata cannot say about an input, each value as JSON."""
     values = {
         "max_length": None if spec.fixed else spec.max_length,
-        "max_bytes": spec.itemsize if spec.text else None,
+        "max_bytes": spec.itemsize if spec.text and not spec.is_file else None,
+        "media_types": spec.media_types,
         "examples": spec.examples,
         "columns": spec.columns,
         "column_types": spec.column_types,
@@ -172,6 +203,8 @@ def model_statistics(config: RuntimeConfig, counters: RequestCounters, health: H
             for cell in health.cells
         ],
     }
+    if health.transform_workers:
+        ensemble["transform_workers"] = [asdict(worker) for worker in health.transform_workers]
     if (cascade := health.cascade) is not None:
         stages = zip(cascade.stages, cascade.reached, strict=True)
         ensemble["stages"] = [{"members": members, "inference_count": rows} for members, rows in stages]
@@ -211,6 +244,8 @@ def openapi_document(config: RuntimeConfig) -> Document:
     infer = _operation("Inference", "Runs inference.") | {"requestBody": _request_body(config)}
     infer["responses"]["200"] = _response_object("The prediction.", {"$ref": "#/components/schemas/Answer"})
     paths[f"/v2/models/{config.name}/infer"] = {"post": infer}
+    if config.transforms:
+        paths["/v2/ensemble/progress/{id}"] = {"get": _describe_progress_operation()}
     instances = {"type": "object", "required": ["instances"], "properties": {"instances": {"type": "array"}}}
     body = {"required": True, "content": {"application/json": {"schema": instances}}}
     paths[f"/v1/models/{config.name}:predict"] = {"post": _operation("V1", "Runs inference.") | {"requestBody": body}}
@@ -235,14 +270,20 @@ def _operation(tag: str, summary: str) -> Document:
     }
 
 
+def _describe_progress_operation() -> Document:
+    operation = _operation("Inference", "Returns the finished fraction of a running request.")
+    return operation | {"parameters": [{"name": "id", "in": "path", "required": True, "schema": {"type": "string"}}]}
+
+
 def _response_object(description: str, schema: Document) -> Document:
     return {"description": description, "content": {"application/json": {"schema": schema}}}
 
 
 def _request_body(config: RuntimeConfig) -> Document:
     content: Document = {"schema": {"$ref": "#/components/schemas/Request"}}
-    rows = [(spec, [1, *(1 if size == -1 else size for size in spec.shape)]) for spec in config.inputs]
-    if all(prod(shape) <= _MAX_EXAMPLE_VALUES for _, shape in rows):
+    inputs = config.request_signature.inputs
+    rows = [(spec, [1, *(1 if size == -1 else size for size in spec.shape)]) for spec in inputs]
+    if all(prod(shape) <= _MAX_EXAMPLE_VALUES and not spec.media_types for spec, shape in rows):
         zeros = [
             {
                 "name": spec.name,
@@ -253,7 +294,9 @@ def _request_body(config: RuntimeConfig) -> Document:
             for spec, shape in rows
         ]
         content["example"] = {"inputs": zeros}
-    return {"required": True, "content": {"application/json": content}}
+    file_types = inputs[0].media_types if len(inputs) == 1 else None
+    files: Document = {media_type: {} for media_type in file_types or ()}
+    return {"required": True, "content": files | {"application/json": content}}
 
 
 def _example_data(spec: TensorSpec, shape: list[int]) -> list[Any]:
@@ -265,14 +308,15 @@ def _example_data(spec: TensorSpec, shape: list[int]) -> list[Any]:
 
 def _schemas(config: RuntimeConfig) -> Document:
     parameters = {"type": "object", "description": "See docs/reference/inference-api.md."}
-    inputs = {
-        "type": "array",
-        "minItems": len(config.inputs),
-        "items": {"oneOf": [_tensor_schema(i) for i in config.inputs]},
-    }
-    suffixes = ("", *(f"@{member.name}" for member in config.members if not member.shadow))
-    output_names = [spec.name + suffix for spec in config.outputs for suffix in suffixes]
-    output_names += [f"disagreement.{signal}" for signal in SIGNALS]
+    signature = config.request_signature
+    input_schemas = [_tensor_schema(spec) for spec in signature.inputs if not spec.is_file]
+    input_schemas += [_files_schema(spec) for spec in signature.inputs if spec.media_types]
+    inputs = {"type": "array", "minItems": len(signature.inputs), "items": {"oneOf": input_schemas}}
+    output_names = [spec.name for spec in signature.outputs]
+    if _has_member_outputs(config):
+        suffixes = ("", *(f"@{member.name}" for member in config.members if not member.shadow))
+        output_names = [name + suffix for name in output_names for suffix in suffixes]
+        output_names += [f"disagreement.{signal}" for signal in SIGNALS]
     requested = {
         "type": "object",
         "required": ["name"],
@@ -299,7 +343,7 @@ def _schemas(config: RuntimeConfig) -> Document:
                 "parameters": parameters,
                 "outputs": {
                     "type": "array",
-                    "items": {"anyOf": [*(_tensor_schema(o) for o in config.combined_outputs), _extra_output_schema()]},
+                    "items": {"anyOf": [*(_tensor_schema(o) for o in signature.outputs), _extra_output_schema()]},
                 },
             },
         },
@@ -319,6 +363,15 @@ def _tensor_schema(spec: TensorSpec) -> Document:
         {"const": spec.datatype.value},
         {"type": "array", "prefixItems": sizes, "minItems": len(sizes), "maxItems": len(sizes)},
         {"type": "array", "description": "Nested or flat.", "items": {"type": [kind, "array"]}},
+    )
+
+
+def _files_schema(spec: TensorSpec) -> Document:
+    return _tensor_object(
+        {"const": spec.name},
+        {"const": Datatype.BYTES.value},
+        {"type": "array", "items": {"type": "integer", "minimum": 1}, "minItems": 1, "maxItems": 2},
+        {"type": "array", "description": "One file for each item, in base64."},
     )
 
 

@@ -22,6 +22,7 @@ from ensemble_runtime.combine.disagreement import SIGNALS
 from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.dispatch.port import RequestOptions
 from ensemble_runtime.gateway.errors import RequestError, bad_request, payload_too_large
 from ensemble_runtime.gateway.protocol import v1
@@ -171,13 +172,20 @@ class RequestParser:
     encoded_types = ENCODED_TYPES
     """Datatypes whose wire format differs from their arena format."""
 
-    def __init__(self, config: RuntimeConfig, max_rows: int) -> None:
-        self._inputs = {spec.name: i for i, spec in enumerate(config.inputs)}
+    def __init__(self, config: RuntimeConfig, max_rows: int, signature: ItemSignature | None = None) -> None:
+        """`signature` replaces the tensors of a row, if clients send and receive other ones."""
+        self._specs: tuple[TensorSpec, ...] = config.inputs
+        outputs: tuple[TensorSpec, ...] = config.outputs
+        if signature is not None:
+            self._specs = signature.inputs
+            outputs = signature.outputs
+        self._inputs = {spec.name: i for i, spec in enumerate(self._specs)}
         self._name = config.name
-        self._specs = config.inputs
-        self._outputs = {spec.name: i for i, spec in enumerate(config.outputs)}
-        self._texts = frozenset(spec.name for spec in config.outputs if spec.text)
-        self._classes = frozenset(i for i, spec in enumerate(config.outputs) if spec.classes)
+        self._outputs = {spec.name: i for i, spec in enumerate(outputs)}
+        self._default_outputs = self._outputs
+        """The outputs of a request that names none."""
+        self._texts = frozenset(spec.name for spec in outputs if spec.text)
+        self._classes = frozenset(i for i, spec in enumerate(outputs) if spec.classes)
         self._members = tuple(member.name for member in config.members if not member.shadow)
         self._has_disagreement = compared_output(config.outputs) is not None
         self._quorum = config.serving.quorum
@@ -186,9 +194,9 @@ class RequestParser:
         self._timeout = config.serving.timeout_ms / 1e3
         self._max_rows = max_rows
         self._max_bytes = config.serving.max_body_mib << 20
-        self._max_elements = max_rows * sum(spec.row_bytes // spec.itemsize for spec in config.inputs)
+        self._max_elements = max_rows * sum(spec.row_bytes // spec.itemsize for spec in self._specs)
         self._max_pixels = config.serving.max_body_mib * PIXELS_PER_MIB
-        self._column_count = sum(len(spec.columns or ()) for spec in config.inputs)
+        self._column_count = sum(len(spec.columns or ()) for spec in self._specs)
 
     def check_commas(self, found: int) -> None:
         """Reject a partly received JSON body that already has more commas than any valid request."""
@@ -230,17 +238,19 @@ class RequestParser:
         Raises:
             RequestError: 413 if the image has too many pixels, and 400 for any other problem.
         """
-        parameters = {name: _parse_query_value(value) for name, value in query.items()}
+        parameters = {name: parse_query_value(value) for name, value in query.items()}
         image = read_image_header(body, self._specs, parameters, self._max_pixels)
         request = InferRequest(1, (image.shape,), hint=image.hint, image=image)
         if is_v1:
             return self._complete_v1(request, parameters, "predictions")
         top_k = {"classification": parameters.pop("classification", None)}
-        outputs = [{"name": name, "parameters": {} if name in self._texts else top_k} for name in self._outputs]
+        outputs = [{"name": name, "parameters": {} if name in self._texts else top_k} for name in self._default_outputs]
         return self._add_parameters(request, {"parameters": parameters, "outputs": outputs})
 
     def _complete_v1(self, request: InferRequest, parameters: object, key: str) -> InferRequest:
-        request = self._add_parameters(request, {"parameters": parameters})
+        return self._to_v1(self._add_parameters(request, {"parameters": parameters}), key)
+
+    def _to_v1(self, request: InferRequest, key: str) -> InferRequest:
         return replace(request, outputs=tuple(replace(x, binary=False) for x in request.outputs), v1_key=key)
 
     def _add_parameters(self, request: InferRequest, document: dict[str, Any]) -> InferRequest:
@@ -273,7 +283,7 @@ class RequestParser:
                 f"Inference-Header-Content-Length: 0 requires a model with one input, but it has {len(self._specs)}"
             )
         spec = self._specs[0]
-        outputs = tuple(RequestedOutput(name, True, i) for name, i in self._outputs.items())
+        outputs = tuple(RequestedOutput(name, True, i) for name, i in self._default_outputs.items())
         encoded_sizes = ((0, size),) if spec.datatype in self.encoded_types else ()
         if is_text := spec.text:
             if not all(dim in (1, -1) for dim in spec.shape):
@@ -332,7 +342,7 @@ class RequestParser:
                 binary.append(index)
                 binary_bytes += size
             else:
-                arrays.append((index, _parse_data(tensor, spec, shape, path)))
+                arrays.append((index, self._parse_data(tensor, spec, shape, path)))
                 size = arrays[-1][1].nbytes if spec.text else 0
             if size and spec.datatype in self.encoded_types:
                 encoded_sizes.append((index, size))
@@ -372,7 +382,7 @@ class RequestParser:
             if (size is None) == ("data" not in tensor):
                 raise bad_request(f"{path}: expected either `data` or `parameters.binary_data_size` for a column")
             has_json = parameters.get("content_type") == "pd_json" and datatype == Datatype.BYTES
-            shape = _parse_shape(tensor, path)
+            shape = parse_shape(tensor, path)
             fields[name] = Field(shape, Datatype(datatype), tensor.get("data"), size, has_json_elements=has_json)
         return fields
 
@@ -387,11 +397,7 @@ class RequestParser:
         self, size: object, spec: TensorSpec, shape: tuple[int, ...], tensor: dict[str, Any], path: str, name: str
     ) -> int:
         """Validate and return the declared byte size of a binary tensor."""
-        minimum, maximum = (
-            encoded_size_bounds(spec, prod(shape))
-            if spec.datatype in self.encoded_types
-            else (prod(shape) * spec.itemsize,) * 2
-        )
+        minimum, maximum = self._get_size_bounds(tensor, spec, prod(shape))
         if type(size) is not int or not minimum <= size <= maximum:
             expected = f"{minimum} bytes" if minimum == maximum else f"{minimum} to {maximum} bytes, lengths included,"
             raise bad_request(
@@ -402,12 +408,28 @@ class RequestParser:
             raise bad_request(f"{path}: expected either `data` or `parameters.{name}`, got both")
         return size
 
+    def _get_size_bounds(self, tensor: dict[str, Any], spec: TensorSpec, count: int) -> tuple[int, int]:
+        """Return the smallest and the largest size of a binary tensor with `count` elements."""
+        if spec.datatype in self.encoded_types:
+            return encoded_size_bounds(spec, count)
+        return count * spec.itemsize, count * spec.itemsize
+
+    def _parse_data(self, tensor: dict[str, Any], spec: TensorSpec, shape: tuple[int, ...], path: str) -> NDArray[Any]:
+        if "data" not in tensor:
+            raise bad_request(
+                f"{path}: expected `data`, or `parameters.binary_data_size` with the bytes after the JSON"
+            )
+        try:
+            return _decode_data(tensor["data"], spec, shape)
+        except ValueError as error:
+            raise bad_request(f"{path}.data: {error}") from None
+
     def _shape(self, tensor: dict[str, Any], spec: TensorSpec, path: str) -> tuple[int, ...]:
         if (datatype := tensor.get("datatype")) != spec.datatype.value:
             raise bad_request(
                 f"{path}.datatype: expected {spec.datatype} for input '{spec.name}', got {_format_value(datatype)}"
             )
-        shape = _parse_shape(tensor, path)
+        shape = parse_shape(tensor, path)
         if len(shape) != len(spec.shape) + 1 or any(
             got > spec.max_length if dim == -1 else got != dim for got, dim in zip(shape[1:], spec.shape, strict=True)
         ):
@@ -432,7 +454,7 @@ class RequestParser:
         if requested:
             choices = [self._output(item, all_binary, f"outputs[{i}]") for i, item in enumerate(requested)]
         else:
-            choices = [RequestedOutput(name, all_binary, i) for name, i in self._outputs.items()]
+            choices = [RequestedOutput(name, all_binary, i) for name, i in self._default_outputs.items()]
         if _get_flag(parameters, "return_members"):
             combined = [choice for choice in choices if choice.member is None and choice.signal is None]
             choices += [
@@ -521,7 +543,8 @@ def read_json(raw: bytes | bytearray | memoryview, max_arrays: int | None = MAX_
         raise bad_request(f"the request: {error}") from None
 
 
-def _parse_shape(tensor: dict[str, Any], path: str) -> tuple[int, ...]:
+def parse_shape(tensor: dict[str, Any], path: str) -> tuple[int, ...]:
+    """Return the `shape` of a V2 tensor, or raise a 400 error."""
     shape = tensor.get("shape")
     if not isinstance(shape, list) or not shape or any(type(dim) is not int or dim < 1 for dim in shape):
         raise bad_request(
@@ -530,21 +553,12 @@ def _parse_shape(tensor: dict[str, Any], path: str) -> tuple[int, ...]:
     return tuple(shape)
 
 
-def _parse_query_value(text: str) -> object:
+def parse_query_value(text: str) -> object:
     """Parse a query parameter as a JSON value, or else keep it as text."""
     try:
         return orjson.loads(text.lower())
     except orjson.JSONDecodeError:
         return text
-
-
-def _parse_data(tensor: dict[str, Any], spec: TensorSpec, shape: tuple[int, ...], path: str) -> NDArray[Any]:
-    if "data" not in tensor:
-        raise bad_request(f"{path}: expected `data`, or `parameters.binary_data_size` with the bytes after the JSON")
-    try:
-        return _decode_data(tensor["data"], spec, shape)
-    except ValueError as error:
-        raise bad_request(f"{path}.data: {error}") from None
 
 
 def _decode_data(data: object, spec: TensorSpec, shape: tuple[int, ...]) -> NDArray[Any]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from functools import cache
 
 import numpy as np
@@ -38,11 +38,12 @@ _INFINITY_BYTES = {2: rb"\x00[\x7c\xfc]", 4: rb"\x80[\x7f\xff]", 8: rb"\xf0[\x7f
 class ValueCheck:
     """Rejects infinite floats, and values that do not fit their column's type. NaN denotes a missing value."""
 
-    def __init__(self, specs: Sequence[TensorSpec]) -> None:
+    def __init__(self, specs: Sequence[TensorSpec], skipped: Container[int] = ()) -> None:
+        """`skipped` has the indices of the inputs that hold files, and not values."""
         self._inputs = tuple(
             (index, spec, np.dtype(spec.numpy), re.compile(_INFINITY_BYTES[spec.itemsize]).search)
             for index, spec in enumerate(specs)
-            if spec.datatype.fractions
+            if spec.datatype.fractions and index not in skipped
         )
         """The index, spec, dtype and byte search of each float input."""
         typed = [(index, TypedInputCheck(spec)) for index, spec in enumerate(specs) if spec.column_types]

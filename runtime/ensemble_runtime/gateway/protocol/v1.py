@@ -7,6 +7,7 @@ The row format has `instances` and is answered with `predictions`. The columnar 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from math import prod
 from typing import Any
 
@@ -19,6 +20,22 @@ from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.protocol.columns import Field
 from ensemble_runtime.gateway.protocol.json_tensors import DeferredArray
 from ensemble_runtime.gateway.response import CHUNK_ELEMENTS
+
+BASE64_KEY = "b64"
+"""The key of an object that stands for binary data."""
+MAX_INLINE_OBJECTS = 512
+"""Serializing this many rows of a response one at a time takes about a millisecond."""
+
+
+@dataclass(frozen=True, slots=True)
+class Serialized:
+    """A JSON value that is already serialized."""
+
+    parts: Sequence[bytes]
+
+
+Rows = NDArray[Any] | list[NDArray[Any]] | list[Serialized]
+"""The rows of an output: a tensor, or a list if they differ in shape."""
 
 
 def read_fields(document: Mapping[str, Any], specs: Sequence[TensorSpec], max_rows: int) -> dict[str, Field]:
@@ -77,7 +94,7 @@ def _describe_field(data: object, problem: str | None = None) -> Field:
     return Field(tuple(shape or (1,)), datatype, data if shape else [data], problem=problem)
 
 
-def encode_predictions(key: str, outputs: Mapping[str, NDArray[Any]], extra: Mapping[str, Any]) -> list[bytes]:
+def encode_predictions(key: str, outputs: Mapping[str, Rows], extra: Mapping[str, Any]) -> list[bytes]:
     """Serialize a response in parts. A single output is returned without its name, as in TensorFlow Serving.
 
     Args:
@@ -87,21 +104,37 @@ def encode_predictions(key: str, outputs: Mapping[str, NDArray[Any]], extra: Map
     """
     parts = [b'{"%b":' % key.encode()]
     if len(outputs) == 1:
-        _append_array(parts, *outputs.values())
+        _append_value(parts, *outputs.values())
     elif key == "outputs":
         _append_object(parts, outputs)
     else:
         for row in range(len(next(iter(outputs.values())))):
             parts.append(b"," if row else b"[")
-            _append_object(parts, {name: array[row, ...] for name, array in outputs.items()})
+            _append_object(parts, {name: _take_row(rows, row) for name, rows in outputs.items()})
         parts.append(b"]")
     return [*parts, b"," + orjson.dumps(extra)[1:] if extra else b"}"]
 
 
-def _append_object(parts: list[bytes], arrays: Mapping[str, NDArray[Any]]) -> None:
+def _take_row(rows: Rows, row: int) -> NDArray[Any] | Serialized:
+    return rows[row] if isinstance(rows, list) else rows[row, ...]
+
+
+def _append_value(parts: list[bytes], value: Rows | Serialized) -> None:
+    if isinstance(value, np.ndarray):
+        _append_array(parts, value)
+    elif isinstance(value, Serialized):
+        parts += value.parts
+    else:
+        for position, row in enumerate(value):
+            parts.append(b"," if position else b"[")
+            _append_value(parts, row)
+        parts.append(b"]")
+
+
+def _append_object(parts: list[bytes], arrays: Mapping[str, Rows | Serialized]) -> None:
     for position, (name, array) in enumerate(arrays.items()):
         parts.append(b"%b%b:" % (b"," if position else b"{", orjson.dumps(name)))
-        _append_array(parts, array)
+        _append_value(parts, array)
     parts.append(b"}")
 
 

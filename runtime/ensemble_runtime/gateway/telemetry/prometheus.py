@@ -14,7 +14,14 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from ensemble_runtime.dispatch.port import CascadeStatus, CellStatus, Health, Pipeline, RemoteStatus
+from ensemble_runtime.dispatch.port import (
+    CascadeStatus,
+    CellStatus,
+    Health,
+    Pipeline,
+    RemoteStatus,
+    TransformWorkerStatus,
+)
 from ensemble_runtime.gateway.auth import ApiClient
 from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS, RequestCounters
 
@@ -74,6 +81,8 @@ class EnsembleCollector(Collector):
         yield self._model_gauge("ensemble_ready", "Whether the ensemble is ready.", float(health.ready))
         if health.remotes:
             yield from _collect_remotes(health.remotes)
+        if health.transform_workers:
+            yield from _collect_transform_workers(health.transform_workers)
         yield from _collect_processes(health)
         if self._clients:
             yield from _collect_clients(self._clients)
@@ -168,6 +177,20 @@ def _collect_cells(cells: Mapping[tuple[str, str], CellStatus]) -> Iterator[Metr
     yield _gauge("ensemble_cell_ready", "Whether the cell is ready.", ready, *labels)
     sizes = {key: cell.batch_size for key, cell in cells.items()}
     yield _gauge("ensemble_cell_batch_size", "Maximum batch size.", sizes, *labels)
+
+
+def _collect_transform_workers(workers: Collection[TransformWorkerStatus]) -> Iterator[Metric]:
+    for field, text in (
+        ("items", "Items started."),
+        ("rows", "Rows sent to the members."),
+        ("busy_seconds", "CPU time."),
+        ("errors", "Rejected items and exceptions."),
+        ("restarts", "Restarts of the worker's process."),
+    ):
+        values = {worker.name: getattr(worker, field) for worker in workers}
+        yield _counter(f"ensemble_transform_{field}", text, values, "worker")
+    ready = {worker.name: float(worker.ready) for worker in workers}
+    yield _gauge("ensemble_transform_ready", "Whether the transform worker is ready.", ready, "worker")
 
 
 def _collect_remotes(remotes: Collection[RemoteStatus]) -> Iterator[Metric]:

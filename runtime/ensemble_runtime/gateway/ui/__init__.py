@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from base64 import b64encode
 from collections.abc import Sequence
+from dataclasses import asdict
 from functools import cache
 from hashlib import sha256
 from importlib.resources import files
@@ -97,6 +98,7 @@ def build_status(service: InferenceService, health: Health) -> dict[str, Any]:
             ]
             for c in health.cells
         ],
+        "transform_workers": list(map(asdict, health.transform_workers)),
         "troubles": [
             {"at": round(record.at / 1e9), "status": record.status, "message": record.message}
             for record in service.recent_errors.latest()

@@ -1,0 +1,69 @@
+"""The state that the requests to an ensemble with transforms share."""
+
+from __future__ import annotations
+
+from math import prod
+from typing import Any
+
+from ensemble_runtime.dispatch.port import Lease, OverloadedError, Pipeline, RequestTooLargeError
+from ensemble_runtime.gateway.errors import RequestError
+from ensemble_runtime.gateway.items.encoder import ItemEncoder
+from ensemble_runtime.gateway.items.parser import FileRequest, ItemParser
+from ensemble_runtime.gateway.items.staging import StagedFiles
+from ensemble_runtime.gateway.protocol.parser import InferRequest
+from ensemble_runtime.gateway.protocol.staging import StagedInputs, ValueCheck
+from ensemble_runtime.gateway.service import InferenceService
+from ensemble_runtime.gateway.telemetry.progress import ProgressTable
+from ensemble_runtime.shm.gateway_tables import GatewayTables
+
+
+class ItemService(InferenceService):
+    """Serves the request signature from a pipeline whose leases hold items."""
+
+    def __init__(self, pipeline: Pipeline[Any], tables: GatewayTables | None = None, gateway: int = 0) -> None:
+        super().__init__(pipeline, tables, gateway)
+        self.inputs = pipeline.config.request_signature.inputs
+        self.value_check = ValueCheck(self.inputs)
+        self.always_stages = True
+        self.progress = ProgressTable()
+
+    def use_pipeline(self, pipeline: Pipeline[Any], revision: str | None = None) -> None:
+        """See `InferenceService.use_pipeline`."""
+        super().use_pipeline(pipeline, revision)
+        parser = ItemParser(self.config, pipeline.max_rows)
+        self.parser = parser
+        self.parse_file = parser.parse_file if parser.accepts_files else None
+        self.encoder = ItemEncoder(self.config, self.regions, revision)
+
+    def try_lease(self, request: InferRequest) -> Lease | None:
+        """Lease memory for a request's items, or return None if there is none now.
+
+        Raises:
+            RequestError: 503 until the ensemble has been ready once, and 413 if the items can never fit.
+        """
+        if not self._was_ready:
+            self._check_ready()
+        file_bytes = request.file_bytes if isinstance(request, FileRequest) else {}
+        shapes = [None if index in file_bytes else shape for index, shape in enumerate(request.shapes)]
+        sizes = [
+            file_bytes.get(index, request.rows * prod(shape) * self.inputs[index].itemsize)
+            for index, shape in enumerate(request.shapes)
+        ]
+        pipeline: Any = self.pipeline
+        try:
+            lease: Lease = pipeline.lease(request.rows, shapes, sizes)
+            return lease
+        except OverloadedError as error:
+            self._overload = error
+            return None
+        except RequestTooLargeError as error:
+            raise RequestError(413, str(error)) from None
+
+    def stage_inputs(self, request: InferRequest, lease: Lease) -> StagedInputs:
+        """See `InferenceService.stage_inputs`."""
+        if isinstance(request, FileRequest):
+            return StagedFiles(self.inputs, request, lease, self.regions)
+        return super().stage_inputs(request, lease)
+
+    def sample_request(self, lease: Lease) -> None:
+        """Do nothing. The analysis compares rows, which the transform stage passes to `sample_inputs` itself."""
