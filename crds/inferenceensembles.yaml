@@ -737,6 +737,14 @@ spec:
                         maximum: 1
                         minimum: 0
                         type: number
+                    link:
+                      description: For Regression and Quantiles, a function that is applied after the combination. Exp, Expm1
+                        and Exp10 undo the `log`, `log1p` and `log10` of a target.
+                      enum:
+                      - Exp
+                      - Expm1
+                      - Exp10
+                      type: string
                     detection:
                       description: For Detection, how the members' outputs are decoded.
                       type: object
@@ -964,6 +972,14 @@ spec:
                         maximum: 1
                         minimum: 0
                         type: number
+                    link:
+                      description: For Regression and Quantiles, a function that is applied after the combination. Exp, Expm1
+                        and Exp10 undo the `log`, `log1p` and `log10` of a target.
+                      enum:
+                      - Exp
+                      - Expm1
+                      - Exp10
+                      type: string
                     detection:
                       description: For Detection, how the members' outputs are decoded.
                       type: object
@@ -1011,6 +1027,72 @@ spec:
                   - name
                   - datatype
                   - shape
+              transforms:
+                description: Steps that turn each item of a request, such as a photo, into rows of `inputs`, and their combined
+                  `outputs` into its result. They are listed from the request to the members, and run in CPU worker processes.
+                maxItems: 8
+                minItems: 1
+                type: array
+                items:
+                  description: One step between the items of a request and the rows that the members see.
+                  type: object
+                  properties:
+                    type:
+                      description: A built-in transform, Python for a class of your own, or a plug-in.
+                      maxLength: 63
+                      pattern: ^[A-Za-z][A-Za-z0-9]*$
+                      type: string
+                    options:
+                      description: The options of this type of transform.
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                    files:
+                      additionalProperties:
+                        description: The location and digest of a file that a transform reads.
+                        type: object
+                        x-kubernetes-validations:
+                        - rule: '!self.uri.startsWith(''file://.'')'
+                          message: file://. is relative to a manifest on a disk; a cluster needs file:///path (in the image),
+                            pvc://CLAIM/path, https://... or s3://...
+                          reason: FieldValueInvalid
+                          fieldPath: .uri
+                        - rule: '!self.uri.startsWith(''pvc://'') || self.uri.matches(''^pvc://[a-z0-9]([-a-z0-9.]*[a-z0-9])?/[^/]'')'
+                          message: expected pvc://CLAIM/path
+                          reason: FieldValueInvalid
+                          fieldPath: .uri
+                        - rule: '!has(self.secretName) || !(self.uri.startsWith(''pvc://'') || self.uri.startsWith(''file://''))'
+                          message: only files that are fetched need credentials; this one is mounted
+                          reason: FieldValueInvalid
+                          fieldPath: .secretName
+                        properties:
+                          uri:
+                            description: The file, with any scheme that `model.uri` accepts.
+                            maxLength: 2048
+                            pattern: ^[a-z][a-z0-9+.-]*://.+
+                            type: string
+                          sha256:
+                            description: SHA-256 digest of the file, verified before it is parsed.
+                            pattern: ^[0-9a-f]{64}$
+                            type: string
+                          secretName:
+                            description: In a cluster, a Secret whose keys become environment variables for the download.
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - uri
+                      description: The files that this type of transform reads, by role.
+                      maxProperties: 16
+                      minProperties: 1
+                      type: object
+                    allowPickle:
+                      description: Permit files whose loading can run code from the file.
+                      type: boolean
+                    allowCode:
+                      description: Permit type Python, which runs the file's code. A cluster also needs the Helm value `allowCustomCode`.
+                      type: boolean
+                  required:
+                  - type
               combination:
                 default: {}
                 description: How the members' predictions are combined.
@@ -1363,7 +1445,7 @@ spec:
                     default: 30000
                     description: Request timeout, including reading the body and queueing.
                     exclusiveMinimum: true
-                    maximum: 3600000
+                    maximum: 86400000
                     minimum: 0
                     type: number
                   batchDelayMs:
@@ -1439,6 +1521,12 @@ spec:
                     description: 'Number of gateway processes, which share one port. queueRequests and queueRows apply to
                       each. Default: 1 in a cluster; locally, as many as the plan needs and free cores allow.'
                     maximum: 16
+                    minimum: 1
+                    type: integer
+                  transformWorkers:
+                    description: 'Number of worker processes that run `transforms`, divided among the gateways. Default: as
+                      many as the plan needs, and at least two for each gateway, or one if all transforms are batched.'
+                    maximum: 256
                     minimum: 1
                     type: integer
                   hosting:

@@ -109,7 +109,7 @@ def _configure_offline_serving(config: RuntimeConfig) -> RuntimeConfig:
     """Close all other ports, and lift the limits that protect the latency of online clients."""
     serving, long_queue = config.serving, min(_QUEUE_ROWS, _QUEUE_BYTES // tensor_bytes(config))
     changes = {
-        "timeout_ms": MAX_DURATION_MS,
+        "timeout_ms": max(serving.timeout_ms, MAX_DURATION_MS),
         "member_timeout_ms": 1000 * max(serving.patience, _MIN_MEMBER_TIMEOUT_SECONDS),
         "queue_rows": serving.queue_rows or max(queue_rows(config), long_queue),
         "max_body_mib": max(serving.max_body_mib, Serving().max_body_mib),

@@ -15,7 +15,9 @@ MAX_GATEWAYS = 16
 MAX_TRANSFORM_WORKERS = 256
 
 MAX_DURATION_MS = 3_600_000
-"""The upper bound of all configurable durations."""
+"""The upper bound of all configurable durations but the request timeout."""
+MAX_TIMEOUT_MS = 24 * MAX_DURATION_MS
+"""The upper bound of the request timeout. One scan can take hours on a CPU."""
 
 
 class Quorum(Schema):
@@ -84,7 +86,7 @@ class Serving(Schema):
     """Timeouts, queue limits, ports, TLS and authentication."""
 
     timeout_ms: float = Field(
-        30_000, gt=0, le=MAX_DURATION_MS, description="Request timeout, including reading the body and queueing."
+        30_000, gt=0, le=MAX_TIMEOUT_MS, description="Request timeout, including reading the body and queueing."
     )
     batch_delay_ms: float = Field(
         0,
@@ -223,4 +225,5 @@ class Serving(Schema):
         The default is a third of the request timeout: a hung batch is retried once, which leaves the last third for the
         requests behind it. The lower bound avoids killing a process that the kernel merely delayed.
         """
-        return (self.member_timeout_ms or max(self.timeout_ms / 3, _MIN_MEMBER_TIMEOUT_MS)) / 1000
+        default_ms = min(max(self.timeout_ms / 3, _MIN_MEMBER_TIMEOUT_MS), MAX_DURATION_MS)
+        return (self.member_timeout_ms or default_ms) / 1000
