@@ -14,12 +14,12 @@ from io import StringIO
 from typing import Any
 
 from ruamel.yaml import YAML
-from ruamel.yaml.nodes import MappingNode, Node, ScalarNode
+from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 
 from ensemble_runtime.config import Cascade, Member
 
 _LINE_END = re.compile(r"(?=\r?\n|\Z)")
-_PROVENANCE = re.compile(r"(?:[ \t]*#|,) from [\d,]+ held-out rows")
+_PROVENANCE = re.compile(r"(?:[ \t]*#|,) from [\d,]+ held-out (?:rows|cases, for a Dice of [\d.]+)")
 
 
 def set_weights(text: str, weights: Mapping[str, int], rule: str | None, rows: int) -> str:
@@ -73,6 +73,18 @@ def set_verification(text: str, uri: str, sha256: str) -> str:
     editor = _Editor(text)
     after = None if editor.spec.flow_style else editor.spec
     editor.set(editor.spec, ["verification"], {"uri": uri, "sha256": sha256}, after=after)
+    return editor.apply()
+
+
+def set_transform(text: str, transform: Mapping[str, Any], *, after: str, comment: str) -> str:
+    """Return the manifest with new options for a transform. If it is missing, it follows that of the type `after`."""
+    editor = _Editor(text)
+    sequence = _entries(editor.spec)["transforms"][1]
+    nodes = {_entries(node)["type"][1].value: node for node in sequence.value}
+    if transform["type"] in nodes:
+        editor.set(nodes[transform["type"]], ["options"], transform["options"], comment)
+    else:
+        editor.insert_item(sequence, nodes[after], transform, comment)
     return editor.apply()
 
 
@@ -131,6 +143,17 @@ class _Editor:
         if _parser().constructor.construct_document(old) != value:
             self._edits.append((start, end, written))
         self.annotate(end, comment)
+
+    def insert_item(self, sequence: SequenceNode, after: Node, value: Any, comment: str) -> None:
+        """Insert a value into a sequence, after one of its items."""
+        if sequence.flow_style:
+            index = _end(after)
+            self._edits.append((index, index, f", {self._format(value)}"))
+            return
+        dash = self._text.rindex("-", 0, after.start_mark.index)
+        indent = self._text[self._text.rindex("\n", 0, dash) + 1 : dash]
+        index = self._line_end(_end(after))
+        self._edits.append((index, index, f"{self._newline}{indent}- {self._format(value)}  # {comment}"))
 
     def remove(self, mapping: MappingNode, name: str) -> None:
         """Remove a field from a mapping that has others."""

@@ -137,6 +137,11 @@ def _build_parser() -> argparse.ArgumentParser:
     verify.add_argument("--cache", type=Path, default=default_cache(), help="folder for fetched models")
     verify.set_defaults(command=_verify)
 
+    nnunet = commands.add_parser("nnunet", help="export folds, run nnU-Net, or compare masks; prints JSON records")
+    nnunet.add_argument("action", choices=("export", "predict", "compare"))
+    nnunet.add_argument("document", metavar="REQUEST.json", type=Path)
+    nnunet.set_defaults(command=_nnunet)
+
     doctor = commands.add_parser("doctor", help="check this machine; prints one JSON record per check")
     doctor.add_argument("--shared-bytes", type=int, default=0, metavar="N", help="the shared memory that is needed")
     doctor.set_defaults(command=_doctor)
@@ -382,6 +387,25 @@ def _verify(options: argparse.Namespace) -> int:
 
     for check in check_members(_read_document(options.document, LibraryCheckRequest), options.cache):
         _emit(check.model_dump(by_alias=True))
+    return 0
+
+
+def _nnunet(options: argparse.Namespace) -> int:
+    from ensemble_runtime.config.nnunet import FoldExportRequest, MaskComparisonRequest, ReferenceRequest
+
+    if options.action == "export":
+        from ensemble_runtime.tools.export.nnunet import export_folds
+
+        _emit(export_folds(_read_document(options.document, FoldExportRequest)).model_dump(by_alias=True))
+        return 0
+    from ensemble_runtime.verification.nnunet import compare_masks, predict_reference_masks
+
+    if options.action == "predict":
+        for case in predict_reference_masks(_read_document(options.document, ReferenceRequest)):
+            _emit({"case": case})
+    else:
+        for comparison in compare_masks(_read_document(options.document, MaskComparisonRequest)):
+            _emit(comparison.model_dump(by_alias=True))
     return 0
 
 

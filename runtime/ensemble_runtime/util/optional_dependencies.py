@@ -29,6 +29,7 @@ EXTRAS = {
     ),
     "export": ("onnxscript", "peft", "sentence_transformers", "timm", "transformers"),
     "keras": ("keras",),
+    "nnunet": ("nibabel", "nnunetv2"),
     "torch": ("torch",),
 }
 """Top-level modules, by the extra that installs them."""

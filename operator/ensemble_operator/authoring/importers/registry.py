@@ -7,12 +7,13 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from ensemble_operator.authoring.evidence import Hints
-from ensemble_operator.authoring.importers import autogluon
+from ensemble_operator.authoring.importers import autogluon, nnunet
 from ensemble_operator.authoring.importers.base import Importer
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 
 IMPORTERS: Sequence[Importer] = (
     autogluon.IMPORTER,
+    nnunet.IMPORTER,
 )  # fmt: skip
 """The first importer that recognizes a path reads it."""
 

@@ -1,0 +1,195 @@
+"""Turns a scan into the input of nnU-Net's networks, and their logits into a mask.
+
+nnU-Net's own code reads, crops, normalizes, resamples and writes. It works on files, so they pass through a temporary
+folder.
+"""
+
+from __future__ import annotations
+
+import io
+import math
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from nnunetv2.inference.export_prediction import convert_predicted_logits_to_segmentation_with_correct_shape
+from nnunetv2.postprocessing.remove_connected_components import remove_all_but_largest_component_from_segmentation
+from nnunetv2.preprocessing.resampling.default_resampling import compute_new_shape
+from nnunetv2.utilities.plans_handling.plans_handler import PlansManager
+from scipy.special import entr
+
+from ensemble_runtime.config.nnunet import MASK, PROBABILITIES, UNCERTAINTY, read_model
+from ensemble_runtime.config.transforms.nnunet import PLANS, NnUNetOptions
+from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.transforms.base import (
+    Array,
+    InvalidItemError,
+    OnePart,
+    Split,
+    Tensors,
+    Transform,
+    TransformContext,
+    TransformError,
+)
+from ensemble_runtime.util.nifti import InvalidNiftiError, check_nifti, format_size, is_compressed
+
+Properties = dict[str, Any]
+"""nnU-Net's record of a scan: its geometry, and how it was cropped and resampled."""
+
+
+class NnUNet(Transform[NnUNetOptions]):
+    """An item has one NIfTI file for each channel. Its only part is the preprocessed volume."""
+
+    def __init__(self, options: NnUNetOptions, context: TransformContext) -> None:
+        super().__init__(options, context)
+        torch.set_num_threads(context.threads)
+        self._model = read_model(context.files[PLANS])
+        self._plans = PlansManager(self._model.plans)
+        self._configuration = self._plans.get_configuration(self._model.configuration)
+        self._labels = self._plans.get_label_manager(self._model.dataset)
+        self._preprocessor = self._configuration.preprocessor_class(verbose=False)
+        self._reader = self._plans.image_reader_writer_class()
+
+        (self._volume,) = context.parts.inputs
+        (self._logits,) = context.parts.outputs
+        found = (self._volume.shape[0], self._logits.shape[0])
+        expected = (len(self._model.channel_names), self._labels.num_segmentation_heads)
+        if found != expected:
+            raise ModelInvalidError(
+                f"the members have {found[0]} input and {found[1]} output channels, but the plans are for "
+                f"{expected[0]} and {expected[1]}; use the files of one result folder"
+            )
+
+    def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
+        """See `Transform.split`."""
+        self._check_files(item)
+        voxels, properties = self._read_files(item)
+        self._check_voxels(voxels, properties)
+        volume, _, properties = self._preprocessor.run_case_npy(
+            voxels, None, properties, self._plans, self._configuration, self._model.dataset
+        )
+        return _Scan(self, {self._volume.name: np.asarray(volume, np.float32)}, properties, wanted)
+
+    def _check_files(self, item: Tensors) -> None:
+        sizes = {}
+        for spec in self.context.items.inputs:
+            try:
+                sizes[spec.name] = check_nifti(item[spec.name].tobytes(), self.options.max_voxels).size
+            except InvalidNiftiError as error:
+                raise InvalidItemError(f"{spec.name}: {error}") from error
+        if len(set(sizes.values())) > 1:
+            listed = ", ".join(f"{format_size(size)} in {name}" for name, size in sizes.items())
+            raise InvalidItemError(f"got {listed}, expected one size; resample the channels to one grid")
+
+    def _read_files(self, item: Tensors) -> tuple[Array, Properties]:
+        """Return the voxels in the shape (channels, z, y, x)."""
+        with tempfile.TemporaryDirectory(prefix="scan-") as folder:
+            paths = []
+            for spec in self.context.items.inputs:
+                content = item[spec.name]
+                ending = ".nii.gz" if is_compressed(content[:2].tobytes()) else ".nii"
+                path = Path(folder, spec.name + ending)
+                path.write_bytes(content.data)
+                paths.append(str(path))
+            try:
+                voxels, properties = self._reader.read_images(paths)
+            except MemoryError:
+                raise
+            except Exception as error:  # the readers raise arbitrary exceptions
+                # For channels that differ, nnU-Net raises an error without a message.
+                cause = str(error).strip().rpartition("\n")[2] or "the channels differ in spacing or orientation"
+                raise InvalidItemError(f"nnU-Net cannot read the scan: {cause.replace(folder, '')[:300]}") from error
+        return voxels, properties
+
+    def _check_voxels(self, voxels: Array, properties: Properties) -> None:
+        """Reject values that would silently give an empty mask, and a spacing that would exhaust the memory."""
+        if not (math.isfinite(voxels.min()) and math.isfinite(voxels.max())):
+            raise InvalidItemError("the scan has NaN or infinite voxels; replace them, for example with 0")
+
+        axes = self._plans.transpose_forward
+        size = [voxels.shape[1 + axis] for axis in axes]
+        spacing = [properties["spacing"][axis] for axis in axes]
+        target = list(self._configuration.spacing)
+        if len(target) == 2:  # a 2-D model keeps the distance between slices
+            target.insert(0, spacing[0])
+        resampled = tuple(compute_new_shape(size, spacing, target).tolist())
+        if not 0 < math.prod(resampled) <= self.options.max_voxels:
+            raise InvalidItemError(
+                f"at the model's spacing the scan has {format_size(resampled)} voxels, expected 1 to "
+                f"{self.options.max_voxels:,}; check that its spacing is in millimetres, or raise `maxVoxels`"
+            )
+
+    def export(self, outputs: Tensors, properties: Properties, wanted: frozenset[str]) -> Tensors:
+        """Return the wanted files for the blended logits of a scan."""
+        # nnU-Net resamples its logits in FP16 too, which halves the memory.
+        with np.errstate(over="ignore"):
+            logits = outputs[self._logits.name].astype(np.float16)
+        if not np.isfinite(logits).all():
+            raise TransformError("the members returned logits that are NaN or too large; check their precision")
+
+        needs_probabilities = PROBABILITIES in wanted or UNCERTAINTY in wanted
+        result = convert_predicted_logits_to_segmentation_with_correct_shape(
+            logits,
+            self._plans,
+            self._configuration,
+            self._labels,
+            properties,
+            return_probabilities=needs_probabilities,
+            num_threads_torch=self.context.threads,
+        )
+        mask, probabilities = result if needs_probabilities else (result, None)
+
+        files = {}
+        if MASK in wanted:
+            files[MASK] = self._write_nifti(self._postprocess(mask), properties)
+        if PROBABILITIES in wanted:
+            files[PROBABILITIES] = _write_npz(probabilities)
+        if UNCERTAINTY in wanted:
+            uncertainty = compute_uncertainty(probabilities, has_regions=self._labels.has_regions)
+            files[UNCERTAINTY] = self._write_nifti(uncertainty, properties)
+        return files
+
+    def _postprocess(self, mask: Array) -> Array:
+        if self.options.postprocessing:
+            for labels in self._model.largest_components:
+                mask = remove_all_but_largest_component_from_segmentation(mask, list(labels))
+        return mask
+
+    def _write_nifti(self, voxels: Array, properties: Properties) -> Array:
+        with tempfile.TemporaryDirectory(prefix="mask-") as folder:
+            path = Path(folder, MASK + self.options.file_ending)
+            self._reader.write_seg(voxels, str(path), properties)
+            return np.fromfile(path, np.uint8)
+
+
+class _Scan(OnePart):
+    def __init__(self, transform: NnUNet, volume: Tensors, properties: Properties, wanted: frozenset[str]) -> None:
+        super().__init__(volume)
+        self._transform = transform
+        self._properties = properties
+        self._wanted = wanted
+
+    def finish(self) -> Tensors:
+        return self._transform.export(self.outputs, self._properties, self._wanted)
+
+
+def compute_uncertainty(probabilities: Array, *, has_regions: bool) -> Array:
+    """Return each voxel's entropy, in percent of its maximum. With regions, that of the least certain one."""
+    entropy = np.zeros(probabilities.shape[1:], np.float32)
+    for channel in probabilities:
+        if has_regions:
+            np.maximum(entropy, entr(channel) + entr(1 - channel), out=entropy)
+        else:
+            entropy += entr(channel)
+    outcomes = 2 if has_regions else len(probabilities)
+    percent: Array = np.rint(entropy * (100 / math.log(outcomes))).astype(np.uint8)
+    return percent
+
+
+def _write_npz(probabilities: Array) -> Array:
+    """Return the file that `nnUNetv2_predict --save_probabilities` writes."""
+    file = io.BytesIO()
+    np.savez_compressed(file, probabilities=probabilities)
+    return np.frombuffer(file.getbuffer(), np.uint8)

@@ -1,0 +1,121 @@
+"""Checks an untrusted NIfTI file before a library reads it.
+
+ITK allocates what the header claims, and fills the voxels that a truncated file lacks with zeros.
+"""
+
+from __future__ import annotations
+
+import gzip
+import io
+import math
+import struct
+import zlib
+from dataclasses import dataclass
+from typing import BinaryIO
+
+_HEADER_BYTES = 348
+_NIFTI2_HEADER_BYTES = 540
+_MAX_EXTRA_BYTES = 2**24
+"""The limit on header extensions, and on bytes after the last voxel."""
+_CHUNK_BYTES = 2**20
+_VOXEL_BYTES = {2: 1, 4: 2, 8: 4, 16: 4, 64: 8, 256: 1, 512: 2, 768: 4, 1024: 8, 1280: 8}
+"""By NIfTI's code of each integer and floating-point type."""
+
+
+class InvalidNiftiError(ValueError):
+    """The bytes are not one complete volume within the limits."""
+
+
+@dataclass(frozen=True)
+class NiftiHeader:
+    """What a header says about its file."""
+
+    size: tuple[int, ...]
+    """Voxels along x, y and, for a volume, z."""
+    total_bytes: int
+    """The uncompressed length of the file."""
+
+
+def is_compressed(content: bytes | memoryview) -> bool:
+    """Return whether a file begins like a gzip stream."""
+    return content[:2] == b"\x1f\x8b"
+
+
+def check_nifti(content: bytes, max_voxels: int) -> NiftiHeader:
+    """Return the header of a `.nii` or `.nii.gz` file that has all its voxels. It needs constant memory.
+
+    Raises:
+        InvalidNiftiError: The file is of another format, truncated or damaged, has several channels, or is too large.
+    """
+    stream: BinaryIO | gzip.GzipFile = io.BytesIO(content)
+    if is_compressed(content):
+        stream = gzip.GzipFile(fileobj=stream)
+    try:
+        header = _parse_header(stream.read(_HEADER_BYTES), max_voxels)
+        length = _HEADER_BYTES + _count_bytes(stream, header.total_bytes + _MAX_EXTRA_BYTES)
+    except EOFError as error:
+        raise InvalidNiftiError("the file is truncated; copy or send it again") from error
+    except (gzip.BadGzipFile, zlib.error) as error:
+        raise InvalidNiftiError(f"the file is damaged ({error}); copy or send it again") from error
+
+    if length < header.total_bytes:
+        raise InvalidNiftiError(
+            f"the file is truncated: got {length:,} bytes, expected {header.total_bytes:,}; copy or send it again"
+        )
+    if length > header.total_bytes + _MAX_EXTRA_BYTES:
+        raise InvalidNiftiError(f"the file is far longer than the {header.total_bytes:,} bytes that its header states")
+    return header
+
+
+def format_size(size: tuple[int, ...]) -> str:
+    """Format a size as `512 x 512 x 300`."""
+    return " x ".join(map(str, size))
+
+
+def _count_bytes(stream: BinaryIO | gzip.GzipFile, limit: int) -> int:
+    """Read to the end, where gzip verifies its checksum, or until more than `limit` bytes have come."""
+    count = 0
+    while count <= limit:
+        chunk = stream.read(_CHUNK_BYTES)
+        if not chunk:
+            break
+        count += len(chunk)
+    return count
+
+
+def _parse_header(raw: bytes, max_voxels: int) -> NiftiHeader:
+    order = _find_byte_order(raw)
+    rank, *lengths = struct.unpack_from(f"{order}8h", raw, 40)
+    (datatype,) = struct.unpack_from(f"{order}h", raw, 70)
+    spacing = struct.unpack_from(f"{order}3f", raw, 80)
+    (offset,) = struct.unpack_from(f"{order}f", raw, 108)
+
+    if not 2 <= rank <= 7 or min(lengths[:rank]) < 1:
+        raise InvalidNiftiError(f"dim: got {[rank, *lengths]}, expected 2 or 3 positive sizes")
+    size = tuple(lengths[: min(rank, 3)])
+    channels = math.prod(lengths[3:rank])
+    if channels != 1:
+        raise InvalidNiftiError(f"got {channels} channels in one file, expected 1; send each channel as its own file")
+    if math.prod(size) > max_voxels:
+        raise InvalidNiftiError(f"got {format_size(size)} voxels, expected at most {max_voxels:,}; raise `maxVoxels`")
+    if datatype not in _VOXEL_BYTES:
+        raise InvalidNiftiError(f"datatype: got code {datatype}, expected integers or floats")
+    if not all(math.isfinite(step) and step != 0 for step in spacing[: len(size)]):
+        raise InvalidNiftiError(f"pixdim: got {list(spacing)}, expected the spacing of the voxels")
+    if not _HEADER_BYTES <= offset <= _MAX_EXTRA_BYTES:
+        raise InvalidNiftiError(f"vox_offset: got {offset:g}, expected {_HEADER_BYTES} to {_MAX_EXTRA_BYTES:,}")
+    return NiftiHeader(size, int(offset) + math.prod(size) * _VOXEL_BYTES[datatype])
+
+
+def _find_byte_order(raw: bytes) -> str:
+    """Return the `struct` prefix with which the header's first field is its own length."""
+    for order in "<>":
+        if raw.startswith(struct.pack(f"{order}i", _NIFTI2_HEADER_BYTES)):
+            raise InvalidNiftiError("NIfTI-2 is not supported; save the scan as NIfTI-1")
+        if not raw.startswith(struct.pack(f"{order}i", _HEADER_BYTES)):
+            continue
+        if len(raw) < _HEADER_BYTES:
+            raise EOFError
+        if raw.endswith(b"n+1\0"):
+            return order
+    raise InvalidNiftiError("not a NIfTI file; expected the content of a .nii.gz or .nii file")

@@ -1,0 +1,73 @@
+"""A NIfTI file reaches nnU-Net's reader only if it is one complete volume within the limits."""
+
+from __future__ import annotations
+
+import gzip
+import math
+import struct
+from contextlib import suppress
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from ensemble_runtime.util.nifti import InvalidNiftiError, check_nifti
+from support.nnunet.volumes import HEADER_BYTES, encode_header
+
+LIMIT = 1000
+FILE = encode_header((5, 4, 3)) + bytes(range(120))
+
+
+def patch(offset: int, layout: str, value: float) -> bytes:
+    content = bytearray(FILE)
+    struct.pack_into(layout, content, offset, value)
+    return bytes(content)
+
+
+@pytest.mark.parametrize("order", "<>")
+@pytest.mark.parametrize("size", [(5, 4), (5, 4, 3), (5, 4, 3, 1), (10, 10, 10)])
+def test_complete_volume_is_accepted(size: tuple[int, ...], order: str) -> None:
+    content = encode_header(size, "f4", order=order) + bytes(4 * math.prod(size))
+    assert check_nifti(content, LIMIT).size == size[:3]
+    assert check_nifti(gzip.compress(content), LIMIT).total_bytes == len(content)
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        pytest.param(b"\xff\xd8\xff" + bytes(400), "not a NIfTI file", id="photo"),
+        pytest.param(FILE.replace(b"n+1", b"ni1"), "not a NIfTI file", id="header of a pair"),
+        pytest.param(patch(0, "<i", 540), "NIfTI-2", id="version"),
+        pytest.param(encode_header((5, 4, 3, 2)) + bytes(240), "2 channels", id="channels"),
+        pytest.param(encode_header((32767, 32767, 32767)), "maxVoxels", id="oversized"),
+        pytest.param(patch(40, "<h", 9), "dim", id="rank"),
+        pytest.param(patch(42, "<h", -5), "dim", id="negative size"),
+        pytest.param(patch(70, "<h", 128), "datatype", id="RGB"),
+        pytest.param(patch(80, "<f", 0), "pixdim", id="no spacing"),
+        pytest.param(patch(108, "<f", math.nan), "vox_offset", id="offset"),
+        pytest.param(gzip.compress(FILE)[:-8] + bytes(8), "damaged", id="checksum"),
+        pytest.param(gzip.compress(FILE + bytes(2**25), 1), "far longer", id="bomb"),
+    ],
+)
+def test_bad_file_is_rejected_with_its_cause(content: bytes, message: str) -> None:
+    with pytest.raises(InvalidNiftiError, match=message):
+        check_nifti(content, LIMIT)
+
+
+def test_every_truncation_is_rejected() -> None:
+    compressed = gzip.compress(FILE)
+    cuts = [FILE[:length] for length in range(len(FILE))]
+    for content in [*cuts, *map(gzip.compress, cuts), *(compressed[:length] for length in range(len(compressed)))]:
+        with pytest.raises(InvalidNiftiError):
+            check_nifti(content, LIMIT)
+
+
+@settings(derandomize=True, deadline=None)
+@given(st.dictionaries(st.integers(40, 112), st.integers(0, 255), max_size=4))
+def test_damaged_header_is_rejected_or_within_the_file(changes: dict[int, int]) -> None:
+    content = bytearray(FILE)
+    for offset, value in changes.items():
+        content[offset] = value
+    with suppress(InvalidNiftiError):
+        header = check_nifti(bytes(content), LIMIT)
+        assert HEADER_BYTES - 4 + math.prod(header.size) <= header.total_bytes <= len(content)
