@@ -39,6 +39,7 @@ from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.sharding import shard_summed_members
+from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
 from ensemble_runtime.shm.codes import (
@@ -442,6 +443,8 @@ class OutputAccumulators:
         """Whether all outputs have a fixed shape."""
         self.streaming = self.fixed and self._row_rule is None and all(x.streaming for x in self._accumulators)
         """Whether rows are accumulated as they arrive."""
+        if is_stacked(config.inputs):  # the levels arrive in separate submissions, and only the last one is combined
+            self.streaming = False
         if self.fixed:
             outputs, members = range(len(config.outputs)), range(len(config.members))
             self._outputs = [arena.output_rows(o) for o in outputs]

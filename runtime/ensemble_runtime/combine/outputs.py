@@ -33,7 +33,7 @@ from ensemble_runtime.config import Combination, Link, OutputKind, Predictions, 
 from ensemble_runtime.config.outputs import combined_spec, missing_label, source_index
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.members.labels import make_derivation, to_two_classes
-from ensemble_runtime.members.postprocess import to_unit_length
+from ensemble_runtime.members.postprocess import softmax, to_unit_length
 
 MemberValues = Callable[[int], Sequence[Array]]
 """Maps the index of an output to the values of the members that arrived, each (k, *shape)."""
@@ -104,7 +104,11 @@ class OutputRules:
         if not rule_traits(combination.rule).per_row:
             self.accumulators = [_make_accumulator(x, own, weights) for x, own in zip(outputs, rules, strict=True)]
         self._shares = member_shares(weights)
-        self._steps = [(o, step) for o in range(len(outputs)) if (step := _make_step(o, outputs, rules)) is not None]
+        # Calibration comes first, because labels are derived from its result.
+        self._steps: list[tuple[int, _Step]] = [
+            (o, partial(_calibrate, spec, o)) for o, spec in enumerate(outputs) if spec.is_calibrated
+        ]
+        self._steps += [(o, step) for o in range(len(outputs)) if (step := _make_step(o, outputs, rules)) is not None]
         self._steps += [(o, partial(_link, o, spec.link)) for o, spec in enumerate(outputs) if spec.link is not None]
         self.needs_finish = bool(self._steps)
         """Whether `finish` does anything."""
@@ -204,6 +208,15 @@ def _make_step(output: int, outputs: Sequence[TensorSpec], rules: Sequence[Combi
 
 def _link(output: int, link: Link, batch: _Batch) -> Array:
     return apply_link(link, batch.combined(output))
+
+
+def _calibrate(spec: TensorSpec, output: int, batch: _Batch) -> Array:
+    """Apply an output's `offsets`, or its `temperature` (Guo et al., 2017)."""
+    values = batch.combined(output).astype(np.float64)
+    if spec.temperature is None:
+        return values + np.asarray(spec.offsets)
+    with np.errstate(divide="ignore", invalid="ignore"):  # a probability of 0 stays 0
+        return softmax(np.log(values) / spec.temperature)
 
 
 def _mix_gaussians(spec: TensorSpec, output: int, means: int | None, is_weighted: bool, batch: _Batch) -> Array:

@@ -39,6 +39,11 @@ Agreement = Annotated[float, Field(gt=0.5, lt=1)]
 """The share of predictions with the same class as the full ensemble's."""
 
 
+_OUTPUT_FIELDS = (
+    *("kind", "predictions", "axis", "of", "threshold", "spread", "quantiles", "detection"),
+    *("link", "temperature", "offsets"),
+)
+
 _DEFAULT_AUDIT_RATIO = 0.01
 """The default of `Cascade.audit` when rows exit by thresholds."""
 
@@ -368,7 +373,7 @@ def check_inputs(inputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
             yield ("inputs", i, "classes"), "only outputs have classes; remove it"
         if spec.rule is not None:
             yield ("inputs", i, "rule"), "only outputs are combined; remove it"
-        for field in ("kind", "predictions", "axis", "of", "threshold", "spread", "quantiles", "link", "detection"):
+        for field in _OUTPUT_FIELDS:
             if getattr(spec, field) is not None:
                 yield ("inputs", i, field), "only outputs have this field; remove it"
         if spec.columns is not None:

@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from ensemble_runtime.config.base import Datatype, DeviceKind
 from ensemble_runtime.config.outputs import is_plain_mean
 from ensemble_runtime.config.runtime_config import RuntimeConfig
+from ensemble_runtime.config.stacking import is_stacked
 
 _SMALL_SECONDS = {"CPU": 2e-3, "GPU": 1e-2}
 """The latency of the smallest batch up to which fusion may help. GPUs are launch-bound for several milliseconds."""
@@ -59,6 +60,8 @@ def summed_groups(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
     multi-node ensemble, where each shard does.
     """
     if not config.folds or config.combination.cascade is not None or config.remotes or config.shard:
+        return ()
+    if is_stacked(config.inputs):  # higher levels read each member's own rows
         return ()
     plain = all(is_plain_mean(spec, config.combination.of(spec, config.outputs)) for spec in config.outputs)
     exact = all(spec.datatype in (Datatype.FP32, Datatype.FP64) for spec in config.outputs)

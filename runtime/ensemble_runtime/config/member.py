@@ -13,6 +13,7 @@ from pydantic import BeforeValidator, Field, StringConstraints, WithJsonSchema, 
 
 from ensemble_runtime.config.base import (
     MAX_DIMENSIONS,
+    MAX_MEMBERS,
     BoxFormat,
     ColumnType,
     Datatype,
@@ -148,6 +149,21 @@ class Detection(Schema):
         return self.layout in (DetectionLayout.DETR, DetectionLayout.DEFORMABLE_DETR) and self.image_size is None
 
 
+class Stack(Schema):
+    """The predictions of lower levels from which the server computes an input."""
+
+    groups: tuple[Annotated[tuple[Name, ...], Field(min_length=1, max_length=MAX_MEMBERS)], ...] = Field(
+        min_length=1,
+        max_length=MAX_MEMBERS,
+        description="Lists of members, such as the folds of a model. The input has the mean of each list, in order.",
+    )
+    elements: tuple[Annotated[int, Field(ge=0)], ...] | None = optional(
+        "The positions in the members' output to take, such as [1] for the positive class. Default: all.",
+        min_length=1,
+        max_length=65536,
+    )
+
+
 class TensorSpec(Schema):
     """One input or output, without the batch axis."""
 
@@ -211,6 +227,20 @@ class TensorSpec(Schema):
         "the `log`, `log1p` and `log10` of a target."
     )
     detection: Detection | None = optional("For Detection, how the members' outputs are decoded.")
+    temperature: float | None = optional(
+        "For MultiClass and Binary, temperature scaling of the combined probabilities: softmax(log(p) / temperature).",
+        gt=0,
+        allow_inf_nan=False,
+    )
+    offsets: tuple[Annotated[float, Field(allow_inf_nan=False)], ...] | None = optional(
+        "For Regression, a number that is added to each combined element, such as a conformal correction.",
+        min_length=1,
+        max_length=1024,
+    )
+    stack: Stack | None = optional(
+        "For an input, the predictions of members that fill it. Clients do not send it. Such inputs come last, one "
+        "for each `level` of the members but the highest."
+    )
 
     @model_validator(mode="after")
     def _check_fields(self) -> Self:
@@ -304,6 +334,11 @@ class TensorSpec(Schema):
         """Whether the output is computed from the output `of`, and not read from the models."""
         return self.kind in (OutputKind.LABEL, OutputKind.UNCERTAINTY)
 
+    @property
+    def is_calibrated(self) -> bool:
+        """Whether `temperature` or `offsets` change the output after the combination."""
+        return self.temperature is not None or self.offsets is not None
+
     def texts(self, count: int) -> list[str]:
         """Return `count` example texts."""
         return list(islice(cycle(self.examples or ("some text",)), count))
@@ -380,6 +415,12 @@ class Member(Schema):
     name: Name = Field(description="Unique within the ensemble.")
     model: ModelSource
     weight: float = Field(1.0, ge=0, allow_inf_nan=False, description="Weight in weighted rules and votes.")
+    level: int | None = optional(
+        "The stack level. A member of level L runs after those below it, and also receives the first L - 1 inputs "
+        "with `stack`. Default: 1.",
+        ge=1,
+        le=16,
+    )
     precision: Precision = Field(
         Precision.FP32,
         description="Compute precision; FP32 allows TF32 on a GPU, and FP32Strict does not. INT8 needs `calibration`.",
@@ -459,7 +500,7 @@ class Member(Schema):
     @property
     def fusion_key(self) -> tuple[object, ...]:
         """The settings that all members of a fused group must share."""
-        return self.model.format, self.precision, self.engines, self.prepare and self.prepare.identity
+        return self.model.format, self.precision, self.engines, self.prepare and self.prepare.identity, self.level or 1
 
     @property
     def can_quantize(self) -> bool:

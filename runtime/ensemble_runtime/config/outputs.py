@@ -10,6 +10,7 @@ from ensemble_runtime.config.combination import Combination, FieldError, check_c
 from ensemble_runtime.config.member import CLASSIFYING_KINDS, Detection, Member, TensorSpec
 from ensemble_runtime.config.rules import builtin_rules, is_installed, rule_traits
 from ensemble_runtime.config.serving import Serving
+from ensemble_runtime.config.stacking import check_stacking
 
 BOX_COLUMNS = 6
 """The columns of a detection: x1, y1, x2, y2, score and class."""
@@ -30,6 +31,8 @@ _KINDS_OF_FIELD: Mapping[str, tuple[OutputKind, ...]] = {
     "quantiles": (_Kind.QUANTILES,),
     "link": (_Kind.REGRESSION, _Kind.QUANTILES),
     "detection": (_Kind.DETECTION,),
+    "temperature": (_Kind.MULTI_CLASS, _Kind.BINARY),
+    "offsets": (_Kind.REGRESSION,),
 }
 
 
@@ -77,7 +80,7 @@ def combined_spec(spec: TensorSpec, combination: Combination, members: int) -> T
 
 def is_plain_mean(spec: TensorSpec, own: Combination) -> bool:
     """Return whether an output is the weighted sum of the members' values, so that groups of them can sum it."""
-    if spec.is_derived or spec.kind in _GAUSSIAN or spec.link is not None:
+    if spec.is_derived or spec.is_calibrated or spec.kind in _GAUSSIAN or spec.link is not None:
         return False
     return rule_traits(own.rule).linear and own.predictions is not Predictions.LOGITS
 
@@ -133,12 +136,15 @@ def check_ensemble(ensemble: Declarations, *, evaluated: bool = True, is_shard: 
 def _check_declarations(ensemble: Declarations) -> Iterator[FieldError]:
     """Yield the errors in the outputs' kinds, and in the members' settings that depend on inputs and outputs."""
     for i, spec in enumerate(ensemble.outputs):
-        for check in (_check_fields, _check_shape, _check_source, _check_link, _check_rule):
+        for check in (_check_fields, _check_shape, _check_calibration, _check_source, _check_link, _check_rule):
             if errors := list(check(spec, ensemble)):
                 yield from ((("outputs", i, field), message) for field, message in errors)
                 break  # later checks rely on the earlier ones
     yield from _check_columns(ensemble)
     yield from _check_detectors(ensemble)
+    yield from check_stacking(
+        ensemble.inputs, ensemble.outputs, ensemble.members, ensemble.combination, ensemble.serving
+    )
 
 
 def _check_fields(spec: TensorSpec, _: Declarations) -> Iterator[tuple[str, str]]:
@@ -191,6 +197,16 @@ def _check_shape(spec: TensorSpec, _: Declarations) -> Iterator[tuple[str, str]]
         yield "shape", f"got {shape} for kind {kind}, expected {expected}"
     if spec.quantiles is not None and len(set(spec.quantiles)) < len(spec.quantiles):
         yield "quantiles", f"got {list(spec.quantiles)}, expected distinct levels"
+
+
+def _check_calibration(spec: TensorSpec, ensemble: Declarations) -> Iterator[tuple[str, str]]:
+    if spec.temperature is not None and not spec.scores:
+        yield "temperature", f"got shape {list(spec.shape)}, expected two or more classes on the last axis"
+    size = spec.shape[-1] if spec.shape else 1
+    if spec.offsets is not None and (len(spec.offsets) != size or not spec.datatype.fractions):
+        yield "offsets", f"got {len(spec.offsets)}, expected one for each entry of a floating-point last axis, {size}"
+    if spec.temperature is not None and ensemble.combination.cascade is not None:
+        yield "temperature", "a cascade does not apply it; remove one of them"
 
 
 def _check_source(spec: TensorSpec, ensemble: Declarations) -> Iterator[tuple[str, str]]:

@@ -12,6 +12,7 @@ from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.outputs import is_plain_mean
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.runtime_config import Cell, RuntimeConfig
+from ensemble_runtime.config.stacking import is_stacked
 
 
 def expand_config(config: RuntimeConfig) -> RuntimeConfig:
@@ -31,7 +32,7 @@ def shard_summed_members(config: RuntimeConfig) -> frozenset[int]:
     streams = rule_traits(combination.rule).can_stream(combination.predictions)
     exact = all(spec.fixed and spec.datatype in (Datatype.FP32, Datatype.FP64) for spec in config.outputs)
     own_rules = any(spec.rule or (spec.kind and not _sums_like_default(spec, combination)) for spec in config.outputs)
-    if not config.remotes or not streams or not exact or own_rules:
+    if not config.remotes or not streams or not exact or own_rules or is_stacked(config.inputs):
         return frozenset()
     found: set[int] = set()
     for remote in config.remotes:

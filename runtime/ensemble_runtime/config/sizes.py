@@ -19,6 +19,7 @@ from ensemble_runtime.config import (
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.fusion import computed_cells, partial_sum_leaders
 from ensemble_runtime.config.sharding import expand_config, shard_summed_members
+from ensemble_runtime.config.stacking import is_stacked
 
 DEFAULT_ARENA_BYTES = 256 * 2**20
 """Budget for the tensors of all queued rows if `serving.queueRows` is not set."""
@@ -117,10 +118,12 @@ def shared_preprocess_groups(config: RuntimeConfig) -> tuple[tuple[int, ...], ..
 def is_single_process(config: RuntimeConfig, device: Device) -> bool:
     """Return whether one process hosts all cells of a device, as a GPU in exclusive mode requires.
 
-    On CPU the members of a cascade share a process: most are idle, and waking a process costs more than a few rows.
+    On CPU the members of a cascade or a stack share a process: most are idle, and waking a process costs more than a
+    few rows.
     """
     hosting = config.serving.hosting
-    staged = config.combination.cascade is not None and device.kind is not DeviceKind.GPU
+    has_stages = config.combination.cascade is not None or is_stacked(config.inputs)
+    staged = has_stages and device.kind is not DeviceKind.GPU
     together = staged or _overlaps_batches(config, device)
     shared = hosting is Hosting.PER_DEVICE or (hosting is Hosting.PER_CELL and together)
     return device.exclusive or shared

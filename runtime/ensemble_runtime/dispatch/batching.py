@@ -230,7 +230,8 @@ class Batcher:
         requests.row_count[slot] = rows
         has_deadline = options.deadline or pipeline.quorum_deadline < inf
         now = self._loop.time()
-        if now >= self._next_sample and options.only is None and (self._all_local or options.individually):
+        has_all_members = options.only is None or bool(options.computed)
+        if now >= self._next_sample and has_all_members and (self._all_local or options.individually):
             lease.sampled, self._next_sample = len(pipeline.member_agreement) > 1, now + _SAMPLE_SECONDS
         combined = pipeline.combined
         needed = pipeline.needed if options.min_members is None else min(options.min_members, combined)

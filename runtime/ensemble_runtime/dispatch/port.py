@@ -124,6 +124,8 @@ class RequestOptions:
     trace: Trace | None = None
     outputs: tuple[int, ...] | None = None
     """With transforms: the indices of the request signature's outputs that will be read; None: the default ones."""
+    computed: tuple[str, ...] = ()
+    """With `only`: the other members, whose outputs the lease already holds. All are then combined, for a stack."""
 
 
 class OverloadedError(Exception):

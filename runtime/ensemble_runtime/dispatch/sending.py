@@ -37,6 +37,8 @@ from ensemble_runtime.shm.request_table import GENERATION_HALF_RANGE
 from ensemble_runtime.shm.rings import ENTRY_BYTES, pack_entries
 
 _Ranges = tuple[tuple[int, int], ...]
+_SubsetNames = tuple[tuple[str, ...], tuple[str, ...]]
+"""The members to send a request to, and those that have computed it already."""
 _Batch = tuple[int, Sequence[int], list[RowLease], list[bytes]]
 """The queue, the members that get entries, the requests, and each member's entries."""
 _MAX_CACHED_SUBSETS = 256
@@ -269,15 +271,16 @@ class SubsetRequests:
         self._names = [member.name for member in arena.config.members]
         self._sizes = arena.geometry.segments
         self._empty_blobs = [b""] * len(self._names)
-        self._subsets: dict[tuple[str, ...], _MemberSubset] = {}
+        self._subsets: dict[_SubsetNames, _MemberSubset] = {}
         """Cache by member names."""
-        self.waiting: dict[tuple[int, tuple[str, ...]], list[tuple[RowLease, _Ranges | None]]] = {}
+        self.waiting: dict[tuple[int, _SubsetNames], list[tuple[RowLease, _Ranges | None]]] = {}
 
     def add(self, lease: RowLease, options: RequestOptions) -> None:
         """Add a request to the next flush."""
         assert options.only is not None
         queue = HIGH if options.priority > 0 else NORMAL
-        self.waiting.setdefault((queue, options.only), []).append((lease, options.row_ranges))
+        names = (options.only, options.computed)
+        self.waiting.setdefault((queue, names), []).append((lease, options.row_ranges))
 
     def remove(self, lease: RowLease) -> bool:
         """Remove a request; return whether it was pending."""
@@ -319,13 +322,15 @@ class SubsetRequests:
         self._requests.remaining[slot] = sum([count for _, count in row_ranges]) * len(subset.members)
         return [(slot, base + first, count) for first, count in row_ranges]
 
-    def _create_subset(self, names: tuple[str, ...]) -> _MemberSubset:
+    def _create_subset(self, names: _SubsetNames) -> _MemberSubset:
         if len(self._subsets) == _MAX_CACHED_SUBSETS:
             self._subsets.clear()
-        members = tuple(self._names.index(name) for name in names)
+        requested, computed = names
+        members = tuple(self._names.index(name) for name in requested)
         leaders = self._arena.geometry.leaders
         leading = tuple(m for m in members if leaders[m] == m)
         requested_status = np.full((len(self._names), 1), SKIPPED, np.uint8)
+        requested_status[[self._names.index(name) for name in computed]] = ARRIVED
         other_status = requested_status.copy()
         requested_status[list(members)], other_status[list(members)] = 0, ARRIVED
         subset = _MemberSubset(

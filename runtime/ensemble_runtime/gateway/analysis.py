@@ -21,6 +21,7 @@ from ensemble_runtime.config.updates import model_identity
 from ensemble_runtime.dispatch.batching import Batcher, VersionedPipeline
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions, Verdict
+from ensemble_runtime.dispatch.stacking import add_stacking
 from ensemble_runtime.evaluation.live_agreement import MirrorResult, VersionComparator
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.shm.arena import Arena
@@ -134,7 +135,8 @@ class TrafficMirror:
         while True:
             with suppress(OverloadedError):
                 if not self._service.queue.entries:
-                    return pipeline.lease(rows, shapes)
+                    lease: RowLease = add_stacking(pipeline).lease(rows, shapes)
+                    return lease
             await asyncio.sleep(_MIN_PAUSE_SECONDS)
 
     async def _predict(
@@ -150,7 +152,7 @@ class TrafficMirror:
             np.asarray(nanoseconds)[:], self._table.slots[self._gateway] = 0, lease.slot + 1
             seconds = _TIMEOUT_FACTOR * pipeline.timeout
             options = RequestOptions(0, seconds, len(config.members), seconds, individually=True)
-            pipeline.submit(lease, options, done.put_nowait)
+            add_stacking(pipeline).submit(lease, options, done.put_nowait)
             outcome = await done.get()
             self._seconds += sum(nanoseconds) / 1e9 / len(config.devices)
             if outcome.verdict is not Verdict.COMPLETE:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from ensemble_runtime.config.updates import UpdateState
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import Pipeline
+from ensemble_runtime.dispatch.stacking import add_stacking
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.gateway_tables import SharedCounters
@@ -70,7 +71,7 @@ class VersionWatcher:
     def _create_pipeline(self, versions: Versions, *, is_first: bool) -> Pipeline[Any]:
         self._batcher.current = pipeline = self._batcher.at(versions.current)
         if pipeline.config.combination.cascade is None:
-            return pipeline
+            return add_stacking(pipeline)
         from ensemble_runtime.dispatch.cascade.pipeline import CascadePipeline  # imported on demand
 
         counts = SharedCounters(self._arena.gateway_tables.cascade, self._gateway)

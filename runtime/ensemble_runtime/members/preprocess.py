@@ -31,6 +31,7 @@ from ensemble_runtime.backends.tokenizer import (
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.model_description import TensorSignature
+from ensemble_runtime.config.stacking import level_inputs
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.gpu_preprocess import CpuStep, find_step_difference
@@ -57,13 +58,15 @@ _TEXTS = (
 
 
 class ColumnSelection:
-    """The inputs and columns that a member takes, according to its `columns`."""
+    """The inputs and columns that a member takes, according to its `level` and `columns`."""
 
     def __init__(self, member: Member, inputs: Specs) -> None:
-        self.specs = inputs
+        self.specs = level_inputs(inputs, member.level)
         """The inputs as the member's model receives them."""
         self._parts: list[tuple[int, list[int] | None]] = []
         if member.columns is None:
+            if len(self.specs) < len(inputs):
+                self._parts = [(index, None) for index in range(len(self.specs))]
             return
         specs = []
         for index, spec in enumerate(inputs):

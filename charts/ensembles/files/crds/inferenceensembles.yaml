@@ -245,6 +245,12 @@ spec:
                       description: Weight in weighted rules and votes.
                       minimum: 0
                       type: number
+                    level:
+                      description: 'The stack level. A member of level L runs after those below it, and also receives the
+                        first L - 1 inputs with `stack`. Default: 1.'
+                      maximum: 16
+                      minimum: 1
+                      type: integer
                     precision:
                       default: FP32
                       description: Compute precision; FP32 allows TF32 on a GPU, and FP32Strict does not. INT8 needs `calibration`.
@@ -788,6 +794,49 @@ spec:
                             maximum: 1048576
                             minimum: 1
                             type: integer
+                    temperature:
+                      description: 'For MultiClass and Binary, temperature scaling of the combined probabilities: softmax(log(p)
+                        / temperature).'
+                      exclusiveMinimum: true
+                      minimum: 0
+                      type: number
+                    offsets:
+                      description: For Regression, a number that is added to each combined element, such as a conformal correction.
+                      maxItems: 1024
+                      minItems: 1
+                      type: array
+                      items:
+                        type: number
+                    stack:
+                      description: For an input, the predictions of members that fill it. Clients do not send it. Such inputs
+                        come last, one for each `level` of the members but the highest.
+                      type: object
+                      properties:
+                        groups:
+                          description: Lists of members, such as the folds of a model. The input has the mean of each list,
+                            in order.
+                          maxItems: 256
+                          minItems: 1
+                          type: array
+                          items:
+                            maxItems: 256
+                            minItems: 1
+                            type: array
+                            items:
+                              maxLength: 63
+                              pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                              type: string
+                        elements:
+                          description: 'The positions in the members'' output to take, such as [1] for the positive class.
+                            Default: all.'
+                          maxItems: 65536
+                          minItems: 1
+                          type: array
+                          items:
+                            minimum: 0
+                            type: integer
+                      required:
+                      - groups
                   required:
                   - name
                   - datatype
@@ -1023,6 +1072,49 @@ spec:
                             maximum: 1048576
                             minimum: 1
                             type: integer
+                    temperature:
+                      description: 'For MultiClass and Binary, temperature scaling of the combined probabilities: softmax(log(p)
+                        / temperature).'
+                      exclusiveMinimum: true
+                      minimum: 0
+                      type: number
+                    offsets:
+                      description: For Regression, a number that is added to each combined element, such as a conformal correction.
+                      maxItems: 1024
+                      minItems: 1
+                      type: array
+                      items:
+                        type: number
+                    stack:
+                      description: For an input, the predictions of members that fill it. Clients do not send it. Such inputs
+                        come last, one for each `level` of the members but the highest.
+                      type: object
+                      properties:
+                        groups:
+                          description: Lists of members, such as the folds of a model. The input has the mean of each list,
+                            in order.
+                          maxItems: 256
+                          minItems: 1
+                          type: array
+                          items:
+                            maxItems: 256
+                            minItems: 1
+                            type: array
+                            items:
+                              maxLength: 63
+                              pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                              type: string
+                        elements:
+                          description: 'The positions in the members'' output to take, such as [1] for the positive class.
+                            Default: all.'
+                          maxItems: 65536
+                          minItems: 1
+                          type: array
+                          items:
+                            minimum: 0
+                            type: integer
+                      required:
+                      - groups
                   required:
                   - name
                   - datatype

@@ -13,6 +13,7 @@ from ensemble_runtime.config.combination import Combination, FieldError
 from ensemble_runtime.config.member import Member, ModelSource, TensorSpec
 from ensemble_runtime.config.outputs import combined_spec
 from ensemble_runtime.config.serving import Serving
+from ensemble_runtime.config.stacking import request_inputs
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
 from ensemble_runtime.config.transforms.registry import load_options_class
 from ensemble_runtime.util.registry import PluginError
@@ -92,10 +93,11 @@ class Transformable(Protocol):
 
 
 def derive_row_signature(ensemble: Transformable) -> ItemSignature:
-    """Return the inputs and the combined outputs of a row."""
+    """Return the inputs and the combined outputs of a row, without the inputs that lower stack levels fill."""
     member_count = sum(not member.shadow for member in ensemble.members)
     outputs = [combined_spec(spec, ensemble.combination, member_count) for spec in ensemble.outputs]
-    return ItemSignature(tuple(map(ItemSpec.from_tensor, ensemble.inputs)), tuple(map(ItemSpec.from_tensor, outputs)))
+    inputs = request_inputs(ensemble.inputs)
+    return ItemSignature(tuple(map(ItemSpec.from_tensor, inputs)), tuple(map(ItemSpec.from_tensor, outputs)))
 
 
 def derive_signatures(ensemble: Transformable) -> list[ItemSignature]:
