@@ -15,6 +15,8 @@ from ensemble_runtime.errors import ModelUnavailableError
 
 _GRAPH_FILE_NAME = re.compile(r"prepare-image-\d+x\d+-[a-z0-9-]+\.onnx")
 
+_Statistics = tuple[tuple[float, ...], tuple[float, ...]]
+
 
 class _GraphBuilder:
     """Collects the nodes and initializers of a preprocessing graph. Their order and names determine its digest."""
@@ -104,12 +106,24 @@ class ImageGraph:
     trained_with: Normalization | ImagePreprocessing
     """A normalization, or the complete published preprocessing."""
     channels_last: bool
+    resizes: bool = True
+    """False if the images already have the model's size, because the transform Photo has resized them."""
+
+    @property
+    def statistics(self) -> _Statistics:
+        """The mean and the standard deviation of each channel, for pixel values from 0 to 1."""
+        if isinstance(self.trained_with, Normalization):
+            return MEAN_AND_STD[self.trained_with]
+        return self.trained_with.mean, self.trained_with.deviation
 
     @property
     def file(self) -> str:
         """The file name, which encodes all parameters."""
         channels_last = "-channels-last" if self.channels_last else ""
-        return f"prepare-image-{self.height}x{self.width}-{_preprocessing_slug(self.trained_with)}{channels_last}.onnx"
+        steps = (
+            _preprocessing_slug(self.trained_with) if self.resizes else f"normalize-{_name_statistics(self.statistics)}"
+        )
+        return f"prepare-image-{self.height}x{self.width}-{steps}{channels_last}.onnx"
 
     def content(self) -> bytes:
         """Serialize the graph deterministically."""
@@ -118,14 +132,10 @@ class ImageGraph:
 
         graph, size = _GraphBuilder(), (self.height, self.width)
         graph.add("Cast", ["image"], "fractions", to=TensorProto.FLOAT)
-        graph.add("Transpose", ["fractions"], "colours", perm=[0, 3, 1, 2])
-        if isinstance(self.trained_with, Normalization):
-            _resize(graph, *size, "scaled", mode="linear")
-            statistics = MEAN_AND_STD[self.trained_with]
-        else:
-            _resize_as_published(graph, self.trained_with)
-            statistics = self.trained_with.mean, self.trained_with.deviation
-        mean, deviation = 255 * np.array(statistics, np.float32).reshape(2, 3, 1, 1)
+        graph.add("Transpose", ["fractions"], "colours" if self.resizes else "scaled", perm=[0, 3, 1, 2])
+        if self.resizes:
+            self._add_resizing(graph)
+        mean, deviation = 255 * np.array(self.statistics, np.float32).reshape(2, 3, 1, 1)
         graph.add_constants("float32", mean=mean, deviation=deviation)
         graph.add("Sub", ["scaled", "mean"], "centred")
         graph.add("Div", ["centred", "deviation"], "planes" if self.channels_last else "pixels")
@@ -133,20 +143,29 @@ class ImageGraph:
             graph.add("Transpose", ["planes"], "pixels", perm=[0, 2, 3, 1])
         return graph.serialize((*size, 3) if self.channels_last else (3, *size))
 
+    def _add_resizing(self, graph: _GraphBuilder) -> None:
+        if isinstance(self.trained_with, Normalization):
+            _resize(graph, self.height, self.width, "scaled", mode="linear")
+        else:
+            _resize_as_published(graph, self.trained_with)
+
 
 def _preprocessing_slug(trained_with: Normalization | ImagePreprocessing) -> str:
     """Describe the resizing, cropping and normalization for use in a file name."""
     if isinstance(trained_with, Normalization):
         return trained_with
-    numbers = trained_with.mean, trained_with.deviation
-    known = next((name for name, values in MEAN_AND_STD.items() if values == numbers), None)
     parts = (
         f"of-{trained_with.shortest}" if trained_with.shortest else "whole",
         "even" if trained_with.halves_to_even else "",
         "cubic" if trained_with.cubic else "linear",
-        known or hashlib.sha256(repr(numbers).encode()).hexdigest()[:8],
+        _name_statistics((trained_with.mean, trained_with.deviation)),
     )
     return "-".join(filter(None, parts))
+
+
+def _name_statistics(statistics: _Statistics) -> str:
+    known = next((name for name, values in MEAN_AND_STD.items() if values == statistics), None)
+    return known or hashlib.sha256(repr(statistics).encode()).hexdigest()[:8]
 
 
 def is_image_graph(path: Path) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from ensemble_operator.authoring.evidence import NO_HINTS, Hints, InspectedModel
 from ensemble_operator.authoring.image_graph import ImageGraph
+from ensemble_operator.authoring.photos import add_photo_transform
 from ensemble_operator.authoring.signature import EnsembleSignature, infer_precision, infer_signature
 from ensemble_operator.choices import Normalization
 from ensemble_runtime.config import Datatype
@@ -20,7 +21,7 @@ def infer_image_signature(
     """Infer the signature of an image ensemble, and the preprocessing graph of each model.
 
     Args:
-        size: Height and width of the input images; -1 accepts any size.
+        size: Height and width of the input images; -1 accepts photos of any size.
         normalize: Normalization for all models; by default each model's published one.
         hints: The options that override the evidence.
 
@@ -33,7 +34,9 @@ def infer_image_signature(
     comment = "any size up to maxLength" if size == -1 else "shape [-1, -1, 3] accepts any size"
     image = replace(inferred.inputs[0], comment=f"RGB from 0 to 255; {comment}")
     overrides = tuple(replace(o, precision=infer_precision(m)) for o, m in zip(inferred.overrides, models, strict=True))
-    return replace(inferred, inputs=(image,), overrides=overrides), tuple(graph for _, graph in wrapped)
+    signature = replace(inferred, inputs=(image,), overrides=overrides)
+    graphs = tuple(graph for _, graph in wrapped)
+    return add_photo_transform(signature, graphs) if size == -1 else (signature, graphs)
 
 
 def _with_image_input(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Callable
+from io import BytesIO
 from pathlib import Path
 
 import numpy as np
@@ -20,6 +21,8 @@ from ensemble_operator.authoring.image_graph import ImageGraph
 from ensemble_operator.choices import MEAN_AND_STD, Normalization
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.model_description import ImagePreprocessing
+from ensemble_runtime.transforms.registry import load_chain
+from support.vision import encode_photo, make_photo
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 
@@ -132,6 +135,9 @@ VIT = {"size": 12, "resample": 2, "image_mean": [0.5, 0.5, 0.5], "image_std": [0
 def test_published_preprocessing_and_class_names_are_used(
     ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    from timm.data import create_transform
+    from transformers import ViTImageProcessorPil
+
     monkeypatch.chdir(tmp_path)
     for name, size in (("resnet", 8), ("vit", 12)):
         (tmp_path / name / "onnx").mkdir(parents=True)
@@ -145,17 +151,53 @@ def test_published_preprocessing_and_class_names_are_used(
     done = ensemblectl("init", "resnet", "vit", "--image", "any")
     assert done.returncode == 0, done.stderr
     spec = load_manifest(done.stdout, folder=str(tmp_path)).ensemble.spec
-    assert spec.inputs[0].shape == (-1, -1, 3)
+    (request_input,) = spec.request_signature.inputs
+    assert (request_input.name, request_input.datatype, request_input.shape) == ("image", Datatype.UINT8, (-1, -1, 3))
     assert spec.outputs[0].classes == ("cat", "crane (1)", "crane (2)")
     assert [Path(member.prepare.uri).name for member in spec.members if member.prepare] == [
-        "prepare-image-8x8-of-10-even-cubic-imagenet.onnx",
-        "prepare-image-12x12-whole-linear-inception.onnx",
+        "prepare-image-8x8-normalize-imagenet.onnx",
+        "prepare-image-12x12-normalize-inception.onnx",
     ]
+    file = encode_photo(make_photo(401, 250), "JPEG")
+    decoded = Image.open(BytesIO(file.tobytes()))
+    references = [
+        create_transform(8, crop_pct=0.8, interpolation="bicubic")(decoded),
+        ViTImageProcessorPil(**VIT)(decoded)["pixel_values"][0],
+    ]
+    (row,) = load_chain(spec).start({"image": file}).take_rows(1)
+    for member, expected in zip(spec.members, references, strict=True):
+        graph = onnxruntime.InferenceSession(member.prepare.uri.removeprefix("file://"))
+        (pixels,) = graph.run(None, {"image": row.inputs[member.columns[0]][None]})
+        np.testing.assert_allclose(pixels[0], expected, atol=1e-5)
+
+    of_one_size = ensemblectl("init", "resnet", "vit", "--image", "16").stdout
+    assert "transforms" not in of_one_size
+    assert "prepare-image-8x8-of-10-even-cubic-imagenet.onnx" in of_one_size
 
     as_tensors = ensemblectl(
         "init", "resnet/onnx/model.onnx", "vit/onnx/model.onnx", "--image", "8", "--normalize", "clip"
     )
     assert as_tensors.stdout.count("prepare-image-8x8-clip") == 1
+
+
+@pytest.mark.parametrize(("task", "crops"), [("segmentation", False), ("segmentation", True), ("regression", False)])
+def test_only_label_masks_of_whole_photos_get_their_size(
+    ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, task: str, crops: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    network = """<ir_version: 8, opset_import: ["" : 17]> net (float[N,3,12,12] x) => (float[N,3,12,12] y) {
+        y = Softmax<axis = 1>(x)
+    }"""
+    onnx.save(onnx.parser.parse_model(network), tmp_path / "net.onnx")
+    settings = {**VIT, "do_center_crop": crops, "crop_size": 12}
+    (tmp_path / "preprocessor_config.json").write_text(json.dumps(settings))
+    done = ensemblectl("init", "net.onnx", "--image", "any", "--task", task)
+    assert done.returncode == 0, done.stderr
+    signature = load_manifest(done.stdout, folder=str(tmp_path)).ensemble.spec.request_signature
+    assert signature.inputs[0].shape == (-1, -1, 3)
+    is_mapped = task == "segmentation" and not crops
+    assert {output.shape[-2:] for output in signature.outputs} == {(-1, -1) if is_mapped else (12, 12)}
+    assert ("Photo does not apply" in done.stderr) is not is_mapped
 
 
 @pytest.mark.parametrize("size", [(61, 40), (33, 90), (32, 32)])

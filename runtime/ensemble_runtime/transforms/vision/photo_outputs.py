@@ -30,9 +30,10 @@ class PhotoOutputs:
         self._sources: dict[str, str] = {}
         """The source of each map that is derived again from resized probabilities, which keeps its edges smooth."""
         outputs = context.parts.outputs
+        # With an input of variable size, a map is about as large as the photo already.
+        is_enlarged = context.parts.inputs[0].fixed
         for spec in outputs:
-            # A map of variable size is as large as the photo already, or nearly so.
-            if spec.name in self._map_axes and spec.is_derived and spec.rule is None and spec.fixed:
+            if spec.name in self._map_axes and spec.is_derived and spec.rule is None and (is_enlarged or spec.fixed):
                 source = outputs[source_index(spec, outputs)]
                 if source.has_probabilities:
                     self._sources[spec.name] = source.name

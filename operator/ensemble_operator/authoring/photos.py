@@ -1,0 +1,114 @@
+"""Moves the resizing of `init --image any` from the members' graphs into the transform Photo. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from ensemble_operator.authoring.image_graph import ImageGraph
+from ensemble_operator.authoring.signature import EnsembleSignature
+from ensemble_operator.authoring.tensors import EnsembleTensor
+from ensemble_operator.choices import Normalization
+from ensemble_runtime.config import Datatype
+from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
+from ensemble_runtime.config.transforms.photo import (
+    PHOTO_INPUT,
+    CropRounding,
+    Interpolation,
+    PhotoOptions,
+    Resize,
+    find_photo_maps,
+)
+
+
+@dataclass(frozen=True)
+class _View:
+    """The resized and cropped photo that some members take."""
+
+    height: int
+    width: int
+    resize: Resize
+
+
+def add_photo_transform(
+    signature: EnsembleSignature, graphs: Sequence[ImageGraph]
+) -> tuple[EnsembleSignature, tuple[ImageGraph, ...]]:
+    """Return a signature with one input for each distinct resizing, and graphs that only normalize.
+
+    Both are returned unchanged if the outputs cannot be mapped back to the photo, as for masks of a center crop.
+    """
+    views = list(map(_find_view, graphs))
+    names = _name_inputs(views)
+    inputs = tuple(EnsembleTensor(name, Datatype.UINT8, (view.height, view.width, 3)) for view, name in names.items())
+    options = _declare_options(names)
+    try:
+        parts = ItemSignature(tuple(map(_to_item_spec, inputs)), tuple(map(_to_item_spec, signature.outputs)))
+        photo = PhotoOptions.model_validate(options)
+        _check_default_response(photo.derive_signature(parts), parts)
+    except ValueError as error:
+        signature.decisions.add(
+            f"each member resizes the images itself, and its outputs refer to the resized image, because the transform "
+            f"Photo does not apply: {str(error).partition(';')[0]}"
+        )
+        return signature, tuple(graphs)
+
+    mapping = "" if photo.keeps_outputs(parts) else ", and boxes and masks are returned in the photo's pixels"
+    signature.decisions.add(f"the transform Photo resizes photos of any size{mapping}")
+    overrides = signature.overrides
+    if len(names) > 1:
+        overrides = tuple(replace(own, columns=(names[view],)) for own, view in zip(overrides, views, strict=True))
+    transform = {"type": PhotoOptions.type_name, "options": options}
+    with_photos = replace(signature, inputs=inputs, overrides=overrides, transforms=(transform,))
+    return with_photos, tuple(replace(graph, resizes=False) for graph in graphs)
+
+
+def _find_view(graph: ImageGraph) -> _View:
+    published = graph.trained_with
+    if isinstance(published, Normalization):
+        return _View(graph.height, graph.width, Resize())
+    resize = Resize(interpolation=Interpolation.BICUBIC if published.cubic else Interpolation.BILINEAR)
+    if published.shortest is not None:
+        rounding = CropRounding.HALF_TO_EVEN if published.halves_to_even else CropRounding.DOWN
+        resize = Resize(size=(published.shortest,), interpolation=resize.interpolation, crop_rounding=rounding)
+    return _View(graph.height, graph.width, resize)
+
+
+def _name_inputs(views: Sequence[_View]) -> dict[_View, str]:
+    distinct = dict.fromkeys(views)
+    if len(distinct) == 1:
+        return {views[0]: PHOTO_INPUT}
+    names = {}
+    counts: Counter[str] = Counter()
+    for view in distinct:
+        name = f"{PHOTO_INPUT}_{view.height}x{view.width}"
+        counts[name] += 1
+        names[view] = name if counts[name] == 1 else f"{name}_{counts[name]}"
+    return names
+
+
+def _declare_options(names: Mapping[_View, str]) -> dict[str, object]:
+    entries = []
+    for view, name in names.items():
+        entry = view.resize.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+        if entry:
+            entries.append({"input": name, **entry} if len(names) > 1 else entry)
+    # Reduced decoding changes the pixels, and nothing shows yet that these members tolerate it.
+    options: dict[str, object] = {"reducedDecoding": False}
+    return {"resize": tuple(entries), **options} if entries else options
+
+
+def _to_item_spec(tensor: EnsembleTensor) -> ItemSpec:
+    return ItemSpec.model_validate(
+        {"name": tensor.name, "datatype": tensor.datatype, "shape": tensor.shape, **tensor.fields}
+    )
+
+
+def _check_default_response(items: ItemSignature, parts: ItemSignature) -> None:
+    """Raise a `ValueError` if each response would hold many floats for each pixel of a photo."""
+    for name, axes in find_photo_maps(parts).items():
+        spec = next(spec for spec in items.outputs if spec.name == name)
+        channels = math.prod(size for axis, size in enumerate(spec.shape) if axis not in axes)
+        if channels != 1 and spec.datatype.fractions and not spec.on_request:
+            raise ValueError(f"output '{name}' has no label mask, and would be too large at the size of a photo")
