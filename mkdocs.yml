@@ -47,6 +47,7 @@ nav:
       - how-to/load-models.md
       - how-to/python-members.md
       - how-to/export.md
+      - how-to/photos.md
       - how-to/text.md
       - how-to/tree-models.md
       - how-to/verify.md

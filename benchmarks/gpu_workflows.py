@@ -29,6 +29,8 @@ from servers import Server, ask, free_port
 from torch import nn
 
 WORKFLOWS = ("image", "image-any", "text")
+ANY_IMAGE = {"name": "image", "datatype": "UINT8", "shape": [-1, -1, 3]}
+"""The input of a request to an ensemble with the transform Photo."""
 HEADER = ("workflow", "rows/s", "engines", "rows/s without engines", "ratio")
 MEMBERS, ROWS, CONNECTIONS, POSITIONS = 3, 8, 32, 128
 STARTUP_TIMEOUT = 300.0
@@ -121,7 +123,8 @@ def measure(manifest: dict[str, Any], folder: Path, seconds: float, *, small: bo
     file, port = folder / "ensemble.yaml", free_port()
     file.write_text(json.dumps(manifest))
     base, environment = f"http://127.0.0.1:{port}", {"XDG_CACHE_HOME": str(folder / "cache")}
-    target = build_request(base, manifest["spec"]["inputs"][0], small=small)
+    request_input = ANY_IMAGE if "transforms" in manifest["spec"] else manifest["spec"]["inputs"][0]
+    target = build_request(base, request_input, small=small)
     with closing(Server((*_CLI, "up", str(file), "--port", str(port)), environment)) as server:
         server.first_answer(target, STARTUP_TIMEOUT)
         rate = ROWS * responses_per_second(target, 4 if small else CONNECTIONS, seconds, 1.0, 1)
