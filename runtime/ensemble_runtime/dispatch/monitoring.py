@@ -10,10 +10,19 @@ from ensemble_runtime.combine.disagreement import predicted_classes
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.dispatch.leases import Array, RowLease
-from ensemble_runtime.dispatch.port import Agreement, CellStatus, Health, MemberBatch, RemoteStatus, RequestOptions
+from ensemble_runtime.dispatch.port import (
+    Agreement,
+    CellStatus,
+    Health,
+    MemberBatch,
+    RemoteStatus,
+    RequestOptions,
+    TransformWorkerStatus,
+)
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, FAILED, PROPAGATES_TRACE, READY, ROW_COUNT, STATE_NAMES, TIMED
 from ensemble_runtime.shm.request_table import CELL_SHIFT, ROWS_MASK, TAKEN
+from ensemble_runtime.shm.transform_table import format_transform_role
 
 _MAX_SAMPLED_ROWS = 64
 """Maximum rows compared per sampled request; more would delay other requests."""
@@ -48,9 +57,10 @@ class HealthReader:
         reasons = []
         if len(self._combined) - len(unserved) < self._needed:
             reasons.append(f"no worker is ready for {', '.join(unserved)}{self._format_errors(unserved)}")
-        elif arena.starting[0]:
+        elif arena.starting[0] and all(arena.transforms.was_ready):
             late = [*dict.fromkeys(cell.member for cell in cells if cell.state != STATE_NAMES[READY])]
             reasons.append(f"still starting {', '.join(late)}{self._format_errors(late)}".rstrip())
+        reasons += self._explain_missing_transform_workers()
         if "combiner" not in processes:
             detail = f"; its last error: {text}" if (text := arena.combiner_error.get()) else ""
             reasons.append(f"the combiner is restarting{detail}")
@@ -64,15 +74,39 @@ class HealthReader:
             processes,
             queued,
             remotes,
-            in_flight=held,
+            in_flight=max(held, sum(arena.transforms.requests)),
             lost_wakeups=sum(arena.lost_wakeups),
             live=not reasons or not self._is_crash_looping(unserved),
             unknown_categories=arena.gateway_tables.unknown_categories.read_totals(),
+            transform_workers=tuple(map(self._read_transform_worker, range(arena.transforms.count))),
+        )
+
+    def _explain_missing_transform_workers(self) -> list[str]:
+        """Return a reason if some worker has never been ready, or if none is ready now."""
+        table = self._arena.transforms
+        if not table.count or (all(table.was_ready) and any(table.ready)):
+            return []
+        error = next(filter(None, (text.get() for text in table.load_errors)), "")
+        return [f"the transform workers are starting ({error})" if error else "the transform workers are starting"]
+
+    def _read_transform_worker(self, worker: int) -> TransformWorkerStatus:
+        table = self._arena.transforms
+        return TransformWorkerStatus(
+            name=format_transform_role(worker),
+            ready=bool(table.ready[worker]),
+            pid=table.pids[worker],
+            restarts=table.restarts[worker],
+            items=table.items[worker],
+            rows=table.rows[worker],
+            busy_seconds=table.cpu_nanoseconds[worker] / 1e9,
+            errors=table.errors[worker],
         )
 
     def _is_crash_looping(self, unserved: Sequence[str]) -> bool:
-        """Return whether the combiner, or a local cell of a member without a worker, keeps failing to restart."""
+        """Return whether the combiner, the transform workers or a cell of an unserved member keep failing to start."""
         arena = self._arena
+        if min(arena.transforms.exits_since_ready, default=0) >= _MAX_EXITS:
+            return True
         cells = [c for c, cell in enumerate(self._config.cells) if cell.member in unserved and arena.was_ready[c]]
         return any(arena.exits_since_ready[index] >= _MAX_EXITS for index in (*cells, -1))
 

@@ -271,7 +271,12 @@ def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners
         stop, closing = asyncio.Event(), asyncio.Event()
         loop.add_signal_handler(signal.SIGTERM, stop.set)
         loop.add_signal_handler(signal.SIGUSR1, closing.set)
-        watcher = VersionWatcher(arena, Batcher(arena, doorbells, loop, gateway), gateway)
+        stage = None
+        if arena.config.transforms:
+            from ensemble_runtime.dispatch.stage.pipeline import TransformStage  # imported on demand
+
+            stage = TransformStage(arena, doorbells.transforms[gateway], loop, gateway)
+        watcher = VersionWatcher(arena, Batcher(arena, doorbells, loop, gateway), gateway, stage)
         await serve(watcher.pipeline, listeners, stop, closing, arena.gateway_tables, gateway, _freeze_gc, watcher)
 
     sys.setswitchinterval(_GIL_SWITCH_SECONDS)

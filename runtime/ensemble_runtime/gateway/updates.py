@@ -15,6 +15,7 @@ from ensemble_runtime.shm.gateway_tables import SharedCounters
 from ensemble_runtime.shm.versions import Versions
 
 if TYPE_CHECKING:
+    from ensemble_runtime.dispatch.stage.pipeline import TransformStage
     from ensemble_runtime.gateway.analysis import TrafficMirror
 
 _POLL_SECONDS = 0.1
@@ -23,8 +24,9 @@ _POLL_SECONDS = 0.1
 class VersionWatcher:
     """Follows the published versions, and acknowledges when the gateway has no request of a retired one."""
 
-    def __init__(self, arena: Arena, batcher: Batcher, gateway: int) -> None:
+    def __init__(self, arena: Arena, batcher: Batcher, gateway: int, stage: TransformStage | None = None) -> None:
         self._arena = arena
+        self._stage = stage
         self._batcher = batcher
         self._gateway = gateway
         self._sequence = arena.versions.sequence
@@ -37,6 +39,9 @@ class VersionWatcher:
     def attach(self, service: InferenceService) -> None:
         """Keep a service on the current version, if the runtime watches an update file."""
         self._service = service
+        if self._stage is not None:
+            self._stage.on_capacity = service.queue.admit
+            self._stage.before_submit = self._sample_inputs
         if self._versions.state is not None:
             service.use_pipeline(self.pipeline, self._versions.current.id)
             service.refresh_version, service.read_update_state = self.refresh, self.read_state
@@ -68,7 +73,15 @@ class VersionWatcher:
 
             self._mirror = TrafficMirror(self._service, self._arena, self._batcher, versions, self._gateway)
 
+    def _sample_inputs(self, rows: Any) -> None:
+        if self._service.sample_inputs is not None:
+            self._service.sample_inputs(rows)
+
     def _create_pipeline(self, versions: Versions, *, is_first: bool) -> Pipeline[Any]:
+        rows = self._create_row_pipeline(versions, is_first=is_first)
+        return rows if self._stage is None else self._stage.wrap(rows)
+
+    def _create_row_pipeline(self, versions: Versions, *, is_first: bool) -> Pipeline[Any]:
         self._batcher.current = pipeline = self._batcher.at(versions.current)
         if pipeline.config.combination.cascade is None:
             return add_stacking(pipeline)
@@ -84,5 +97,7 @@ class VersionWatcher:
         asyncio.get_running_loop().call_later(_POLL_SECONDS, self._poll)
         self.refresh()
         versions = self._versions
-        if versions.retired and self._batcher.drop_versions({version.number for version in versions.retired}):
+        if not versions.retired or (self._stage is not None and self._stage.has_earlier_requests()):
+            return
+        if self._batcher.drop_versions({version.number for version in versions.retired}):
             self._arena.versions.drained[self._gateway] = versions.sequence

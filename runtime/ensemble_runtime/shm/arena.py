@@ -51,6 +51,7 @@ from ensemble_runtime.shm.rings import (
     SharedText,
     view_packed_rows,
 )
+from ensemble_runtime.shm.transform_table import TransformTable
 from ensemble_runtime.shm.versions import LiveVersion, VersionTable
 
 logger = logging.getLogger(__name__)
@@ -272,6 +273,7 @@ class Arena:
         self.size = allocator.offset
         self.versions = VersionTable(config, len(geo.processes), geo.gateways)
         self.analysis = AnalysisTable(len(config.members), geo.gateways)
+        self.transforms = TransformTable(config)
         self.version_number = 0
         """The version that `config` belongs to; see `at`."""
 

@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 
+from ensemble_runtime.shm.transform_link import TransformLink
+
 _SEMAPHORE_BYTES = 64
 """One cache line per semaphore."""
 
@@ -89,17 +91,20 @@ class Doorbells:
     gateways: tuple[int, ...]
     spins: bool
     """Whether processes spin briefly before they sleep (see `spin_wait`); true if each can have its own core."""
+    transforms: tuple[TransformLink, ...] = ()
+    """For each gateway, the link to its transform workers; none without transforms."""
 
     @staticmethod
-    def create(workers: int, gateways: int = 1, polling: Collection[int] = ()) -> Doorbells:
+    def create(workers: int, gateways: int = 1, polling: Collection[int] = (), transform_workers: int = 0) -> Doorbells:
         """Create the doorbells; the prediction processes in `polling` get an eventfd."""
         semaphores = Semaphore.create_many(2 * workers)
         return Doorbells(
-            spins=len(os.sched_getaffinity(0)) >= workers + gateways + 1,  # and the combiner
+            spins=len(os.sched_getaffinity(0)) >= workers + gateways + transform_workers + 1,  # and the combiner
             workers=tuple(os.eventfd(0, os.EFD_CLOEXEC) if p in polling else semaphores[p] for p in range(workers)),
             turns=semaphores[workers:],
             combiner=os.eventfd(0, os.EFD_CLOEXEC),
             gateways=tuple(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK) for _ in range(gateways)),
+            transforms=tuple(TransformLink.create() for _ in range(gateways if transform_workers else 0)),
         )
 
     def only(self, processes: Collection[int]) -> Doorbells:

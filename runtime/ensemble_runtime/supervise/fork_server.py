@@ -26,15 +26,15 @@ SPARE = "spare"
 
 
 def run_fork_server(
-    channel: socket.socket, modules: tuple[str, ...], parent: int, run_worker: Callable[[int], int]
+    channel: socket.socket, modules: tuple[str, ...], parent: int, run_worker: Callable[[str], int]
 ) -> int:
-    """Import the modules, then fork a prediction process for each number received on the channel.
+    """Import the modules, then fork a worker for each role received on the channel.
 
     Args:
-        channel: A connected SOCK_SEQPACKET socket. Requests are decimal process numbers; replies are "number pid".
+        channel: A connected SOCK_SEQPACKET socket. Requests are roles; replies are "role pid".
         modules: Modules to preload. Import errors are left for the member that needs the module to report.
         parent: The supervisor's pid.
-        run_worker: Runs the given prediction process in the forked child, and returns its exit code.
+        run_worker: Runs the worker of a role in the forked child, and returns its exit code.
     """
     for module in modules:
         with contextlib.suppress(ImportError, OSError):  # OSError: a shared library is missing
@@ -45,7 +45,7 @@ def run_fork_server(
     return _serve(channel, parent, run_worker)
 
 
-def _serve(channel: socket.socket, parent: int, run_worker: Callable[[int], int]) -> int:
+def _serve(channel: socket.socket, parent: int, run_worker: Callable[[str], int]) -> int:
     """Handle fork requests until the channel closes."""
     while True:
         message, descriptors, *_ = socket.recv_fds(channel, 64, 1)
@@ -54,7 +54,7 @@ def _serve(channel: socket.socket, parent: int, run_worker: Callable[[int], int]
             _fork_twice(channel, SPARE, parent, partial(_serve, own, parent, run_worker))
             own.close()
         elif message:
-            _fork_twice(channel, message.decode(), parent, partial(run_worker, int(message)))
+            _fork_twice(channel, message.decode(), parent, partial(run_worker, message.decode()))
         else:
             return 0
 

@@ -21,6 +21,7 @@ from ensemble_runtime.combine.combiner import run_combination
 from ensemble_runtime.combine.rules.registry import COMBINATION_MODEL, check_rules
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.sharding import expand_config
+from ensemble_runtime.config.transforms.spec import list_transform_files
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.errors import StartupError
@@ -28,6 +29,7 @@ from ensemble_runtime.members.loader import preload_modules
 from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
 from ensemble_runtime.shm.codes import FAILED, STARTING
 from ensemble_runtime.shm.doorbells import Doorbells
+from ensemble_runtime.shm.transform_table import format_transform_role
 from ensemble_runtime.storage.cache import FetchedModel, fetch, fetch_member
 from ensemble_runtime.supervise import fork_server, recovery
 from ensemble_runtime.supervise.fork_server import SPARE
@@ -48,6 +50,7 @@ from ensemble_runtime.supervise.processes import (
     run_child,
     startup_error,
 )
+from ensemble_runtime.supervise.transform_workers import find_hung_transform_workers, record_transform_exit
 from ensemble_runtime.supervise.updates import UpdateFile, Updater, fetch_samples
 from ensemble_runtime.util.process import adopt_orphans
 from ensemble_runtime.workers.prediction_process import run_prediction
@@ -75,6 +78,8 @@ def fetch_models(config: RuntimeConfig, cache: Path) -> dict[str, FetchedModel]:
         models[COMBINATION_MODEL] = fetch(config.combination.model, cache)
     if config.verification is not None and needed:
         models[SAMPLES_KEY] = fetch_samples(config.verification, cache)
+    for key, source in list_transform_files(config.transforms).items():
+        models[key] = fetch(source, cache)
     return models
 
 
@@ -109,6 +114,18 @@ def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain, updates: Path 
         supervisor.kill_all()
 
 
+def _await_registration(pids: memoryview, index: int) -> None:
+    """Wait until the supervisor has recorded this process's pid.
+
+    A process forked by a dying fork server is never registered; another one replaces it.
+    """
+    deadline = time.monotonic() + _REGISTRATION_SECONDS
+    while pids[index] != os.getpid():
+        if time.monotonic() > deadline:
+            raise StartupError("the supervisor does not know of this process")
+        time.sleep(_REGISTRATION_POLL_SECONDS)
+
+
 class Supervisor:
     """Starts, monitors and restarts all processes of one ensemble."""
 
@@ -122,7 +139,9 @@ class Supervisor:
     ) -> None:
         config, geometry = arena.config, arena.geometry
         self.arena, self.models, self.listeners, self.gateway, self.updater = arena, models, listeners, gateway, updater
-        self.doorbells = Doorbells.create(len(geometry.processes), geometry.gateways, geometry.polling(config))
+        self.doorbells = Doorbells.create(
+            len(geometry.processes), geometry.gateways, geometry.polling(config), arena.transforms.count
+        )
         self._port = listeners.main.getsockname()[1]
         kinds = {device.name: device.kind for device in config.devices}
         self._kinds = [kinds.get(config.cells[cells[0]].device) for cells in geometry.processes]
@@ -131,7 +150,8 @@ class Supervisor:
         self._dead_gateways: set[str] = set()
         """Their part of the request table must not be used until the combiner has exited too."""
         processes = range(len(geometry.processes))
-        roles = [COMBINER, *self._gateways, *map(str, processes)]
+        self._transform_workers = {format_transform_role(worker): worker for worker in range(arena.transforms.count)}
+        roles = [COMBINER, *self._gateways, *map(str, processes), *self._transform_workers]
         if any(map(self._from_fork_server, processes)):
             roles = [FORK_SERVER, *roles, SPARE]
         self._records = {role: ProcessRecord() for role in roles}
@@ -170,7 +190,7 @@ class Supervisor:
             self._reap()
             if self.updater is not None and self._started and not self._stopping:
                 self.updater.step()
-            if self._dead_gateways and not self._records[COMBINER].pid:
+            if self._dead_gateways and not self._records[COMBINER].pid and not self._list_orphaned_pids():
                 while self._dead_gateways:
                     gateway = self._gateways.index(self._dead_gateways.pop())
                     recovery.cancel_orphaned_requests(self.arena, self.doorbells, gateway)
@@ -206,6 +226,15 @@ class Supervisor:
     def _gateway_pids(self) -> list[int]:
         return [pid for role in self._gateways if (pid := self._records[role].pid)]
 
+    def _list_orphaned_pids(self) -> list[int]:
+        """Return the transform workers of dead gateways. They may still write rows that a new gateway would lease."""
+        return [record.pid for role, record in self._records.items() if record.pid and self._has_dead_gateway(role)]
+
+    def _has_dead_gateway(self, role: str) -> bool:
+        if role not in self._transform_workers:
+            return False
+        return self._gateways[self.arena.transforms.find_gateway(self._transform_workers[role])] in self._dead_gateways
+
     def _signal_gateways(self, number: int) -> None:
         for pid in self._gateway_pids():
             os.kill(pid, number)
@@ -233,6 +262,11 @@ class Supervisor:
         """Return whether the fork server forks this process: only for CPU devices, as CUDA does not survive a fork."""
         return self._kinds[process] is DeviceKind.CPU
 
+    def _needs_fork_server(self, role: str) -> bool:
+        if role in self._transform_workers:  # they share its libraries, if there is one
+            return FORK_SERVER in self._records
+        return role == SPARE or (role.isdigit() and self._from_fork_server(int(role)))
+
     def _start_due_processes(self) -> None:
         if self._stopping:
             return
@@ -240,13 +274,15 @@ class Supervisor:
         for role, record in self._records.items():
             if record.pid or record.due is None or record.due > now:
                 continue
-            if self._dead_gateways and (role == COMBINER or role in self._dead_gateways):
+            if self._dead_gateways and (
+                role == COMBINER or role in self._dead_gateways or self._has_dead_gateway(role)
+            ):
                 continue
             if role == COMBINER:
                 for gateway, completions in zip(self._gateways, self.arena.completions, strict=True):
                     if not self._records[gateway].pid:  # the new combiner publishes everything again
                         completions.head = completions.tail
-            if role == SPARE or (role.isdigit() and self._from_fork_server(int(role))):
+            if self._needs_fork_server(role):
                 self._request_fork(role, record)
             else:
                 self._register(role, self._fork(role))
@@ -268,6 +304,8 @@ class Supervisor:
         self._records[role].begin(pid)
         if role.isdigit():
             self.arena.pids[int(role)] = pid
+        elif role in self._transform_workers:
+            self.arena.transforms.pids[self._transform_workers[role]] = pid
         elif role not in (COMBINER, SPARE):  # the combiner writes its pid itself when it is ready
             self.arena.service_pids[self.arena.services.index(role)] = pid
 
@@ -291,26 +329,33 @@ class Supervisor:
         if role == COMBINER:
             return run_combination(self.arena, self.doorbells.only(()), self.models)
         if channel is None:
-            return self._run_worker(int(role))
+            return self._run_worker(role)
         config = self.arena.config
         cpu_devices = {device.name for device in config.devices if device.kind is DeviceKind.CPU}
         names = {cell.member for cell in config.cells if cell.device in cpu_devices}
         modules = preload_modules(member for member in config.members if member.name in names)
+        modules += tuple(module for spec in config.transforms or () for module in spec.parse_options().preload)
         return fork_server.run_fork_server(channel, modules, parent, self._run_worker)
 
-    def _run_worker(self, process: int) -> int:
-        # A process forked by a dying fork server is never registered; another one replaces it.
-        deadline = time.monotonic() + _REGISTRATION_SECONDS
-        while self.arena.pids[process] != os.getpid():
-            if time.monotonic() > deadline:
-                raise StartupError("the supervisor does not know of this process")
-            time.sleep(_REGISTRATION_POLL_SECONDS)
-        doorbells = self.doorbells.only(self.arena.geometry.siblings(process))
+    def _run_worker(self, role: str) -> int:
         for model in self.models.values():
             model.release()
+        if role in self._transform_workers:
+            return self._run_transform_worker(self._transform_workers[role])
+        process = int(role)
+        _await_registration(self.arena.pids, process)
+        doorbells = self.doorbells.only(self.arena.geometry.siblings(process))
         if self._kinds[process] is None:
             return run_remote(self.arena, doorbells, process)
         return run_prediction(self.arena, doorbells, process, self.models)
+
+    def _run_transform_worker(self, worker: int) -> int:
+        from ensemble_runtime.workers.transform.process import run_transform_worker  # imported on demand
+
+        table = self.arena.transforms
+        _await_registration(table.pids, worker)
+        link = self.doorbells.only(()).transforms[table.find_gateway(worker)]
+        return run_transform_worker(self.arena, link, worker, self.models)
 
     def _read_fork_server(self) -> None:
         """Read all pending messages: hundreds of processes may be waiting to be registered."""
@@ -354,13 +399,7 @@ class Supervisor:
     def _handle_exit(self, role: str, status: int) -> None:
         record = self._records[role]
         record.pid = 0
-        if role.isdigit():
-            self._handle_worker_exit(int(role), status)
-        elif role != SPARE:
-            self.arena.service_pids[self.arena.services.index(role)] = 0
-        if role == COMBINER:
-            self.arena.combiner_busy_since[0] = 0
-            self.arena.exits_since_ready[-1] += 1
+        self._update_arena_after_exit(role, status)
         if self._stopping:
             return
         pause = record.end(irreplaceable=role == COMBINER or self._gateways == (role,))
@@ -374,10 +413,25 @@ class Supervisor:
             self._dead_gateways.add(role)
             if combiner := self._records[COMBINER].pid:
                 kill(combiner)  # its replacement rebuilds the in-flight state from the arena
+            for pid in self._list_orphaned_pids():
+                kill(pid)
         if role == COMBINER and not self._started and (message := self.arena.combiner_error.get()):
             raise error_from_exit_code(os.waitstatus_to_exitcode(status), message)
         if record.early_exits >= _MAX_EARLY_EXITS and not self._started:
             raise StartupError(f"the {role} process {describe_status(status)} {record.early_exits} times in a row")
+
+    def _update_arena_after_exit(self, role: str, status: int) -> None:
+        if role.isdigit():
+            self._handle_worker_exit(int(role), status)
+        elif role in self._transform_workers:
+            is_expected = self._stopping or self._has_dead_gateway(role)
+            worker = self._transform_workers[role]
+            record_transform_exit(self.arena, worker, self._records[role], status, is_expected=is_expected)
+        elif role != SPARE:
+            self.arena.service_pids[self.arena.services.index(role)] = 0
+        if role == COMBINER:
+            self.arena.combiner_busy_since[0] = 0
+            self.arena.exits_since_ready[-1] += 1
 
     def _handle_worker_exit(self, process: int, status: int) -> None:
         """Requeue the process's in-flight work. An exit during the first start ends the runtime.
@@ -425,6 +479,8 @@ class Supervisor:
     def _watch(self) -> None:
         """Kill hung processes, skip abandoned entries of members without a worker, and detect the first readiness."""
         for pid in find_hung_processes(self.arena, self._records, started=self._started):
+            kill(pid)
+        for pid in (*find_hung_transform_workers(self.arena, self._records), *self._list_orphaned_pids()):
             kill(pid)
         members = range(self.arena.geometry.members)
         self._unserved = sum(recovery.skip_abandoned(self.arena, self.doorbells, member) for member in members) > 0

@@ -92,7 +92,10 @@ class Split(ABC):
 
     @abstractmethod
     def parts(self) -> Iterator[Part]:
-        """Yield the parts. They are requested as capacity allows, so create each one only when it is needed."""
+        """Yield the parts. They are requested as capacity allows, so create each one only when it is needed.
+
+        Several parts may be held at once, so do not reuse the memory of one for the next.
+        """
 
     @abstractmethod
     def add(self, index: int, outputs: Tensors) -> None:

@@ -27,6 +27,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import CellStatus, Outcome, RequestOptions
+from ensemble_runtime.dispatch.stage.pipeline import TransformStage
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
@@ -55,6 +56,8 @@ class Client:
     """Number of gateway starts so far, including this one."""
     files: Path
     sent: int = field(default=0)
+    stage: TransformStage | None = None
+    """Set if the ensemble has transforms."""
 
     @property
     def config(self) -> RuntimeConfig:
@@ -161,6 +164,8 @@ def main(config: str, files: str, script_file: str, script: str, arguments: tupl
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, stop.set)
         client = Client(Batcher(arena, doorbells, loop), outbox, len((folder / "lives").read_text()), folder)
+        if arena.config.transforms:
+            client.stage = TransformStage(arena, doorbells.transforms[0], loop)
         try:
             # A restarted gateway may find cells that are restarting too.
             await client.until(lambda: all(cell.state == "Ready" for cell in client.batcher.health().cells))

@@ -91,6 +91,10 @@ class Transformable(Protocol):
     def combination(self) -> Combination:
         """The ensemble's rule."""
 
+    @property
+    def serving(self) -> Serving:
+        """The serving settings."""
+
 
 def derive_row_signature(ensemble: Transformable) -> ItemSignature:
     """Return the inputs and the combined outputs of a row, without the inputs that lower stack levels fill."""
@@ -150,11 +154,14 @@ def list_transform_files(transforms: Sequence[TransformSpec] | None) -> dict[str
 def check_transforms(ensemble: Transformable) -> Iterator[FieldError]:
     """Yield the path and message of each error in the transforms."""
     transforms = ensemble.transforms or ()
-    errors = [
+    errors: list[FieldError] = [
         (("transforms", index, *path), message)
         for index, transform in enumerate(transforms)
         for path, message in _check_transform(transform)
     ]
+    if transforms and ensemble.serving.prediction_log is not None:
+        message = "it records the rows of a request, which with `transforms` are not what the client sent; remove it"
+        errors.append((("serving", "predictionLog"), message))
     if errors or not transforms:
         yield from errors
         return

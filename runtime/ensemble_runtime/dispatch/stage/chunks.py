@@ -1,0 +1,73 @@
+"""Reads what the members have written for a chunk, and derives the options with which it is submitted."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from ensemble_runtime.config.fusion import expand_fused_groups
+from ensemble_runtime.dispatch.port import Outcome, RequestOptions
+from ensemble_runtime.dispatch.stage.leases import TaskResult
+from ensemble_runtime.dispatch.stage.tasks import Chunk
+from ensemble_runtime.dispatch.stage.window import OVERTAKING_PRIORITY
+from ensemble_runtime.shm.transform_channel import Merge
+from ensemble_runtime.transforms.base import Array
+
+
+def derive_row_options(chunk: Chunk, now: float, *, overtakes: bool) -> RequestOptions:
+    """Return the options of a chunk. Its timeout and its quorum deadline are those of its request."""
+    job = chunk.task.job
+    options = replace(
+        job.options,
+        priority=job.options.priority or (OVERTAKING_PRIORITY if overtakes else 0),
+        age=now - job.arrival,
+        trace=None if job.has_sent_rows else job.options.trace,  # a trace follows one lease
+        outputs=None,
+    )
+    if chunk.member is None:
+        return options
+    members = expand_fused_groups(job.pipeline.config, [chunk.member])
+    return replace(options, only=members, min_members=len(members), individually=True)
+
+
+def describe_outputs(chunk: Chunk) -> Merge:
+    """Return the command with which a worker reads the outputs of a predicted chunk."""
+    lease = chunk.lease
+    shapes = []
+    for index, spec in enumerate(chunk.task.job.pipeline.config.outputs):
+        if chunk.member is None:
+            shapes.append(lease.output(index).shape[1:])
+        else:
+            shapes.append(() if spec.is_derived else lease.member_output(chunk.member, index).shape[1:])
+    return Merge(chunk.task.number, lease.base, lease.rows, tuple(shapes), chunk.member)
+
+
+def copy_result(chunk: Chunk, outcome: Outcome, *, is_batched: bool) -> TaskResult:
+    """Return the outputs of a task's only chunk as its result.
+
+    They are copied, because requests that held rows until all their items were done could deadlock.
+    """
+    lease = chunk.lease
+    job = chunk.task.job
+    config = job.pipeline.config
+    wanted = {spec.name: index for index, spec in enumerate(config.outputs) if spec.name in job.wanted}
+
+    def copy(rows: Array) -> Array:
+        return (rows if is_batched else rows[0, ...]).copy()
+
+    result = TaskResult({name: copy(lease.output(index)) for name, index in wanted.items()})
+    for member in config.members if job.options.individually else ():
+        if not member.shadow and member.name not in outcome.missing:
+            outputs = {spec.name: copy(lease.member_output(member.name, i)) for i, spec in enumerate(config.outputs)}
+            result.member_outputs[member.name] = outputs
+    if job.options.disagreement:
+        result.disagreement = {name: values.copy() for name, values in lease.disagreement().items()}
+    return result
+
+
+def record_unknown_categories(chunk: Chunk, *, is_batched: bool) -> None:
+    """Attribute the unknown categories in a chunk's rows to the items of its request."""
+    task = chunk.task
+    for member, columns in chunk.lease.read_unknown_categories(is_counted=True).items():
+        recorded = task.job.lease.unknown_categories.setdefault(member, {})
+        for column, rows in columns.items():
+            recorded.setdefault(column, []).extend(rows if is_batched else [task.first_item])

@@ -1,0 +1,118 @@
+"""The items of one request and their results, in the gateway's own memory."""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ensemble_runtime.config.transforms.base import ItemSignature
+from ensemble_runtime.transforms.base import Array, Tensors, take_row
+
+_FILE_LENGTH = struct.Struct("<I")
+
+InputShapes = Sequence[tuple[int, ...] | None]
+"""For each input the shape of one item, or None if the items are files."""
+
+
+@dataclass(slots=True)
+class TaskResult:
+    """The outputs of one item, or with a batch axis those of all items of a request."""
+
+    outputs: Tensors
+    member_outputs: dict[str, Tensors] = field(default_factory=dict)
+    disagreement: dict[str, NDArray[np.float32]] = field(default_factory=dict)
+    """One value for each item, also if there is only one."""
+
+    @property
+    def size(self) -> int:
+        """The size of the outputs in bytes."""
+        groups = (self.outputs, *self.member_outputs.values())
+        return sum(values.nbytes for tensors in groups for values in tensors.values())
+
+
+def measure_inputs(signature: ItemSignature, items: int, shapes: InputShapes, sizes: Sequence[int]) -> list[int]:
+    """Return the bytes of each input of a request. `sizes` is read only for files."""
+    return [
+        sizes[index] if shape is None else items * math.prod(shape) * spec.itemsize
+        for index, (spec, shape) in enumerate(zip(signature.inputs, shapes, strict=True))
+    ]
+
+
+class ItemLease:
+    """The counterpart of `port.Lease` for a request of items. Indices refer to the request signature."""
+
+    def __init__(
+        self, signature: ItemSignature, items: int, shapes: InputShapes, sizes: Sequence[int], *, is_batched: bool
+    ) -> None:
+        """`sizes` is the result of `measure_inputs`."""
+        self.rows = items
+        """The number of items."""
+        self.shapes = shapes
+        self.size = sum(sizes)
+        self.progress = 0.0
+        """The fraction of the rows that have been predicted and merged."""
+        self.results: dict[int, TaskResult] = {}
+        """By the index of the task's first item."""
+        self.unknown_categories: dict[str, dict[str, list[int]]] = {}
+        self.is_released = False
+        self._signature = signature
+        self._is_batched = is_batched
+        self._inputs = [np.empty(size, np.uint8) for size in sizes]
+
+    def input(self, index: int) -> memoryview:
+        """Return the writable bytes of an input: packed items, or for each file its uint32 length and its bytes."""
+        return self._inputs[index].data
+
+    def list_task_inputs(self) -> list[Tensors]:
+        """Return views of the inputs: for each item, or once with a batch axis if the transforms are batched."""
+        tensors = {}
+        files = {}
+        for spec, shape, data in zip(self._signature.inputs, self.shapes, self._inputs, strict=True):
+            if shape is None:
+                files[spec.name] = list(_split_files(data))
+            else:
+                tensors[spec.name] = data.view(spec.numpy).reshape(self.rows, *shape)
+        if self._is_batched:
+            return [tensors]
+        return [take_row(tensors, item) | {name: files[name][item] for name in files} for item in range(self.rows)]
+
+    def output(self, index: int) -> Sequence[Array] | Array:
+        """Return an output of each item. They are stacked if the transforms are batched, and a file is uint8."""
+        name = self._signature.outputs[index].name
+        values = [result.outputs[name] for result in self._list_results()]
+        return values[0] if self._is_batched else values
+
+    def member_output(self, member: str, index: int) -> Sequence[Array] | Array:
+        """Like `output`, for one member. The transforms must keep the outputs."""
+        name = self._signature.outputs[index].name
+        values = [result.member_outputs[member][name] for result in self._list_results()]
+        return values[0] if self._is_batched else values
+
+    def disagreement(self) -> dict[str, NDArray[np.float32]]:
+        """See `port.Lease.disagreement`. The transforms must keep the outputs."""
+        signals = [result.disagreement for result in self._list_results()]
+        return {name: np.concatenate([signal[name] for signal in signals]) for name in signals[0]}
+
+    def read_unknown_categories(self, *, is_counted: bool) -> dict[str, dict[str, list[int]]]:
+        """Return the items with unknown categories, by member and column. Their rows have been counted already."""
+        return {
+            member: {column: sorted(set(items)) for column, items in columns.items()}
+            for member, columns in self.unknown_categories.items()
+        }
+
+    def _list_results(self) -> list[TaskResult]:
+        return [self.results[item] for item in sorted(self.results)]
+
+
+def _split_files(data: Array) -> Iterator[Array]:
+    offset = 0
+    while offset < len(data):
+        (length,) = _FILE_LENGTH.unpack_from(data.data, offset)
+        offset += _FILE_LENGTH.size
+        yield data[offset : offset + length]
+        offset += length

@@ -1,0 +1,142 @@
+"""The interface between the gateway and the transform stage. It has the lifecycle of `port.Pipeline`, for items."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from ensemble_runtime.config.transforms.spec import is_batched
+from ensemble_runtime.dispatch.port import (
+    Health,
+    Outcome,
+    OverloadedError,
+    Pipeline,
+    RequestOptions,
+    RequestTooLargeError,
+)
+from ensemble_runtime.dispatch.stage.leases import InputShapes, ItemLease, measure_inputs
+from ensemble_runtime.dispatch.stage.scheduler import StageScheduler
+from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.transform_link import TransformLink
+
+_BUDGET_BODIES = 4
+"""The memory for the items of all requests, as a multiple of `serving.maxBodyMib`."""
+_SMALL_REQUEST_BYTES = 2**18
+"""Such requests do not wait for the memory that large ones hold. `serving.queueRequests` bounds them."""
+_RETRY_AFTER = 1.0
+
+
+class TransformStage:
+    """Admits the requests of one gateway, for all versions."""
+
+    def __init__(self, arena: Arena, link: TransformLink, loop: asyncio.AbstractEventLoop, gateway: int = 0) -> None:
+        config = arena.config
+        self.signature = config.request_signature
+        self.max_items = len(arena.geometry.own_rows(gateway))
+        self.in_flight = 0
+        """Requests that hold an `ItemLease`."""
+        self.on_capacity: Callable[[], None] | None = None
+        """Called when a lease has been released."""
+        self.before_submit: Callable[[Any], None] | None = None
+        """Receives each filled lease of a row pipeline before it is submitted."""
+        self._current: Pipeline[Any] | None = None
+        self._is_batched = is_batched(config.transforms or ())
+        self._max_requests = config.serving.queue_requests
+        self._budget = _BUDGET_BODIES * (config.serving.max_body_mib << 20)
+        self._held_bytes = 0
+        self._published_requests = arena.transforms.requests
+        self._gateway = gateway
+        self._published_requests[gateway] = 0
+        self.scheduler = StageScheduler(arena, link, loop, self.max_items, self._budget)
+
+    def wrap(self, rows: Pipeline[Any]) -> ItemPipeline:
+        """Return the pipeline for items whose rows go to the row pipeline of the version that is now current."""
+        self._current = rows
+        return ItemPipeline(self, rows)
+
+    def has_earlier_requests(self) -> bool:
+        """Return whether a request may still submit rows to an earlier version, although it may hold none now."""
+        return any(job.pipeline is not self._current for job in self.scheduler.jobs.values())
+
+    def lease(self, items: int, shapes: InputShapes, sizes: Sequence[int] = ()) -> ItemLease:
+        """Allocate memory for the inputs of a request. `sizes` has the bytes of those inputs that are files.
+
+        Raises:
+            OverloadedError: There is no capacity now.
+            RequestTooLargeError: The request can never fit.
+        """
+        if items > self.max_items:
+            raise RequestTooLargeError(f"{items} items exceed the limit per request of {self.max_items}")
+        sizes = measure_inputs(self.signature, items, shapes, sizes)
+        size = sum(sizes)
+        if size > self._budget:
+            raise RequestTooLargeError(
+                f"the inputs need {size >> 20} MiB, expected at most {self._budget >> 20}; send fewer items, or raise "
+                "serving.maxBodyMib"
+            )
+        if self.in_flight >= self._max_requests:
+            raise OverloadedError(f"{self.in_flight} requests are in the pipeline; try again later", _RETRY_AFTER)
+        if size > _SMALL_REQUEST_BYTES and self._held_bytes + size > self._budget:
+            raise OverloadedError(f"items of {self._held_bytes >> 20} MiB are waiting; try again later", _RETRY_AFTER)
+        lease = ItemLease(self.signature, items, shapes, sizes, is_batched=self._is_batched)
+        self._count(1, size)
+        return lease
+
+    def release(self, lease: ItemLease) -> None:
+        """Release a lease at any time. If it has no outcome yet, its work is cancelled and it gets none."""
+        if lease.is_released:
+            return
+        lease.is_released = True
+        self.scheduler.cancel(lease)
+        self._count(-1, -lease.size)
+        if self.on_capacity is not None:
+            self.on_capacity()
+
+    def _count(self, requests: int, size: int) -> None:
+        self.in_flight += requests
+        self._held_bytes += size
+        self._published_requests[self._gateway] = self.in_flight
+
+
+class ItemPipeline:
+    """The stage at one version. See `port.Pipeline` for the methods."""
+
+    def __init__(self, stage: TransformStage, rows: Pipeline[Any]) -> None:
+        self.rows = rows
+        self.config = rows.config
+        self.max_rows = stage.max_items
+        self._stage = stage
+
+    @property
+    def in_flight(self) -> int:
+        """See `port.Pipeline.in_flight`."""
+        return self._stage.in_flight
+
+    def lease(self, rows: int, shapes: InputShapes, sizes: Sequence[int] = ()) -> ItemLease:
+        """See `TransformStage.lease`."""
+        return self._stage.lease(rows, shapes, sizes)
+
+    def submit(self, lease: ItemLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+        """See `port.Pipeline.submit`."""
+        signature = self._stage.signature
+        wanted = signature.default_outputs
+        if options.outputs is not None:
+            wanted = frozenset(signature.outputs[index].name for index in options.outputs)
+        self._stage.scheduler.submit(lease, self.rows, options, done, wanted, self._call_before_submit)
+
+    def cancel(self, lease: ItemLease) -> None:
+        """See `port.Pipeline.cancel`."""
+        self._stage.release(lease)
+
+    def release(self, lease: ItemLease) -> None:
+        """See `port.Pipeline.release`."""
+        self._stage.release(lease)
+
+    def health(self) -> Health:
+        """See `port.Pipeline.health`."""
+        return self.rows.health()
+
+    def _call_before_submit(self, lease: Any) -> None:
+        if self._stage.before_submit is not None:
+            self._stage.before_submit(lease)

@@ -1,0 +1,348 @@
+"""Moves the items of a gateway's requests through its transform workers and the members.
+
+The gateway holds every lease, so deadlines, quorums, cascades and versions apply to rows as they do without
+transforms, and a worker that dies leaves nothing to repair in the arena. `shm.transform_channel` has the protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import socket
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from ensemble_runtime.config.transforms.spec import is_batched, keeps_outputs
+from ensemble_runtime.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.dispatch.stage.chunks import (
+    copy_result,
+    derive_row_options,
+    describe_outputs,
+    record_unknown_categories,
+)
+from ensemble_runtime.dispatch.stage.leases import ItemLease, TaskResult
+from ensemble_runtime.dispatch.stage.tasks import Chunk, ChunkState, Job, Task, TaskState
+from ensemble_runtime.dispatch.stage.window import RowWindow
+from ensemble_runtime.dispatch.stage.workers import TaskQueue, WorkerConnection
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.transform_channel import (
+    Drop,
+    Failed,
+    Fill,
+    Filled,
+    Finished,
+    Merged,
+    Offer,
+    Reply,
+    Start,
+)
+from ensemble_runtime.shm.transform_link import TransformLink
+from ensemble_runtime.transforms.base import InvalidItemError, ItemTooLargeError
+
+logger = logging.getLogger(__name__)
+
+_CAPACITY_POLL_SECONDS = 0.005
+"""The rows of cancelled requests become free without a callback."""
+_EXIT_POLL_SECONDS = 0.5
+_MEMBER_TIMEOUT_GRACE = 0.15
+"""The time that the row pipeline gets to report a timeout itself, with the names of the late members."""
+_VERDICTS: dict[type[EnsembleError], Verdict] = {
+    InvalidItemError: Verdict.BAD_ITEM,
+    ItemTooLargeError: Verdict.ITEM_TOO_LARGE,
+}
+
+
+class StageScheduler:
+    """The state machine of the stage. All methods run on the gateway's event loop, and none blocks."""
+
+    def __init__(
+        self, arena: Arena, link: TransformLink, loop: asyncio.AbstractEventLoop, max_rows: int, max_result_bytes: int
+    ) -> None:
+        """`max_result_bytes` limits the results of a request with several items."""
+        config = arena.config
+        self.jobs: dict[ItemLease, Job] = {}
+        """The requests that have no outcome yet."""
+        self._table = arena.transforms
+        self._has_categories = arena.gateway_tables.unknown_categories.is_used
+        self._link = link
+        self._loop = loop
+        self._max_result_bytes = max_result_bytes
+        self._is_batched = is_batched(config.transforms or ())
+        self._keeps_outputs = keeps_outputs(config)
+        self._window = RowWindow(config, max_rows)
+        self._max_offer_rows = max_rows if self._is_batched else self._window.chunk_rows
+        self._queue = TaskQueue(is_batched=self._is_batched)
+        self._workers: list[WorkerConnection] = []
+        self._connecting: set[asyncio.Task[None]] = set()
+        self._worker_of: dict[Task, WorkerConnection] = {}
+        self._offers: dict[Task, Offer] = {}
+        """The offers that wait for rows, oldest first."""
+        self._numbers = itertools.count()
+        self._is_step_due = False
+        self._capacity_poll: asyncio.TimerHandle | None = None
+        loop.add_reader(link.gateway_end.fileno(), self._accept_worker)
+        self._close_exited_workers()
+
+    # -- requests ------------------------------------------------------------------------------------------------------
+
+    def submit(
+        self,
+        lease: ItemLease,
+        pipeline: Pipeline[Any],
+        options: RequestOptions,
+        done: Callable[[Outcome], None],
+        wanted: frozenset[str],
+        before_submit: Callable[[Any], None],
+    ) -> None:
+        """Queue the items of a filled lease; see `Job` for the arguments."""
+        job = Job(lease, pipeline, options, done, self._loop.time() - options.age, wanted, before_submit)
+        for item, inputs in enumerate(lease.list_task_inputs()):
+            job.tasks.append(Task(next(self._numbers), job, item, inputs))
+        job.unstarted.extend(job.tasks)
+        timeout = options.timeout or pipeline.config.serving.timeout_ms / 1000
+        job.timer = self._loop.call_later(max(0.0, timeout - options.age), self._expire, job)
+        self.jobs[lease] = job
+        self._queue.add(job)
+        self._request_step()
+
+    def cancel(self, lease: ItemLease) -> None:
+        """Abandon the work of a request, if it has no outcome yet."""
+        job = self.jobs.get(lease)
+        if job is not None:
+            self._remove_job(job)
+
+    def _expire(self, job: Job, *, is_final: bool = False) -> None:
+        is_predicting = any(chunk.state is ChunkState.PREDICTING for task in job.tasks for chunk in task.chunks)
+        if is_predicting and not is_final:
+            job.timer = self._loop.call_later(_MEMBER_TIMEOUT_GRACE, partial(self._expire, job, is_final=True))
+            return
+        message = f"the transforms had merged {job.lease.progress:.0%} of the rows"
+        self._end_job(job, Outcome(Verdict.TIMED_OUT, {}, message=message))
+
+    def _end_job(self, job: Job, outcome: Outcome) -> None:
+        self._remove_job(job)
+        try:
+            job.done(outcome)
+        except Exception:
+            logger.exception("a response could not be delivered")
+
+    def _remove_job(self, job: Job) -> None:
+        del self.jobs[job.lease]
+        self._queue.remove(job)
+        if job.timer is not None:
+            job.timer.cancel()
+        for task in job.tasks:
+            if task.state is not TaskState.ENDED:
+                self._abandon_task(task)
+        # Without these cycles, large inputs are freed at once, and not by the garbage collector.
+        job.timer = None
+        job.tasks = []
+        job.unstarted.clear()
+        self._request_step()
+
+    # -- tasks ---------------------------------------------------------------------------------------------------------
+
+    def _start_task(self, task: Task, worker: WorkerConnection) -> None:
+        task.state = TaskState.SPLITTING
+        worker.tasks[task.number] = task
+        self._worker_of[task] = worker
+        worker.send(Start(task.number, task.inputs, task.job.wanted, self._max_offer_rows))
+
+    def _finish_task(self, task: Task, result: TaskResult) -> None:
+        job = task.job
+        task.state = TaskState.ENDED
+        self._set_progress(task, 1.0)
+        job.lease.results[task.first_item] = result
+        job.result_bytes += result.size
+        if len(job.tasks) > 1 and job.result_bytes > self._max_result_bytes:
+            message = f"the results exceed {self._max_result_bytes >> 20} MiB; send fewer items in one request"
+            self._end_job(job, Outcome(Verdict.ITEM_TOO_LARGE, {}, message=message))
+        elif len(job.lease.results) == len(job.tasks):
+            self._end_job(job, job.outcome)
+
+    def _fail_task(self, task: Task, verdict: Verdict, message: str) -> None:
+        is_item_known = not self._is_batched or task.job.lease.rows == 1
+        self._end_job(task.job, Outcome(verdict, {}, message=message, item=task.first_item if is_item_known else None))
+
+    def _abandon_task(self, task: Task) -> None:
+        task.state = TaskState.ENDED
+        self._offers.pop(task, None)
+        worker = self._worker_of.get(task)
+        for chunk in list(task.chunks):
+            if chunk.state is not ChunkState.FILLING:
+                self._release_chunk(chunk)
+        if worker is not None:
+            worker.send(Drop(task.number))
+            self._loop.call_later(task.job.pipeline.config.serving.patience, self._check_dropped, worker, task.number)
+
+    def _check_dropped(self, worker: WorkerConnection, number: int) -> None:
+        """Have a worker killed if it is still in a step of an abandoned task, which may never return."""
+        if number in worker.tasks:
+            self._table.hung_pids[worker.worker] = worker.pid
+
+    def _set_progress(self, task: Task, progress: float) -> None:
+        lease = task.job.lease
+        lease.progress = min(1.0, max(0.0, lease.progress + (progress - task.progress) / len(task.job.tasks)))
+        task.progress = progress
+
+    # -- the step that follows every event -----------------------------------------------------------------------------
+
+    def _request_step(self) -> None:
+        if not self._is_step_due:
+            self._is_step_due = True
+            self._loop.call_soon(self._step)
+
+    def _step(self) -> None:
+        """Lease rows for offers, start tasks, and send the commands of this iteration of the event loop."""
+        self._is_step_due = False
+        try:
+            self._accept_offers()
+        except OverloadedError:
+            # Backpressure: no further item is decoded while rows wait for the arena.
+            if self._capacity_poll is not None:
+                self._capacity_poll.cancel()
+            self._capacity_poll = self._loop.call_later(_CAPACITY_POLL_SECONDS, self._request_step)
+        else:
+            for task, worker in self._queue.assign(self._workers):
+                self._start_task(task, worker)
+        for worker in self._workers:
+            worker.flush()
+
+    def _accept_offers(self) -> None:
+        """Lease rows for the offers that the window allows.
+
+        Raises:
+            OverloadedError: The arena is full. Later offers wait too, so that a large one does not starve.
+        """
+        now = self._loop.time()
+        for task, offer in list(self._offers.items()):
+            rows = offer.rows if self._is_batched else min(offer.rows, self._window.count_allowed_rows(task, now))
+            if not rows:
+                continue
+            chunk = Chunk(task, task.job.pipeline.lease(rows, offer.shapes), offer.member)
+            del self._offers[task]
+            task.chunks.append(chunk)
+            self._window.add(chunk)
+            self._worker_of[task].send(Fill(task.number, chunk.lease.base, rows))
+
+    # -- chunks --------------------------------------------------------------------------------------------------------
+
+    def _submit_chunk(self, chunk: Chunk) -> None:
+        job = chunk.task.job
+        options = derive_row_options(chunk, self._loop.time(), overtakes=self._window.try_overtake(chunk))
+        job.has_sent_rows = True
+        chunk.state = ChunkState.PREDICTING
+        job.before_submit(chunk.lease)
+        job.pipeline.submit(chunk.lease, options, partial(self._handle_outcome, chunk))
+
+    def _handle_outcome(self, chunk: Chunk, outcome: Outcome) -> None:
+        task = chunk.task
+        chunk.state = ChunkState.PREDICTED
+        self._window.record_activity(task, self._loop.time())
+        self._request_step()
+        if not outcome.answered:
+            self._end_job(task.job, outcome)
+            return
+        task.job.record_outcome(outcome)
+        if self._has_categories[0]:
+            record_unknown_categories(chunk, is_batched=self._is_batched)
+        if self._keeps_outputs:
+            result = copy_result(chunk, outcome, is_batched=self._is_batched)
+            self._release_chunk(chunk)
+            self._finish_task(task, result)
+            return
+        for earliest in task.chunks:
+            if earliest.state is ChunkState.PREDICTED:
+                earliest.state = ChunkState.MERGING
+                self._worker_of[task].send(describe_outputs(earliest))
+            elif earliest.state is not ChunkState.MERGING:
+                break
+
+    def _release_chunk(self, chunk: Chunk) -> None:
+        chunk.task.chunks.remove(chunk)
+        self._window.remove(chunk)
+        pipeline = chunk.task.job.pipeline
+        if chunk.state in (ChunkState.FILLING, ChunkState.PREDICTING):
+            pipeline.cancel(chunk.lease)
+        else:
+            pipeline.release(chunk.lease)
+
+    # -- workers -------------------------------------------------------------------------------------------------------
+
+    def _handle_reply(self, worker: WorkerConnection, reply: Reply) -> None:
+        task = worker.tasks[reply.task]
+        self._request_step()
+        if not isinstance(reply, Offer | Filled | Merged):
+            self._detach_task(task)
+        if task.state is TaskState.ENDED:
+            return
+        match reply:
+            case Offer():
+                task.state = TaskState.STREAMING
+                task.expected_rows = reply.expected_rows
+                self._offers[task] = reply
+                self._window.record_activity(task, self._loop.time())
+            case Filled():
+                self._submit_chunk(task.chunks[-1])
+            case Merged():
+                self._release_chunk(task.chunks[0])
+                self._set_progress(task, reply.progress)
+            case Finished() if reply.result is not None:
+                self._finish_task(task, TaskResult(reply.result))
+            case Failed():
+                self._fail_task(task, _VERDICTS.get(type(reply.error), Verdict.TRANSFORM_FAILED), str(reply.error))
+
+    def _detach_task(self, task: Task) -> None:
+        """Record that a task's worker will write no more rows for it."""
+        del self._worker_of.pop(task).tasks[task.number]
+        self._offers.pop(task, None)
+        if task.chunks and task.chunks[-1].state is ChunkState.FILLING:
+            self._release_chunk(task.chunks[-1])
+
+    def _handle_lost_worker(self, worker: WorkerConnection) -> None:
+        """Retry the tasks of a worker that died, and fail a task that was alone in it for the second time."""
+        if worker in self._workers:
+            self._workers.remove(worker)
+        tasks = list(worker.tasks.values())
+        for task in tasks:
+            self._detach_task(task)
+        for task in tasks:
+            if task.state is TaskState.ENDED:
+                continue
+            if task.has_crashed:
+                message = "the item crashed a transform worker twice; it may be corrupt, or need too much memory"
+                self._fail_task(task, Verdict.BAD_ITEM, message)
+                continue
+            for chunk in list(task.chunks):
+                self._release_chunk(chunk)
+            task.state = TaskState.QUEUED
+            task.has_crashed = True
+            self._set_progress(task, 0.0)
+            self._queue.add_retry(task)
+        self._request_step()
+
+    def _accept_worker(self) -> None:
+        try:
+            number, pid, connection = self._link.accept()
+        except BlockingIOError:
+            return
+        worker = WorkerConnection(number, pid, self._handle_reply, self._handle_lost_worker)
+        connecting = self._loop.create_task(self._connect_worker(worker, connection))
+        self._connecting.add(connecting)
+        connecting.add_done_callback(self._connecting.discard)
+
+    async def _connect_worker(self, worker: WorkerConnection, connection: socket.socket) -> None:
+        await self._loop.create_unix_connection(lambda: worker, sock=connection)
+        if not worker.is_lost:
+            self._workers.append(worker)
+            self._request_step()
+
+    def _close_exited_workers(self) -> None:
+        """Close connections that outlive their worker, because a process that a transform forked has inherited them."""
+        self._loop.call_later(_EXIT_POLL_SECONDS, self._close_exited_workers)
+        for worker in self._workers:
+            if self._table.pids[worker.worker] != worker.pid:
+                worker.abort()

@@ -1,0 +1,125 @@
+"""The state of the work in the stage: a request is a `Job`, which has `Task`s, whose rows travel in `Chunk`s."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from typing import Any
+
+from ensemble_runtime.dispatch.port import COMPLETE, Outcome, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.dispatch.stage.leases import ItemLease
+from ensemble_runtime.transforms.base import Tensors
+
+BULK_ROWS = 16
+"""An item with more rows is a bulk item, which gives way to small ones."""
+_LARGE_INPUT_BYTES = 2**21
+"""An item with more bytes probably takes long to decode."""
+
+
+@dataclass(slots=True, eq=False)
+class Job:
+    """One submitted request."""
+
+    lease: ItemLease
+    pipeline: Pipeline[Any]
+    """The row pipeline of the version that was current at submission. All rows of the request use it."""
+    options: RequestOptions
+    done: Callable[[Outcome], None]
+    arrival: float
+    """The time of the request's headers, on the event loop's clock."""
+    wanted: frozenset[str]
+    before_submit: Callable[[Any], None]
+    tasks: list[Task] = field(default_factory=list)
+    unstarted: deque[Task] = field(default_factory=deque)
+    outcome: Outcome = COMPLETE
+    """The outcomes of its rows so far, merged."""
+    result_bytes: int = 0
+    has_sent_rows: bool = False
+    timer: asyncio.TimerHandle | None = None
+
+    def record_outcome(self, outcome: Outcome) -> None:
+        """Merge the outcome of some rows. A member that is missing from any row is missing from the response."""
+        previous = self.outcome
+        if outcome is previous:
+            return
+        missing = previous.missing | outcome.missing
+        used = tuple(dict.fromkeys((*(previous.used or ()), *(outcome.used or ()))))
+        agreements = [value for value in (previous.agreement, outcome.agreement) if value is not None]
+        self.outcome = replace(
+            previous,
+            verdict=Verdict.PARTIAL if Verdict.PARTIAL in (previous.verdict, outcome.verdict) else Verdict.COMPLETE,
+            missing=missing,
+            used=used or None,
+            agreement=min(agreements, default=None),
+        )
+
+
+class TaskState(Enum):
+    """The progress of a task."""
+
+    QUEUED = auto()
+    """It waits for a worker."""
+    SPLITTING = auto()
+    """A worker has it, and has offered no row yet."""
+    STREAMING = auto()
+    """Its rows are on their way."""
+    ENDED = auto()
+    """It has a result or was abandoned. Its worker may not have confirmed that yet."""
+
+
+@dataclass(slots=True, eq=False)
+class Task:
+    """One item, or all items of a request if the transforms are batched."""
+
+    number: int
+    job: Job
+    first_item: int
+    inputs: Tensors
+    """Kept until the end, in case the worker dies."""
+    state: TaskState = TaskState.QUEUED
+    has_crashed: bool = False
+    """Whether a worker died while it had this task. The task is then retried alone."""
+    expected_rows: int = 1
+    progress: float = 0.0
+    chunks: deque[Chunk] = field(default_factory=deque)
+    """Oldest first."""
+
+    @property
+    def rows_in_flight(self) -> int:
+        """The rows that it holds in the arena."""
+        return sum(chunk.lease.rows for chunk in self.chunks)
+
+    @property
+    def has_large_inputs(self) -> bool:
+        """Whether its split probably takes long."""
+        return sum(values.nbytes for values in self.inputs.values()) > _LARGE_INPUT_BYTES
+
+    @property
+    def is_bulk(self) -> bool:
+        """Whether it is known to have many rows."""
+        return self.expected_rows > BULK_ROWS
+
+
+class ChunkState(Enum):
+    """The progress of a chunk."""
+
+    FILLING = auto()
+    """The worker may be writing its rows, so they must not be reused."""
+    PREDICTING = auto()
+    PREDICTED = auto()
+    """It waits for the task's earlier chunks, because outputs are merged in a reproducible order."""
+    MERGING = auto()
+
+
+@dataclass(slots=True, eq=False)
+class Chunk:
+    """Consecutive rows of a task, in one lease of the row pipeline."""
+
+    task: Task
+    lease: Any
+    member: str | None
+    """The only member that predicts them; None for all."""
+    state: ChunkState = ChunkState.FILLING

@@ -1,0 +1,152 @@
+"""A gateway's connections to its transform workers, and the choice of a worker for each task."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import NamedTuple, cast
+
+from ensemble_runtime.dispatch.stage.tasks import Job, Task, TaskState
+from ensemble_runtime.shm.transform_channel import Command, FrameDecoder, Reply, encode_frame
+
+_MAX_TASKS = 64
+"""The items in one worker. Most of them only wait for their rows."""
+_MAX_SPLITTING = 2
+"""The items that one worker decodes at a time. The second hides the round trip to the gateway."""
+_MAX_HEAVY = 3
+"""A worker with this many heavy items gets no more items, which bounds its memory."""
+
+
+class _Load(NamedTuple):
+    """The load of a worker, in the order in which workers are compared."""
+
+    heavy: int
+    """Bulk items, and items with large inputs that are being split."""
+    splitting: int
+    tasks: int
+
+
+class WorkerConnection(asyncio.Protocol):
+    """The connection to one process of a transform worker."""
+
+    _transport: asyncio.Transport
+
+    def __init__(
+        self,
+        worker: int,
+        pid: int,
+        on_reply: Callable[[WorkerConnection, Reply], None],
+        on_lost: Callable[[WorkerConnection], None],
+    ) -> None:
+        self.worker = worker
+        self.pid = pid
+        self.tasks: dict[int, Task] = {}
+        """The tasks whose end the worker has not reported, by number."""
+        self.is_lost = False
+        self._on_reply = on_reply
+        self._on_lost = on_lost
+        self._decoder = FrameDecoder()
+        self._outbox: list[Command] = []
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """See `asyncio.Protocol`."""
+        self._transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        """See `asyncio.Protocol`."""
+        for reply in self._decoder.feed(data):
+            self._on_reply(self, cast(Reply, reply))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """See `asyncio.Protocol`."""
+        self.is_lost = True
+        self._on_lost(self)
+
+    def abort(self) -> None:
+        """Close the connection of a process that has exited."""
+        self._transport.abort()
+
+    def send(self, command: Command) -> None:
+        """Add a command to the next `flush`."""
+        self._outbox.append(command)
+
+    def flush(self) -> None:
+        """Write the commands as one frame."""
+        if self._outbox and not self._transport.is_closing():
+            self._transport.writelines(encode_frame(self._outbox))
+        self._outbox = []
+
+
+class TaskQueue:
+    """The tasks that wait for a worker. Requests of equal priority take turns, item by item."""
+
+    def __init__(self, *, is_batched: bool) -> None:
+        self._is_batched = is_batched
+        self._jobs: dict[int, dict[Job, None]] = {}
+        """By priority: an ordered set."""
+        self._retries: deque[Task] = deque()
+
+    def add(self, job: Job) -> None:
+        """Queue the unstarted tasks of a job."""
+        self._jobs.setdefault(job.options.priority, {})[job] = None
+
+    def remove(self, job: Job) -> None:
+        """Remove a job, if it is queued."""
+        jobs = self._jobs.get(job.options.priority, {})
+        jobs.pop(job, None)
+        if not jobs:
+            self._jobs.pop(job.options.priority, None)
+
+    def add_retry(self, task: Task) -> None:
+        """Queue a task whose worker died. It gets a worker to itself, so that it cannot crash other tasks again."""
+        self._retries.append(task)
+
+    def assign(self, workers: list[WorkerConnection]) -> Iterator[tuple[Task, WorkerConnection]]:
+        """Remove and yield tasks with their workers. The caller starts each one before it takes the next."""
+        workers = [worker for worker in workers if not any(task.has_crashed for task in worker.tasks.values())]
+        workers.sort(key=lambda worker: len(worker.tasks))
+        while self._retries and workers:
+            if self._retries[0].state is TaskState.ENDED:
+                self._retries.popleft()
+                continue
+            reserved = workers.pop(0)
+            if reserved.tasks:  # it gets nothing new until it is empty
+                break
+            yield self._retries.popleft(), reserved
+        while self._jobs:
+            choice = self._choose(workers)
+            if choice is None:
+                return
+            job, worker = choice
+            self.remove(job)
+            task = job.unstarted.popleft()
+            if job.unstarted:
+                self.add(job)
+            yield task, worker
+
+    def _choose(self, workers: list[WorkerConnection]) -> tuple[Job, WorkerConnection] | None:
+        """Return the first job whose next task can start, and the least loaded worker."""
+        loads = {worker: self._measure_load(worker) for worker in workers}
+        available = [worker for worker in workers if self._has_capacity(loads[worker])]
+        if not available:
+            return None
+        worker = min(available, key=loads.__getitem__)
+        for priority in sorted(self._jobs, key=lambda priority: (priority == 0, priority)):
+            for job in self._jobs[priority]:
+                # Two large items would need twice the memory, and leave small ones no thread.
+                if not loads[worker].heavy or not job.unstarted[0].has_large_inputs:
+                    return job, worker
+        return None
+
+    def _measure_load(self, worker: WorkerConnection) -> _Load:
+        if self._is_batched:
+            return _Load(0, 0, len(worker.tasks))
+        splitting = [task for task in worker.tasks.values() if task.state is TaskState.SPLITTING]
+        heavy = sum(task.is_bulk for task in worker.tasks.values()) + sum(task.has_large_inputs for task in splitting)
+        return _Load(heavy, len(splitting), len(worker.tasks))
+
+    def _has_capacity(self, load: _Load) -> bool:
+        if self._is_batched:  # the worker forms its batches from all requests that it has
+            return True
+        return load.heavy < _MAX_HEAVY and load.splitting < _MAX_SPLITTING and load.tasks < _MAX_TASKS

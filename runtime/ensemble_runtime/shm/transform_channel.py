@@ -1,0 +1,167 @@
+"""The messages between a gateway and one of its transform workers, and their encoding on a Unix stream socket.
+
+A **task** is one item, or all items of a request if the transforms are batched. The gateway owns the rows of the arena,
+and the worker writes and reads them only where it is told to::
+
+    gateway   Start           Fill            Merge
+    worker           Offer           Filled           Merged   Finished
+                     `---- repeated for each chunk of rows ----'
+
+The worker ends each task with exactly one `Finished`, `Failed` or `Dropped`. Items and results travel on the socket,
+and rows never do. Messages are pickled, because both ends are children of one supervisor, and the socket has no name.
+"""
+
+from __future__ import annotations
+
+import pickle
+import struct
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.transforms.base import Tensors
+
+Shapes = tuple[tuple[int, ...], ...]
+"""The shape of each tensor, without the batch axis."""
+
+_HEADER = struct.Struct("<QQ")
+"""The size of a frame's pickle, and the number of buffers that follow it."""
+_SIZE = struct.Struct("<Q")
+_IN_BAND_BYTES = 2**16
+"""Larger arrays are sent from their own memory, and not copied into the pickle."""
+
+
+class Start(NamedTuple):
+    """Begin a task."""
+
+    task: int
+    inputs: Tensors
+    wanted: frozenset[str]
+    max_rows: int
+    """The most rows in one offer, or for batched transforms in one batch."""
+
+
+class Offer(NamedTuple):
+    """The worker has rows of one shape, and waits for a `Fill`."""
+
+    task: int
+    rows: int
+    shapes: Shapes
+    member: str | None = None
+    """The only member that predicts them; None for all."""
+    expected_rows: int = 1
+    """An estimate of all rows of one item."""
+
+
+class Fill(NamedTuple):
+    """Write the first `rows` of the offered rows into the arena, from row `base`."""
+
+    task: int
+    base: int
+    rows: int
+
+
+class Filled(NamedTuple):
+    """The rows of the last `Fill` are written."""
+
+    task: int
+
+
+class Merge(NamedTuple):
+    """Read the outputs of the oldest rows that have not been merged."""
+
+    task: int
+    base: int
+    rows: int
+    shapes: Shapes
+    member: str | None
+
+
+class Merged(NamedTuple):
+    """The rows of the oldest `Merge` are read, and may be reused."""
+
+    task: int
+    progress: float
+
+
+class Drop(NamedTuple):
+    """Abandon a task. It is ignored if the task has ended."""
+
+    task: int
+
+
+class Finished(NamedTuple):
+    """The end of a task. It has no `result` if the transforms keep the outputs, which the gateway then reads."""
+
+    task: int
+    result: Tensors | None
+
+
+class Failed(NamedTuple):
+    """The end of a task whose transform raised an error."""
+
+    task: int
+    error: EnsembleError
+
+
+class Dropped(NamedTuple):
+    """The end of a task after a `Drop`."""
+
+    task: int
+
+
+Command = Start | Fill | Merge | Drop
+Reply = Offer | Filled | Merged | Finished | Failed | Dropped
+
+
+def encode_frame(messages: Sequence[object]) -> list[bytes | memoryview]:
+    """Return the pieces to write for some messages. They may refer to the memory of large arrays."""
+    buffers: list[memoryview] = []
+
+    def is_in_band(buffer: pickle.PickleBuffer) -> bool:
+        view = buffer.raw()
+        if len(view) > _IN_BAND_BYTES:
+            buffers.append(view)
+        return len(view) <= _IN_BAND_BYTES
+
+    pickled = pickle.dumps(messages, protocol=5, buffer_callback=is_in_band)
+    sizes = [_SIZE.pack(len(buffer)) for buffer in buffers]
+    return [b"".join((_HEADER.pack(len(pickled), len(buffers)), *sizes, pickled)), *buffers]
+
+
+class FrameDecoder:
+    """Turns the bytes of a stream into messages."""
+
+    def __init__(self) -> None:
+        self._messages: list[object] = []
+        self._targets = self._parse()
+        self._target = next(self._targets)
+
+    def feed(self, data: bytes | memoryview) -> list[object]:
+        """Consume the next bytes, and return the messages that they complete."""
+        rest = memoryview(data)
+        while rest:
+            count = min(len(rest), len(self._target))
+            self._target[:count] = rest[:count]
+            rest = rest[count:]
+            self._target = self._target[count:] or next(self._targets)
+        messages = self._messages
+        self._messages = []
+        return messages
+
+    def _parse(self) -> Iterator[memoryview]:
+        """Yield the buffers to fill, one after the other."""
+        header = memoryview(bytearray(_HEADER.size))
+        while True:
+            yield header
+            yield from self._parse_body(*_HEADER.unpack(header))
+
+    def _parse_body(self, pickle_size: int, buffer_count: int) -> Iterator[memoryview]:
+        sizes_end = buffer_count * _SIZE.size
+        body = memoryview(bytearray(sizes_end + pickle_size))
+        yield body
+        buffers = [np.empty(size, np.uint8).data for (size,) in _SIZE.iter_unpack(body[:sizes_end])]
+        yield from buffers
+        self._messages += pickle.loads(body[sizes_end:], buffers=buffers)  # noqa: S301  # see the module's docstring

@@ -1,0 +1,63 @@
+"""The supervisor's rules for transform workers: exits, hangs and the startup timeout."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Iterator, Mapping
+
+from ensemble_runtime.errors import StartupError
+from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.transform_table import format_transform_role
+from ensemble_runtime.supervise.processes import ProcessRecord, describe_status, error_from_exit_code
+from ensemble_runtime.util.process import crash_hint
+
+logger = logging.getLogger(__name__)
+
+
+def record_transform_exit(arena: Arena, worker: int, record: ProcessRecord, status: int, *, is_expected: bool) -> None:
+    """Update the table after a worker has exited. Its gateway notices the closed connection, and retries its items.
+
+    Args:
+        is_expected: The runtime is stopping, or the worker's gateway has died.
+
+    Raises:
+        EnsembleError: The worker could not load the transforms during the first start.
+    """
+    table = arena.transforms
+    if table.ready[worker]:
+        record.early_exits = 0  # a backoff would let one client's bad items stall the others
+    table.pids[worker] = 0
+    table.ready[worker] = 0
+    table.restarts[worker] += 1
+    table.exits_since_ready[worker] += 1
+    if is_expected or not arena.starting[0] or table.was_ready[worker]:
+        return
+    code = os.waitstatus_to_exitcode(status)
+    message = table.load_errors[worker].get()
+    if message and code > 0:
+        raise error_from_exit_code(code, message)
+    raise StartupError(f"a transform worker {describe_status(status)} while starting{crash_hint(code)}")
+
+
+def find_hung_transform_workers(arena: Arena, records: Mapping[str, ProcessRecord]) -> Iterator[int]:
+    """Yield the pids of workers that ignore a cancellation, or have been loading for too long.
+
+    Raises:
+        StartupError: A worker exceeded the startup timeout during the first start.
+    """
+    table = arena.transforms
+    limit = arena.config.serving.startup_timeout_ms / 1000
+    for worker in range(table.count):
+        role = format_transform_role(worker)
+        record = records[role]
+        if not record.pid:
+            continue
+        is_late = not table.ready[worker] and time.monotonic() - record.started_at > limit
+        if is_late and arena.starting[0]:
+            raise StartupError(f"the transforms were not loaded within {limit:g} s (serving.startupTimeoutMs)")
+        if is_late or table.hung_pids[worker] == record.pid:
+            logger.error("transform worker is unresponsive", extra={"role": role, "pid": record.pid})
+            table.hung_pids[worker] = 0
+            yield record.pid

@@ -1,0 +1,1 @@
+"""Transform workers: the processes that split items into rows of the arena, and merge their outputs."""

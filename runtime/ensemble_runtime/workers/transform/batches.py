@@ -1,0 +1,118 @@
+"""Runs batched transforms. The items of all requests that arrive during one call form the next batch."""
+
+from __future__ import annotations
+
+import queue
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from ensemble_runtime.shm.transform_channel import (
+    Command,
+    Drop,
+    Dropped,
+    Fill,
+    Filled,
+    Finished,
+    Merge,
+    Merged,
+    Offer,
+    Reply,
+    Shapes,
+    Start,
+)
+from ensemble_runtime.transforms.base import Tensors
+from ensemble_runtime.transforms.chain import Chain, count_rows
+from ensemble_runtime.workers.transform.session import WorkerSession
+
+
+class BatchRunner:
+    """Executes a gateway's commands. `preprocess_forever` has its own thread, so that rows move on meanwhile."""
+
+    def __init__(self, chain: Chain, session: WorkerSession, *, keeps_outputs: bool) -> None:
+        self._chain = chain
+        self._session = session
+        self._keeps_outputs = keeps_outputs
+        self._waiting: queue.SimpleQueue[list[Start | Drop]] = queue.SimpleQueue()
+        self._rows: dict[int, Tensors] = {}
+        """The rows of each task that has been preprocessed and has not ended."""
+
+    def handle(self, commands: Sequence[Command]) -> None:
+        """Execute commands. Their replies share a frame, so that the members get the rows as one batch."""
+        replies: list[Reply] = []
+        for command in commands:
+            if isinstance(command, Fill | Merge):
+                replies += self._move_rows(command)
+        self._session.send(*replies)
+        # A `Drop` must not overtake its `Start`.
+        deferred = [command for command in commands if isinstance(command, Start | Drop)]
+        if deferred:
+            self._waiting.put(deferred)
+
+    def preprocess_forever(self) -> None:
+        """Preprocess what is waiting, as soon as the previous batch is done."""
+        while True:
+            commands = self._waiting.get()
+            while not self._waiting.empty():
+                commands += self._waiting.get()
+            starts = [command for command in commands if isinstance(command, Start)]
+            self._session.count_items(sum(count_rows(start.inputs) for start in starts))
+            for batch in _form_batches(starts):
+                self._session.send(*self._preprocess(batch))
+            for command in commands:
+                if isinstance(command, Drop) and self._rows.pop(command.task, None) is not None:
+                    self._session.send(Dropped(command.task))
+
+    def _preprocess(self, batch: Sequence[Start]) -> list[Reply]:
+        try:
+            inputs = {name: np.concatenate([start.inputs[name] for start in batch]) for name in batch[0].inputs}
+            rows = self._chain.preprocess(inputs)
+        except Exception as error:
+            if len(batch) == 1:
+                return [self._session.report_failure(batch[0].task, error)]
+            # Bisection finds one bad request among many with few calls.
+            middle = len(batch) // 2
+            return self._preprocess(batch[:middle]) + self._preprocess(batch[middle:])
+        offers: list[Reply] = []
+        first = 0
+        for start in batch:
+            count = count_rows(start.inputs)
+            self._rows[start.task] = {name: values[first : first + count] for name, values in rows.items()}
+            offers.append(Offer(start.task, count, _list_shapes(rows)))
+            first += count
+        return offers
+
+    def _move_rows(self, command: Fill | Merge) -> list[Reply]:
+        task = command.task
+        if isinstance(command, Merge):
+            del self._rows[task]
+            try:
+                return [Merged(task, 1.0), Finished(task, self._chain.postprocess(self._session.copy_outputs(command)))]
+            except Exception as error:
+                return [self._session.report_failure(task, error)]
+        rows = self._rows[task]
+        for view, values in zip(self._session.view_inputs(command, _list_shapes(rows)), rows.values(), strict=True):
+            view[...] = values
+        if not self._keeps_outputs:
+            return [Filled(task)]
+        del self._rows[task]
+        return [Filled(task), Finished(task, None)]
+
+
+def _form_batches(starts: Sequence[Start]) -> Iterator[list[Start]]:
+    """Group requests by their shapes. A batch holds at most `max_rows` items, unless one request has more."""
+    batches: dict[Shapes, list[Start]] = {}
+    sizes: dict[Shapes, int] = {}
+    for start in starts:
+        shapes = _list_shapes(start.inputs)
+        count = count_rows(start.inputs)
+        if shapes in batches and sizes[shapes] + count > start.max_rows:
+            yield batches.pop(shapes)
+            del sizes[shapes]
+        batches.setdefault(shapes, []).append(start)
+        sizes[shapes] = sizes.get(shapes, 0) + count
+    yield from batches.values()
+
+
+def _list_shapes(batch: Tensors) -> Shapes:
+    return tuple(values.shape[1:] for values in batch.values())

@@ -1,0 +1,136 @@
+"""Runs transforms item by item. Each item advances in a thread, so that a long step does not delay the others."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+
+from ensemble_runtime.shm.transform_channel import (
+    Command,
+    Drop,
+    Dropped,
+    Fill,
+    Filled,
+    Finished,
+    Merge,
+    Merged,
+    Offer,
+    Reply,
+    Start,
+)
+from ensemble_runtime.transforms.base import TransformError, take_row
+from ensemble_runtime.transforms.chain import Chain, ItemRun, Origin, Row
+from ensemble_runtime.workers.transform.session import WorkerSession
+
+_MAX_THREADS = 8
+"""The gateway limits the long steps of a worker to fewer, so that short ones find a thread."""
+
+
+@dataclass(slots=True, eq=False)
+class _Task:
+    number: int
+    commands: deque[Command] = field(default_factory=deque)
+    is_scheduled: bool = False
+    """Whether a thread is executing its commands, or is about to."""
+    run: ItemRun = field(init=False)
+    max_rows: int = 1
+    offered: list[Row] = field(default_factory=list)
+    in_flight: deque[Origin] = field(default_factory=deque)
+
+
+class ItemRunner:
+    """Executes a gateway's commands. Those of one task run in order, and never concurrently."""
+
+    def __init__(self, chain: Chain, session: WorkerSession, *, keeps_outputs: bool) -> None:
+        self._chain = chain
+        self._session = session
+        self._keeps_outputs = keeps_outputs
+        self._tasks: dict[int, _Task] = {}
+        self._lock = threading.Lock()
+        self._threads = ThreadPoolExecutor(_MAX_THREADS, "transform")
+
+    def handle(self, commands: Sequence[Command]) -> None:
+        """Queue commands for their tasks."""
+        with self._lock:
+            for command in commands:
+                if isinstance(command, Start):
+                    self._tasks[command.task] = _Task(command.task)
+                task = self._tasks.get(command.task)
+                if task is None:  # it has ended, and the gateway does not know yet
+                    continue
+                if isinstance(command, Drop):
+                    task.commands.clear()
+                task.commands.append(command)
+                if not task.is_scheduled:
+                    task.is_scheduled = True
+                    self._threads.submit(self._run_task, task)
+
+    def _run_task(self, task: _Task) -> None:
+        while True:
+            with self._lock:
+                task.is_scheduled = bool(task.commands)
+                if not task.is_scheduled:
+                    return
+                command = task.commands.popleft()
+            try:
+                last_reply = self._execute(task, command)
+            except Exception as error:
+                last_reply = self._session.report_failure(task.number, error)
+            if last_reply is not None:
+                with self._lock:
+                    del self._tasks[task.number]
+                self._session.send(last_reply)
+                return
+
+    def _execute(self, task: _Task, command: Command) -> Reply | None:
+        """Execute one command, and return the reply that ends the task, if it has ended."""
+        match command:
+            case Drop():
+                return Dropped(task.number)
+            case Start():
+                self._session.count_items(1)
+                task.max_rows = command.max_rows
+                task.run = self._chain.start(command.inputs, command.wanted)
+            case Fill():
+                self._fill(task, command)
+                if self._keeps_outputs:
+                    return Finished(task.number, None)
+            case Merge():
+                self._merge(task, command)
+                if task.offered:  # that offer still stands
+                    return None
+        return self._offer_or_finish(task)
+
+    def _fill(self, task: _Task, fill: Fill) -> None:
+        rows = task.offered[: fill.rows]
+        del task.offered[: fill.rows]
+        _, shapes = rows[0].batch_key
+        views = self._session.view_inputs(fill, shapes)
+        for position, row in enumerate(rows):
+            for view, values in zip(views, row.inputs.values(), strict=True):
+                view[position] = values
+            task.in_flight.append(row.origin)
+        self._session.send(Filled(task.number))
+
+    def _merge(self, task: _Task, merge: Merge) -> None:
+        outputs = self._session.copy_outputs(merge)
+        origins = [task.in_flight.popleft() for _ in range(merge.rows)]
+        # The rows are returned first, because the last `add` also finishes the item, which may take long.
+        progress = task.run.progress + sum(origin.share for origin in origins)
+        self._session.send(Merged(task.number, min(1.0, progress)))
+        for position, origin in enumerate(origins):
+            task.run.add(origin, take_row(outputs, position))
+
+    def _offer_or_finish(self, task: _Task) -> Reply | None:
+        run = task.run
+        if not task.offered:
+            task.offered = run.take_rows(task.max_rows)
+        if self._keeps_outputs and (len(task.offered) != 1 or run.has_rows()):
+            raise TransformError("the transforms declare `keeps_outputs`, but an item did not become exactly one row")
+        if task.offered:
+            member, shapes = task.offered[0].batch_key
+            self._session.send(Offer(task.number, len(task.offered), shapes, member, run.expected_rows))
+        return None if run.result is None else Finished(task.number, run.result)

@@ -1,0 +1,74 @@
+"""The entry point of a transform worker."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable, Mapping
+
+from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.devices.resources import core_quota
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.transform_link import TransformLink
+from ensemble_runtime.storage.cache import FetchedModel
+from ensemble_runtime.transforms.registry import load_chain
+from ensemble_runtime.workers.transform.batches import BatchRunner
+from ensemble_runtime.workers.transform.items import ItemRunner
+from ensemble_runtime.workers.transform.session import WorkerSession
+
+logger = logging.getLogger(__name__)
+
+_GIL_SWITCH_SECONDS = 2e-4
+"""A short step waits this long for the GIL each time it needs it, while another thread runs Python code."""
+
+
+def run_transform_worker(arena: Arena, link: TransformLink, worker: int, files: Mapping[str, FetchedModel]) -> int:
+    """Load the transforms, and serve one gateway until it exits.
+
+    Raises:
+        EnsembleError: A transform cannot be loaded. The message is in the arena too.
+    """
+    config = arena.config
+    table = arena.transforms
+    cores = min(len(os.sched_getaffinity(0)), core_quota())
+    try:
+        chain = load_chain(config, files, threads=max(1, int(cores // table.count)))
+    except EnsembleError as error:
+        table.load_errors[worker].set(str(error))
+        raise
+    gc.freeze()
+    sys.setswitchinterval(_GIL_SWITCH_SECONDS)
+
+    session = WorkerSession(arena, worker, link.connect(worker, os.getpid()))
+    runner: BatchRunner | ItemRunner
+    is_keeping = keeps_outputs(config)
+    if chain.is_batched:
+        runner = BatchRunner(chain, session, keeps_outputs=is_keeping)
+        threading.Thread(target=_exit_after, args=(runner.preprocess_forever,), name="transform", daemon=True).start()
+    else:
+        runner = ItemRunner(chain, session, keeps_outputs=is_keeping)
+    table.load_errors[worker].set("")
+    table.exits_since_ready[worker] = 0
+    table.was_ready[worker] = 1
+    table.ready[worker] = 1
+
+    with contextlib.suppress(ConnectionError):
+        for commands in session.receive():
+            runner.handle(commands)
+    return 0
+
+
+def _exit_after(main: Callable[[], None]) -> None:
+    """Run a thread without which the process is useless, so that the supervisor replaces it if the thread ends."""
+    try:
+        main()
+    except ConnectionError:
+        os._exit(0)
+    except BaseException:
+        logger.exception("process failed")
+    os._exit(1)

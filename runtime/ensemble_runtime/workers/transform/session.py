@@ -1,0 +1,110 @@
+"""A transform worker's access to its gateway, to the arena's rows and to its counters."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from typing import cast
+
+from ensemble_runtime.config.sizes import row_stride
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.rings import view_packed_rows
+from ensemble_runtime.shm.transform_channel import (
+    Command,
+    Failed,
+    Fill,
+    FrameDecoder,
+    Merge,
+    Reply,
+    Shapes,
+    encode_frame,
+)
+from ensemble_runtime.transforms.base import Array, InvalidItemError, ItemTooLargeError, Tensors, TransformError
+
+logger = logging.getLogger(__name__)
+
+_RECEIVE_BYTES = 2**18
+
+
+class WorkerSession:
+    """The connection of one worker. All methods but `receive` may be called from any thread."""
+
+    def __init__(self, arena: Arena, worker: int, connection: socket.socket) -> None:
+        self._arena = arena
+        self._table = arena.transforms
+        self._worker = worker
+        self._connection = connection
+        self._send_lock = threading.Lock()
+        self._counter_lock = threading.Lock()
+        self._combined_outputs = arena.config.combined_outputs
+        self._members = [member.name for member in arena.config.members]
+        # The counter continues that of earlier processes, and leaves out the time of loading.
+        self._cpu_offset = self._table.cpu_nanoseconds[worker] - time.process_time_ns()
+
+    def receive(self) -> Iterator[list[Command]]:
+        """Yield the commands that arrive together, until the gateway has gone."""
+        decoder = FrameDecoder()
+        buffer = memoryview(bytearray(_RECEIVE_BYTES))
+        while True:
+            size = self._connection.recv_into(buffer)
+            if not size:
+                return
+            yield cast(list[Command], decoder.feed(buffer[:size]))
+
+    def send(self, *replies: Reply) -> None:
+        """Send replies in one frame."""
+        if not replies:
+            return
+        pieces = encode_frame(replies)
+        with self._send_lock:
+            self._table.cpu_nanoseconds[self._worker] = self._cpu_offset + time.process_time_ns()
+            for piece in pieces:
+                self._connection.sendall(piece)
+
+    def view_inputs(self, fill: Fill, shapes: Shapes) -> list[Array]:
+        """Return the writable rows of each input, and count them."""
+        arena = self._arena
+        views = []
+        for index, shape in enumerate(shapes):
+            stride = arena.geometry.input_strides[index]
+            dtype = arena.config.inputs[index].numpy
+            views.append(view_packed_rows(arena.inputs[index], stride, dtype, shape, fill.base, fill.base, fill.rows))
+        self._increment(self._table.rows, fill.rows)
+        return views
+
+    def copy_outputs(self, merge: Merge) -> Tensors:
+        """Return a copy of the outputs of some rows, which a transform may keep."""
+        specs = self._combined_outputs
+        areas = self._arena.outputs
+        if merge.member is not None:
+            specs = self._arena.config.outputs
+            areas = self._arena.member_outputs[self._members.index(merge.member)]
+        outputs = {}
+        for spec, area, shape in zip(specs, areas, merge.shapes, strict=True):
+            if merge.member is None or not spec.is_derived:
+                rows = view_packed_rows(area, row_stride(spec), spec.numpy, shape, merge.base, merge.base, merge.rows)
+                outputs[spec.name] = rows.copy()
+        return outputs
+
+    def count_items(self, items: int) -> None:
+        """Count started items."""
+        self._increment(self._table.items, items)
+
+    def report_failure(self, task: int, error: Exception) -> Failed:
+        """Count an error, log it unless the item caused it, and return the reply that ends its task."""
+        self._increment(self._table.errors, 1)
+        # A transform's own subclass could not be unpickled in the gateway.
+        kind: type[EnsembleError] = TransformError
+        if isinstance(error, InvalidItemError):
+            kind = ItemTooLargeError if isinstance(error, ItemTooLargeError) else InvalidItemError
+        else:
+            logger.error("a transform failed", exc_info=error)
+        return Failed(task, kind(str(error) or type(error).__name__))
+
+    def _increment(self, counters: memoryview, amount: int) -> None:
+        with self._counter_lock:
+            counters[self._worker] += amount
