@@ -7,11 +7,14 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.image_graph import ImageGraph
+from ensemble_operator.authoring.outputs.labels import derive_output
 from ensemble_operator.authoring.signature import EnsembleSignature
+from ensemble_operator.authoring.tasks import Task
 from ensemble_operator.authoring.tensors import EnsembleTensor
 from ensemble_operator.choices import Normalization
-from ensemble_runtime.config import Datatype
+from ensemble_runtime.config import Datatype, OutputKind
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
 from ensemble_runtime.config.transforms.photo import (
     PHOTO_INPUT,
@@ -21,6 +24,8 @@ from ensemble_runtime.config.transforms.photo import (
     Resize,
     find_photo_maps,
 )
+
+_MASK = "mask"
 
 
 @dataclass(frozen=True)
@@ -43,8 +48,10 @@ def add_photo_transform(
     names = _name_inputs(views)
     inputs = tuple(EnsembleTensor(name, Datatype.UINT8, (view.height, view.width, 3)) for view, name in names.items())
     options = _declare_options(names)
+    masks = _derive_masks(signature.outputs)
+    outputs = (*signature.outputs, *masks)
     try:
-        parts = ItemSignature(tuple(map(_to_item_spec, inputs)), tuple(map(_to_item_spec, signature.outputs)))
+        parts = ItemSignature(tuple(map(_to_item_spec, inputs)), tuple(map(_to_item_spec, outputs)))
         photo = PhotoOptions.model_validate(options)
         _check_default_response(photo.derive_signature(parts), parts)
     except ValueError as error:
@@ -56,11 +63,15 @@ def add_photo_transform(
 
     mapping = "" if photo.keeps_outputs(parts) else ", and boxes and masks are returned in the photo's pixels"
     signature.decisions.add(f"the transform Photo resizes photos of any size{mapping}")
+    for mask in masks:
+        signature.decisions.add(
+            f"output '{mask.name}': the labels of '{mask.fields['of']}', which is returned only on request"
+        )
     overrides = signature.overrides
     if len(names) > 1:
         overrides = tuple(replace(own, columns=(names[view],)) for own, view in zip(overrides, views, strict=True))
     transform = {"type": PhotoOptions.type_name, "options": options}
-    with_photos = replace(signature, inputs=inputs, overrides=overrides, transforms=(transform,))
+    with_photos = replace(signature, inputs=inputs, outputs=outputs, overrides=overrides, transforms=(transform,))
     return with_photos, tuple(replace(graph, resizes=False) for graph in graphs)
 
 
@@ -86,6 +97,21 @@ def _name_inputs(views: Sequence[_View]) -> dict[_View, str]:
         counts[name] += 1
         names[view] = name if counts[name] == 1 else f"{name}_{counts[name]}"
     return names
+
+
+def _derive_masks(outputs: Sequence[EnsembleTensor]) -> list[EnsembleTensor]:
+    """Return a label mask for each segmentation that has only probabilities, which are large at a photo's size."""
+    names = {tensor.name for tensor in outputs}
+    labeled = {tensor.fields.get("of") for tensor in outputs if tensor.fields.get("kind") is OutputKind.LABEL}
+    masks = []
+    for tensor in outputs:
+        spec = _to_item_spec(tensor)
+        has_classes = spec.kind is OutputKind.SEGMENTATION and spec.has_probabilities and not spec.has_sigmoid
+        if has_classes and tensor.name not in labeled:
+            name = f"{tensor.name}_{_MASK}" if _MASK in names else _MASK
+            names.add(name)
+            masks.append(derive_output(name, Task(OutputKind.LABEL, "--image any"), tensor, Decisions()))
+    return masks
 
 
 def _declare_options(names: Mapping[_View, str]) -> dict[str, object]:

@@ -28,7 +28,7 @@ from ensemble_runtime.backends.tokenizer import (
     find_truncation_length,
     token_specs,
 )
-from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, Precision, TensorSpec
+from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, Precision, TensorSpec
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.model_description import TensorSignature
 from ensemble_runtime.config.stacking import level_inputs

@@ -197,6 +197,7 @@ def test_only_label_masks_of_whole_photos_get_their_size(
     assert signature.inputs[0].shape == (-1, -1, 3)
     is_mapped = task == "segmentation" and not crops
     assert {output.shape[-2:] for output in signature.outputs} == {(-1, -1) if is_mapped else (12, 12)}
+    assert signature.default_outputs == {"mask" if is_mapped else "y"}
     assert ("Photo does not apply" in done.stderr) is not is_mapped
 
 
