@@ -199,7 +199,10 @@ def _list_exit_codes() -> list[tuple[str, str, str]]:
     } - {command_errors.RuntimeEndedError}  # it passes on the runtime's code
     rows = [(cls.exit_code, f"`{cls.__name__}`", _escape(cls.__doc__.splitlines()[0])) for cls in classes]
     rows += [(0, "", "Success."), (2, "", "Invalid command line."), (130, "", "Interrupted with Ctrl-C.")]
-    rows += [(3, "", "`score` finished, except for bad rows."), (143, "", "`score` was stopped by SIGTERM.")]
+    rows += [
+        (3, "", "`score` or `predict` finished, except for bad rows."),
+        (143, "", "`score` was stopped by SIGTERM."),
+    ]
     return [(str(code), name, meaning) for code, name, meaning in sorted(rows)]
 
 

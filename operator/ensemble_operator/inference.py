@@ -16,7 +16,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from ensemble_operator.client.inference import mask_nan_labels, predict
 from ensemble_operator.client.unknown_categories import describe_unknown_categories
-from ensemble_operator.data.memory import open_rows
+from ensemble_operator.data.memory import convert_items, open_rows
 from ensemble_operator.scoring.server import OfflineServer, read_offline_manifest
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.batches import read_columns
@@ -24,6 +24,8 @@ from ensemble_runtime.util.table_schema import TableSchema
 from ensemble_runtime.util.tables import ignore_warning
 
 __all__ = ["DataFrame", "Ensemble"]
+
+_Items = Sequence[str | os.PathLike[str] | bytes | NDArray[Any]]
 
 
 class DataFrame(Protocol):
@@ -54,17 +56,23 @@ class Ensemble:
 
     def predict(
         self,
-        rows: ArrayLike | Mapping[str, ArrayLike] | DataFrame,
+        rows: ArrayLike | _Items | Mapping[str, ArrayLike | _Items] | DataFrame,
         *,
         members: bool = False,
         disagreement: bool = False,
+        include: Sequence[str] = (),
     ) -> dict[str, NDArray[Any]]:
         """Return the outputs by name, with one row for each input row.
 
         Args:
             rows: An array of shape (rows, ...) for the only input, arrays by input or column name, or a table.
+                For an input that takes files, a list of paths or of `bytes`, or of arrays that may differ in size.
             members: Also return each member's outputs, as `OUTPUT@MEMBER`.
             disagreement: Also return the signals `disagreement.*`.
+            include: Also return these outputs, which a transform computes only on request.
+
+        Returns:
+            Results that differ in size, such as the masks of photos, are an array of arrays, and files are `bytes`.
 
         Raises:
             EnsembleError: The rows do not match the inputs, a member failed, or the ensemble is closed.
@@ -73,7 +81,7 @@ class Ensemble:
             raise EnsembleError("the ensemble is closed; call Ensemble.load again")
         model, inputs, ended = self._server.model, self._to_inputs(rows), threading.Event()
 
-        def check_ended(*_: int) -> None:
+        def check_ended(*_: float) -> None:
             if ended.is_set():
                 raise CancelledError
 
@@ -86,6 +94,7 @@ class Ensemble:
                     inputs,
                     rows_per_request=self._server.request_rows,
                     parameters={"return_members": members, "disagreement": disagreement},
+                    outputs=model.select_outputs(include),
                     on_progress=check_ended,
                 ).result()
             finally:
@@ -101,6 +110,8 @@ class Ensemble:
 
     def _to_inputs(self, rows: Any) -> Mapping[str, NDArray[Any]]:
         inputs = self._server.model.inputs
+        if self._server.model.takes_files:
+            return convert_items(rows, inputs)
         reader = open_rows(rows, inputs[0].name)
         is_whole_inputs = not hasattr(rows, "columns") and set(reader.names) == {tensor.name for tensor in inputs}
         warn = ignore_warning if is_whole_inputs else partial(warnings.warn, stacklevel=2)

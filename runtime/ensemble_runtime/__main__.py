@@ -142,6 +142,11 @@ def _build_parser() -> argparse.ArgumentParser:
     nnunet.add_argument("document", metavar="REQUEST.json", type=Path)
     nnunet.set_defaults(command=_nnunet)
 
+    split = commands.add_parser("split", help="write the rows that transforms make of items; prints JSON records")
+    split.add_argument("document", metavar="REQUEST.json", type=Path)
+    split.add_argument("--cache", type=Path, default=default_cache(), help="folder for fetched files")
+    split.set_defaults(command=_split)
+
     doctor = commands.add_parser("doctor", help="check this machine; prints one JSON record per check")
     doctor.add_argument("--shared-bytes", type=int, default=0, metavar="N", help="the shared memory that is needed")
     doctor.set_defaults(command=_doctor)
@@ -406,6 +411,15 @@ def _nnunet(options: argparse.Namespace) -> int:
     else:
         for comparison in compare_masks(_read_document(options.document, MaskComparisonRequest)):
             _emit(comparison.model_dump(by_alias=True))
+    return 0
+
+
+def _split(options: argparse.Namespace) -> int:
+    from ensemble_runtime.config.item_split import SplitRequest
+    from ensemble_runtime.transforms.sampling import write_rows
+
+    for rows in write_rows(_read_document(options.document, SplitRequest), options.cache):
+        _emit(rows.model_dump(mode="json", by_alias=True))
     return 0
 
 

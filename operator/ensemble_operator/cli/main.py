@@ -20,6 +20,7 @@ from ensemble_operator.cli.options import (
     ContextOption,
     DecimalOption,
     EncodingOption,
+    IncludeOption,
     ManifestArgument,
     NameArgument,
     NamespaceOption,
@@ -59,7 +60,7 @@ app = typer.Typer(
         "`score` runs a whole dataset through the ensemble. `doctor` checks this machine. "
         "`status`, `inventory`, `explain`, `restart`, `promote` and `abort` work on a Kubernetes cluster. Results go "
         "to stdout, and messages to stderr.\n\n"
-        "Exit codes: 0 success, 2 usage error, 3 scored except for bad rows, "
+        "Exit codes: 0 success, 2 usage error, 3 finished except for bad rows, "
         "65 invalid manifest or data, 66 model unavailable, 67 digest mismatch, "
         "68 invalid model, 69 device unavailable, 70 out of memory, 71 shared memory error, 72 port in use, 73 startup "
         "failure, 74 server unreachable, 76 request rejected, 78 no usable kubeconfig, "
@@ -151,8 +152,8 @@ def init(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="A sample table with the input columns in training order. It gives their types, and the "
-            "predictions for its rows are verified.",
+            help="A sample table with the input columns in training order, which gives their types, or a folder of "
+            "photos. The predictions for its rows are verified.",
         ),
     ] = None,
     no_verify: Annotated[
@@ -236,6 +237,7 @@ def init(
     """
     from ensemble_operator.authoring.evidence import Hints
     from ensemble_operator.authoring.generate import ImageOptions, generate_manifest, parse_rule, read_sample_table
+    from ensemble_operator.data.items import is_item_data
 
     if image is None and normalize is not None:
         raise typer.BadParameter("required by --normalize", param_hint="--image")
@@ -250,7 +252,7 @@ def init(
         parse_assignments("--task", task or []),
         parse_name_lists("--classes", classes or []),
         parse_name_lists("--columns", columns or []),
-        {} if data is None else read_sample_table(data, text_format, labels),
+        {} if data is None or is_item_data(data) else read_sample_table(data, text_format, labels),
         allow_code=allow_code,
         allow_pickle=allow_pickle,
     )
@@ -618,7 +620,8 @@ def predict(
     data: Annotated[
         Path,
         typer.Option(
-            help="Input data: .npy, .npz, .csv, .tsv, .parquet, .json, .jsonl, a folder of images, or - for stdin."
+            help="Input data: .npy, .npz, .csv, .tsv, .parquet, .json, .jsonl, a folder of images, or - for stdin. "
+            "If a transform takes files: a file, a folder or a quoted glob."
         ),
     ],
     port: PortOption = 8000,
@@ -627,10 +630,12 @@ def predict(
     disagreement: Annotated[
         bool, typer.Option("--disagreement", help="Also return the members' disagreement.")
     ] = False,
+    include: IncludeOption = None,
     save: Annotated[
         Path | None,
         typer.Option(
-            help="Write the outputs to a file instead of stdout: .npz, .npy, .csv, .tsv, .parquet, .json, .jsonl."
+            help="Write the outputs to a file instead of stdout: .npz, .npy, .csv, .tsv, .parquet, .json, .jsonl. "
+            "Masks and other results that are files need a folder."
         ),
     ] = None,
     columns: ColumnsOption = "",
@@ -641,6 +646,8 @@ def predict(
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Send the rows of a file to a running ensemble, and print or save the outputs.
+
+    A file that a transform rejects is listed and left out, and makes the exit code 3.
 
     [bold]Examples[/]
 
@@ -653,12 +660,12 @@ def predict(
         ensemblectl predict http://127.0.0.1:8000 --data rows.npz --members --save outputs.npz
     """
     from ensemble_operator.cli.commands.predict import show_predictions
+    from ensemble_operator.scoring.prediction import PredictOptions
 
-    options = _data_options(columns, decimal, encoding, pixels, resize=resize)
+    reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
     parameters = {name: True for name, flag in (("return_members", members), ("disagreement", disagreement)) if flag}
-    show_predictions(
-        address, port, data, options=options, rows_per_request=rows, parameters=parameters, save=save, output=output
-    )
+    options = PredictOptions(reading, rows, parameters, include or (), save)
+    sys.exit(show_predictions(address, port, data, options, output))
 
 
 @app.command()
@@ -680,6 +687,7 @@ def score(
     ] = None,
     members: Annotated[bool, typer.Option("--members", help="Also write each member's outputs.")] = False,
     disagreement: Annotated[bool, typer.Option("--disagreement", help="Also write the members' disagreement.")] = False,
+    include: IncludeOption = None,
     file_format: Annotated[
         ScoreFormat, typer.Option("--format", case_sensitive=False, help="Format of the output files.")
     ] = ScoreFormat.PARQUET,
@@ -727,7 +735,9 @@ def score(
     from ensemble_operator.scoring.pipeline import ScoreOptions
 
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
-    options = ScoreOptions(reading, tuple(ids or ()), members, disagreement, file_format, max_errors)
+    options = ScoreOptions(
+        reading, tuple(ids or ()), members, disagreement, file_format, max_errors, tuple(include or ())
+    )
     job = parallelism, cores, gpus, memory_mib, queue, priority_class, secret, image, device_class
     if cluster:
         from ensemble_operator.cli.commands.score_job import score_on_cluster
@@ -895,11 +905,14 @@ def bench(
     seconds: Annotated[
         float, typer.Option("--seconds", "-s", min=0.1, max=3600, help="Duration of the measurement.")
     ] = 5.0,
+    data: Annotated[
+        Path | None, typer.Option(help="Rows or files of which the first few are sent in turn. Default: random rows.")
+    ] = None,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Run a load test against a running ensemble, and report throughput and latency.
 
-    Each connection sends its next request, with random rows, after the previous response. A warm-up of a fifth of the
+    Each connection sends its next request after the previous response. A warm-up of a fifth of the
     duration comes first. The load generator competes for CPU with a server on the same machine, so compare only results
     with the same machine, connections and rows.
 
@@ -911,7 +924,7 @@ def bench(
     """
     from ensemble_operator.cli.commands.bench import run_bench
 
-    run_bench(address, port, connections=connections, rows=rows, seconds=seconds, output=output)
+    run_bench(address, port, connections=connections, rows=rows, seconds=seconds, data=data, output=output)
 
 
 def status(

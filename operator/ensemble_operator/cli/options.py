@@ -55,6 +55,10 @@ PixelsOption = Annotated[
     typer.Option("--pixels", case_sensitive=False, help="Pixel range of images for an ensemble with a float input."),
 ]
 ResizeOption = Annotated[bool, typer.Option("--resize", help="Resize images to the ensemble's input size.")]
+IncludeOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="OUTPUT", help="Also return an output that is computed only on request. Repeatable."),
+]
 PortOption = Annotated[int, typer.Option("--port", min=1, max=65_535, help="HTTP port of the local server.")]
 OutputOption = Annotated[OutputFormat, typer.Option("--output", "-o", help="Output format.")]
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The ensemble's name.")]

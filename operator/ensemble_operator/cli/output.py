@@ -17,7 +17,6 @@ from ensemble_runtime.errors import DataError
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
-    from rich.progress import Progress
 
 
 BAD_ROWS_EXIT_CODE = 3
@@ -91,8 +90,8 @@ class _StderrHandler(logging.Handler):
         sys.stderr.flush()
 
 
-def _open_progress_bar() -> Progress:
-    """Return a transient progress bar on stderr; it is disabled if stderr is not a terminal."""
+def _open_progress_bar() -> Any:
+    """Return a transient `Progress` bar on stderr; it is disabled if stderr is not a terminal."""
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing
+import re
+import uuid
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from http import HTTPStatus
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -15,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.client.connection import Connection, connect, run_concurrently
+from ensemble_operator.client.files import FileValue, holds_files, name_file, read_file, to_object_array
 from ensemble_operator.client.server import (
     HEADER_LENGTH,
     RETRY_STATUSES,
@@ -22,11 +26,12 @@ from ensemble_operator.client.server import (
     TensorMetadata,
     auth_headers,
     format_http_error,
+    read_progress,
 )
 from ensemble_operator.client.unknown_categories import UnknownCategories, read_unknown_categories
 from ensemble_operator.errors import ServerRefusedError
 from ensemble_runtime.config import Datatype, TensorSpec
-from ensemble_runtime.errors import DataError
+from ensemble_runtime.errors import DataError, EnsembleError
 from ensemble_runtime.util.unknown_categories import RESPONSE_PARAMETER
 from ensemble_runtime.util.wire_elements import decode_texts, encode_texts, from_bf16, to_bf16
 
@@ -38,6 +43,11 @@ Rows = slice | NDArray[Any]
 _TARGET_SECONDS = 3.0
 """Predicted duration of all concurrent requests: a tenth of the default timeout, as a safety margin."""
 _MAX_REQUEST_BYTES = 2**24
+
+ROW_ERROR_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.INTERNAL_SERVER_ERROR)
+"""The statuses that one row can cause; a member may fail on a value such as an unknown token."""
+_ITEM_PREFIX = re.compile(r"(?<=^\d{3} )item 0: ")
+_PROGRESS_SECONDS = 1.0
 
 _CONNECTIONS = 4
 _MAX_ATTEMPTS = 100
@@ -55,6 +65,8 @@ def split_rows(server: ServedModel, arrays: Arrays, rows: int, max_rows: int, co
         max_rows: The user's limit of rows per request.
         concurrency: The number of concurrent requests.
     """
+    if sends_single_items(server, arrays):
+        return [slice(row, row + 1) for row in range(rows)]
     predicted_rate = server.predicted_rows_per_second
     rows_in_time = max_rows if predicted_rate is None else int(predicted_rate * _TARGET_SECONDS / concurrency)
     groups = _group_by_shape(arrays, rows)
@@ -68,6 +80,15 @@ def split_rows(server: ServedModel, arrays: Arrays, rows: int, max_rows: int, co
         else:
             requests += [np.array(indices[start : start + size]) for start in starts]
     return requests
+
+
+def sends_single_items(server: ServedModel, arrays: Arrays) -> bool:
+    """Return whether each row needs a request of its own, because it is a file or its result differs in size."""
+    return server.has_varying_results or any(_is_sent_as_files(tensor, arrays[tensor.name]) for tensor in server.inputs)
+
+
+def _is_sent_as_files(tensor: TensorMetadata, array: NDArray[Any]) -> bool:
+    return bool(tensor.media_types) and holds_files(array)
 
 
 def _group_by_shape(arrays: Arrays, rows: int) -> list[range | list[int]]:
@@ -108,6 +129,12 @@ def validate_inputs(server: ServedModel, arrays: Arrays) -> tuple[Arrays, int]:
 
 def _validate_input(tensor: TensorMetadata, array: NDArray[Any]) -> NDArray[Any]:
     """Check the shape of an input and cast it; a ragged one row by row."""
+    if _is_sent_as_files(tensor, array):
+        return array
+    if tensor.media_types and tensor.datatype is Datatype.BYTES:
+        raise DataError(
+            f"data '{tensor.name}': got {array.dtype}, expected files of type {', '.join(tensor.media_types)}"
+        )
     if is_ragged(array):
         return np.fromiter((_validate_input(tensor, row[None])[0] for row in array), object)
     fits = array.ndim == len(tensor.shape) + 1 and all(
@@ -157,17 +184,36 @@ def _encode_tensor(datatype: Datatype, array: NDArray[Any]) -> bytes | memoryvie
         raise DataError(f"data: {error.object[:40]!r} is not valid Unicode: it contains a lone surrogate") from None
 
 
-def encode_request(server: ServedModel, arrays: Arrays, rows: Rows, parameters: Mapping[str, object]) -> bytes:
+def _encode_input(tensor: TensorMetadata, part: NDArray[Any]) -> tuple[Datatype, list[int], list[bytes | memoryview]]:
+    """Return the datatype, the shape and the buffers with which some rows of an input are sent."""
+    if _is_sent_as_files(tensor, part):
+        return Datatype.BYTES, [len(part)], [encode_texts(map(read_file, part))]
+    if is_ragged(part):
+        return tensor.datatype, [len(part), *part[0].shape], [_encode_tensor(tensor.datatype, row) for row in part]
+    return tensor.datatype, list(part.shape), [_encode_tensor(tensor.datatype, part)]
+
+
+def encode_request(
+    server: ServedModel,
+    arrays: Arrays,
+    rows: Rows,
+    parameters: Mapping[str, object],
+    outputs: Sequence[str] = (),
+    request_id: str | None = None,
+) -> bytes:
     """Serialize an HTTP inference request for the selected rows, with binary tensors."""
-    described, buffers = [], []
+    described = []
+    buffers = []
     for tensor in server.inputs:
-        part = arrays[tensor.name][rows]
-        pieces, shape = (part, [len(part), *part[0].shape]) if is_ragged(part) else ([part], list(part.shape))
-        encoded = [_encode_tensor(tensor.datatype, piece) for piece in pieces]
+        datatype, shape, encoded = _encode_input(tensor, arrays[tensor.name][rows])
         buffers += encoded
         size = {"binary_data_size": sum(map(len, encoded))}
-        described.append({"name": tensor.name, "datatype": tensor.datatype.value, "shape": shape, "parameters": size})
-    document = {"parameters": {"binary_data_output": True, **parameters}, "inputs": described}
+        described.append({"name": tensor.name, "datatype": datatype.value, "shape": shape, "parameters": size})
+    document: dict[str, Any] = {"parameters": {"binary_data_output": True, **parameters}, "inputs": described}
+    if outputs:
+        document["outputs"] = [{"name": name} for name in outputs]
+    if request_id is not None:
+        document["id"] = request_id
     header = json.dumps(document, separators=(",", ":")).encode()
     key = "".join(f"{name}: {value}\r\n" for name, value in auth_headers().items())
     head = (
@@ -188,8 +234,8 @@ class InferenceResult:
     """For `describe_unknown_categories`."""
 
 
-def decode_response(body: bytes, header_length: int | None) -> InferenceResult:
-    """Decode a response with binary tensors, JSON tensors, or both.
+def decode_response(body: bytes, header_length: int | None, file_outputs: Collection[str] = ()) -> InferenceResult:
+    """Decode a response with binary tensors, JSON tensors, or both. Each of `file_outputs` is an array of `bytes`.
 
     Raises:
         ServerRefusedError: The body violates the protocol.
@@ -203,9 +249,11 @@ def decode_response(body: bytes, header_length: int | None) -> InferenceResult:
             size = output.get("parameters", {}).get("binary_data_size")
             if size is None:
                 values = np.asarray(output["data"], np.str_ if datatype is Datatype.BYTES else datatype.numpy)
+            elif output["name"] in file_outputs:
+                values = to_object_array(decode_texts(memoryview(body)[end : end + size], math.prod(shape)))
             else:
                 values = _decode_tensor(datatype, body[end : end + size], math.prod(shape))
-                end += size
+            end += size or 0
             outputs[output["name"]] = values.reshape(shape)
         parameters = document.get("parameters", {})
         return InferenceResult(outputs, parameters, read_unknown_categories(parameters))
@@ -230,19 +278,22 @@ def predict(
     *,
     rows_per_request: int,
     parameters: Mapping[str, object],
-    on_progress: Callable[[int, int], None] = lambda done, total: None,
+    outputs: Sequence[str] = (),
+    on_progress: Callable[[float, int], None] = lambda done, total: None,
 ) -> InferenceResult:
     """Run inference on all rows.
 
     Args:
         server: The served model.
-        arrays: The rows of each input, batch axis first.
+        arrays: The rows of each input, batch axis first. Files are an array of `FileValue`.
         rows_per_request: Maximum rows per request; the server's limit and predicted throughput may lower it.
         parameters: Request parameters, such as ``return_members``.
-        on_progress: Called with the numbers of finished and total rows.
+        outputs: The outputs to return; by default all but those that are computed only on request.
+        on_progress: Called with the numbers of finished and total rows. A slow item counts as a fraction.
 
     Returns:
-        The outputs of all rows; the parameters include `partial` if any response was partial.
+        The outputs of all rows; the parameters include `partial` if any response was partial. If a transform returns
+        results of different shapes, they are an array of arrays.
 
     Raises:
         DataError: The rows do not match the model's inputs.
@@ -252,32 +303,123 @@ def predict(
     inputs, rows = validate_inputs(server, arrays)
     parts = split_rows(server, inputs, rows, rows_per_request, _CONNECTIONS)
     results: dict[int, InferenceResult] = {}
-    waiting, done = enumerate(parts), 0
-
-    async def send_requests() -> None:
-        nonlocal done
-        with closing(await connect(server.base)) as connection:
-            for i, part in waiting:
-                results[i] = await _send_with_retries(connection, encode_request(server, inputs, part, parameters))
-                done += part.stop - part.start if isinstance(part, slice) else len(part)
-                on_progress(done, rows)
-
-    asyncio.run(run_concurrently(send_requests() for _ in parts[:_CONNECTIONS]))
-    return _concatenate([results[i] for i in range(len(parts))], parts)
+    RequestSender(server, inputs, parameters, outputs, on_progress).send(parts, results.__setitem__)
+    return _concatenate([results[i] for i in range(len(parts))], parts, allows_ragged=bool(server.transforms))
 
 
-async def _send_with_retries(connection: Connection, request: bytes) -> InferenceResult:
+class RequestSender:
+    """Sends validated rows over a few connections. For the arguments, see `predict`."""
+
+    def __init__(
+        self,
+        server: ServedModel,
+        inputs: Arrays,
+        parameters: Mapping[str, object],
+        outputs: Sequence[str] = (),
+        on_progress: Callable[[float, int], None] = lambda done, total: None,
+    ) -> None:
+        server.check_parameters(parameters)
+        self._server = server
+        self._inputs = inputs
+        self._parameters = parameters
+        self._outputs = outputs
+        self._on_progress = on_progress
+        self._are_single_items = sends_single_items(server, inputs)
+        self._total = len(next(iter(inputs.values())))
+        self._done = 0
+        self._running: dict[str, float] = {}
+        """The finished fraction of each single item that is in flight, by its request's ID."""
+
+    def send(
+        self,
+        parts: Sequence[Rows],
+        on_result: Callable[[int, InferenceResult], None],
+        on_bad_part: Callable[[int, str], None] | None = None,
+    ) -> None:
+        """Send one request for each part, and pass on its index with its result, in any order.
+
+        `on_bad_part` receives the reason why a part's own rows failed. Without it, the first failure is raised.
+        """
+        waiting = enumerate(parts)
+
+        async def send_requests() -> None:
+            with closing(await connect(self._server.base)) as connection:
+                for index, part in waiting:
+                    try:
+                        on_result(index, await self._send_part(connection, part))
+                    except _BadPartError as failure:
+                        if on_bad_part is None:
+                            raise self._name_item(failure.error, index) from None
+                        on_bad_part(index, _ITEM_PREFIX.sub("", str(failure.error)))
+                    self._done += part.stop - part.start if isinstance(part, slice) else len(part)
+                    self._report_progress()
+
+        async def send_all(finished: asyncio.Event) -> None:
+            await run_concurrently(send_requests() for _ in parts[:_CONNECTIONS])
+            finished.set()
+
+        finished = asyncio.Event()
+        asyncio.run(run_concurrently([send_all(finished), self._poll_progress(finished)]))
+
+    async def _send_part(self, connection: Connection, part: Rows) -> InferenceResult:
+        request_id = uuid.uuid4().hex if self._are_single_items else None
+        if request_id is not None:
+            self._running[request_id] = 0.0
+        try:
+            request = encode_request(self._server, self._inputs, part, self._parameters, self._outputs, request_id)
+            return await _send_with_retries(connection, request, self._server.file_outputs)
+        except DataError as error:
+            raise _BadPartError(error) from error
+        except ServerRefusedError as error:
+            if error.status in ROW_ERROR_STATUSES:
+                raise _BadPartError(error) from error
+            raise
+        finally:
+            self._running.pop(request_id or "", None)
+
+    def _name_item(self, error: EnsembleError, row: int) -> EnsembleError:
+        """Return the error of a request that has one item, with the item's name instead of its number there."""
+        if not self._are_single_items or not isinstance(error, ServerRefusedError):
+            return error
+        value = next(iter(self._inputs.values()))[row]
+        name = name_file(value, row) if isinstance(value, FileValue) else f"item {row}"
+        return ServerRefusedError(f"{name}: {_ITEM_PREFIX.sub('', str(error))}", error.status)
+
+    async def _poll_progress(self, finished: asyncio.Event) -> None:
+        """Report the progress of slow items. An exception of the callback then cancels their requests."""
+        while self._are_single_items and not finished.is_set():
+            earlier = set(self._running)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(finished.wait(), _PROGRESS_SECONDS)
+            for request_id in earlier & self._running.keys():
+                fraction = await asyncio.to_thread(read_progress, self._server, request_id)
+                if fraction is not None and request_id in self._running:
+                    self._running[request_id] = fraction
+            self._report_progress()
+
+    def _report_progress(self) -> None:
+        self._on_progress(self._done + sum(self._running.values()), self._total)
+
+
+class _BadPartError(Exception):
+    """A request failed because of its rows."""
+
+    def __init__(self, error: EnsembleError) -> None:
+        self.error = error
+
+
+async def _send_with_retries(connection: Connection, request: bytes, file_outputs: Collection[str]) -> InferenceResult:
     for _ in range(_MAX_ATTEMPTS):
         response = await connection.request(request)
         if response.status == 200:
-            return decode_response(response.body, response.header_length)
+            return decode_response(response.body, response.header_length, file_outputs)
         if response.status not in RETRY_STATUSES:
             break
         await asyncio.sleep(min(response.retry_after or _BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS))
     raise ServerRefusedError(format_http_error(response.status, response.body), response.status)
 
 
-def _concatenate(results: Sequence[InferenceResult], parts: Sequence[Rows]) -> InferenceResult:
+def _concatenate(results: Sequence[InferenceResult], parts: Sequence[Rows], *, allows_ragged: bool) -> InferenceResult:
     """Join the responses, and restore the original row order if the requests were grouped by shape."""
     if len({tuple(result.outputs) for result in results}) != 1:
         raise ServerRefusedError(
@@ -287,15 +429,26 @@ def _concatenate(results: Sequence[InferenceResult], parts: Sequence[Rows]) -> I
     outputs = {}
     for name in results[0].outputs:
         arrays = [result.outputs[name] for result in results]
-        if len({array.shape[1:] for array in arrays}) > 1:
-            raise DataError(
-                f"data: the shape of output '{name}' differs between rows; predict rows of each size separately"
-            )
-        outputs[name] = np.concatenate(arrays)[order]
+        outputs[name] = _join_rows(name, arrays, allows_ragged=allows_ragged)[order]
+    return merge_responses(outputs, results)
+
+
+def merge_responses(outputs: Arrays, results: Sequence[InferenceResult]) -> InferenceResult:
+    """Return the joined outputs of some responses, with the parameters and the unknown categories of all."""
     parameters = {key: value for result in results for key, value in result.parameters.items()}
     parameters.pop(RESPONSE_PARAMETER, None)  # it covers only the last request
     unknown_categories = sum((result.unknown_categories for result in results), UnknownCategories())
     return InferenceResult(outputs, parameters, unknown_categories)
+
+
+def _join_rows(name: str, arrays: Sequence[NDArray[Any]], *, allows_ragged: bool) -> NDArray[Any]:
+    if len({array.shape[1:] for array in arrays}) == 1:
+        return np.concatenate(arrays)
+    if not allows_ragged:
+        raise DataError(
+            f"data: the shape of output '{name}' differs between rows; predict rows of each size separately"
+        )
+    return to_object_array(row for array in arrays for row in array)
 
 
 def mask_nan_labels(outputs: Arrays, specs: Mapping[str, TensorSpec]) -> tuple[Arrays, NDArray[Any]]:
@@ -308,7 +461,7 @@ def mask_nan_labels(outputs: Arrays, specs: Mapping[str, TensorSpec]) -> tuple[A
     masked: dict[str, NDArray[Any]] = {}
     for name, values in combined.items():
         spec = specs.get(name)
-        if values.dtype.kind != "f" and (spec is None or spec.labels):
+        if values.dtype.kind not in "fO" and (spec is None or spec.labels):
             own = np.flatnonzero(is_nan[spec.of]) if spec and spec.of in is_nan and spec.of else rows
             labels = np.ma.masked_array(values.copy(), False)
             if spec is None or not spec.is_derived:  # a vote has a result even without probabilities

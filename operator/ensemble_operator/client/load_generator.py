@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
+from io import BytesIO
 from itertools import cycle, islice
 from typing import Any
 
@@ -15,11 +16,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.client.connection import connect, run_concurrently
-from ensemble_operator.client.inference import decode_response, encode_request
-from ensemble_operator.client.server import RETRY_STATUSES, ServedModel, format_http_error
+from ensemble_operator.client.files import to_object_array
+from ensemble_operator.client.inference import Arrays, decode_response, encode_request
+from ensemble_operator.client.server import RETRY_STATUSES, ServedModel, TensorMetadata, format_http_error
 from ensemble_operator.client.unknown_categories import UnknownCategories
 from ensemble_operator.errors import ServerRefusedError
 from ensemble_runtime.config import Datatype
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.synthetic_tables import make_synthetic_rows
 
 _WARM_UP_RATIO = 0.2
@@ -27,6 +30,8 @@ _MAX_DISTINCT_REQUESTS, _MAX_REQUEST_BYTES = 8, 32 * 2**20
 """Limits on the distinct requests that are sent in turn. So few rows do not trigger cascade drift detection."""
 _VARIABLE_DIMENSION = 16
 _TEXT_BYTES = 256
+PHOTO_SIZE = (640, 480)
+"""The width and height of a synthetic photo."""
 _MAX_BACKOFF_SECONDS = 1.0
 _TICK_SECONDS = 0.1
 _GRACE_SECONDS = 60.0
@@ -111,19 +116,22 @@ class _Recorder:
             self.begin = now
 
 
-def generate_load(server: ServedModel, load: Load, on_progress: Callable[[float], None] = lambda _: None) -> LoadResult:
-    """Send requests with random rows for the duration of the load test.
+def generate_load(
+    server: ServedModel, load: Load, on_progress: Callable[[float], None] = lambda _: None, inputs: Arrays | None = None
+) -> LoadResult:
+    """Send requests for the duration of the load test.
 
     Args:
         server: The served model.
         load: The load parameters.
         on_progress: Called periodically with the elapsed fraction of the time, from 0 to 1.
+        inputs: Validated rows, of which the first few are sent in turn; by default random ones.
 
     Raises:
         ServerRefusedError: The server returned an error, or no response in time.
         ServerUnreachableError: The connection was lost.
     """
-    requests = _build_requests(server, load.rows)
+    requests = _build_requests(server, load.rows, inputs)
     start, expected = time.perf_counter(), load.seconds * (1 + _WARM_UP_RATIO)
     recorder = _Recorder(load, start + load.seconds * _WARM_UP_RATIO)
 
@@ -145,11 +153,14 @@ def generate_load(server: ServedModel, load: Load, on_progress: Callable[[float]
     return LoadResult(load, len(latencies), recorder.rejected, latencies, recorder.unknown_categories)
 
 
-def _build_requests(server: ServedModel, rows: int) -> list[bytes]:
+def _build_requests(server: ServedModel, rows: int, inputs: Arrays | None) -> list[bytes]:
     """Build several distinct requests, because the members that a cascade runs depend on the rows."""
 
     def request(seed: int) -> bytes:
-        return encode_request(server, random_rows(server, rows, seed), slice(None), {})
+        if inputs is None:
+            return encode_request(server, random_rows(server, rows, seed), slice(None), {})
+        total = len(next(iter(inputs.values())))
+        return encode_request(server, inputs, np.arange(seed * rows, (seed + 1) * rows) % total, {})
 
     first = request(0)
     return [first, *map(request, range(1, min(_MAX_DISTINCT_REQUESTS, _MAX_REQUEST_BYTES // len(first))))]
@@ -170,7 +181,7 @@ async def _send(server: ServedModel, requests: Iterator[bytes], recorder: _Recor
                 recorder.record(sent, time.perf_counter())
                 # The requests repeat, so decoding later responses would only slow the load.
                 if recorder.responses <= _MAX_DISTINCT_REQUESTS and not recorder.unknown_categories:
-                    result = decode_response(response.body, response.header_length)
+                    result = decode_response(response.body, response.header_length, server.file_outputs)
                     recorder.unknown_categories = result.unknown_categories
 
 
@@ -179,6 +190,9 @@ def random_rows(server: ServedModel, rows: int, seed: int = 0) -> dict[str, NDAr
     random = np.random.default_rng(seed)
     arrays: dict[str, NDArray[np.generic]] = {}
     for tensor in server.inputs:
+        if tensor.media_types:
+            arrays[tensor.name] = to_object_array([_make_photo(tensor, random)] * rows)
+            continue
         length = min(_VARIABLE_DIMENSION, tensor.max_length or _VARIABLE_DIMENSION)
         shape = (rows, *(length if dim == -1 else dim for dim in tensor.shape))
         is_text = tensor.datatype is Datatype.BYTES
@@ -190,3 +204,17 @@ def random_rows(server: ServedModel, rows: int, seed: int = 0) -> dict[str, NDAr
             values = random.random(shape) if dtype.kind == "f" else random.integers(0, 2, shape)
         arrays[tensor.name] = values.astype(dtype)
     return arrays
+
+
+def _make_photo(tensor: TensorMetadata, random: np.random.Generator) -> bytes:
+    """Return a JPEG of smooth colours, because noise would take longer to decode than a photo."""
+    if not {"image/jpeg", "image/*"} & set(tensor.media_types):
+        raise DataError(f"input '{tensor.name}' takes files, which cannot be generated; pass some to `bench --data`")
+    try:
+        from PIL import Image
+    except ImportError as error:
+        raise DataError("generating photos requires Pillow: pip install 'ensemblectl[data]'") from error
+    content = BytesIO()
+    colours = Image.fromarray(random.integers(0, 256, (48, 64, 3), np.uint8))
+    colours.resize(PHOTO_SIZE, Image.Resampling.BILINEAR).save(content, "JPEG", quality=90)
+    return content.getvalue()

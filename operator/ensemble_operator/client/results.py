@@ -39,6 +39,14 @@ def get_class_name(index: int, classes: Sequence[str]) -> str:
     return classes[index] if 0 <= index < len(classes) else f"class {index}"
 
 
+def stack_items(name: str, batches: Sequence[NDArray[Any]], server: ServedModel) -> NDArray[Any]:
+    """Join the batches of an output that has one shape, or that holds any number of boxes."""
+    if is_detection(name, server):
+        most = max(batch.shape[1] for batch in batches)
+        batches = [np.pad(batch, ((0, 0), (0, most - batch.shape[1]), (0, 0))) for batch in batches]
+    return np.concatenate(batches)
+
+
 def to_lists(outputs: Arrays, server: ServedModel) -> dict[str, Any]:
     """Return each output as nested lists."""
     return {

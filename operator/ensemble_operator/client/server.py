@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import os
 import ssl
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
@@ -13,9 +14,12 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlsplit
 
+from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.errors import ServerRefusedError, ServerUnreachableError
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
+from ensemble_runtime.config.transforms.base import ItemSpec
+from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
 
 API_KEY_VARIABLE = "ENSEMBLES_KEY"
@@ -46,6 +50,8 @@ class TensorMetadata:
     """The column names of a tabular input, if reported."""
     column_types: tuple[ColumnType, ...] = ()
     """The type of each column, if reported."""
+    media_types: tuple[str, ...] = ()
+    """The types of the files that a client may send instead of the tensor. A BYTES input accepts only files."""
 
 
 @dataclass(frozen=True)
@@ -66,6 +72,55 @@ class ServedModel:
     """Class names along the last dimension of each output, if reported."""
     outputs: Mapping[str, TensorSpec] = field(default_factory=dict)
     """The declaration of each output, if reported."""
+    transforms: tuple[str, ...] = ()
+    """The types of the ensemble's transforms. With any, a row of a request is an item, such as a photo."""
+    can_return_members: bool = True
+    """False if a transform merges the outputs, so that those of single members are not available."""
+
+    @property
+    def takes_files(self) -> bool:
+        """Whether an input accepts files."""
+        return any(tensor.media_types for tensor in self.inputs)
+
+    @property
+    def file_outputs(self) -> dict[str, tuple[str, ...]]:
+        """The media types of each output that is a file."""
+        specs = (spec for spec in self.outputs.values() if isinstance(spec, ItemSpec) and spec.is_file)
+        return {spec.name: spec.media_types or () for spec in specs}
+
+    @property
+    def has_varying_results(self) -> bool:
+        """Whether a transform returns results whose size depends on the item."""
+        has_variable_shape = not all(spec.fixed for spec in self.outputs.values())
+        return bool(self.transforms) and (has_variable_shape or bool(self.file_outputs))
+
+    @property
+    def default_outputs(self) -> tuple[str, ...]:
+        """The outputs that are returned if a request names none."""
+        specs = self.outputs.values()
+        return tuple(spec.name for spec in specs if not (isinstance(spec, ItemSpec) and spec.on_request))
+
+    def select_outputs(self, included: Sequence[str]) -> tuple[str, ...]:
+        """Return the outputs that a request must name to get `included` beside the default ones; none if it is empty.
+
+        Raises:
+            DataError: The model has no such output.
+        """
+        if not included:
+            return ()
+        for name in included:
+            if name not in self.outputs:
+                raise DataError(f"include: got '{name}', expected one of the outputs {', '.join(self.outputs)}")
+        return tuple(dict.fromkeys((*self.default_outputs, *included)))
+
+    def check_parameters(self, parameters: Mapping[str, object]) -> None:
+        """Raise `DataError` if the server would reject every request with these parameters."""
+        needs_members = parameters.get("return_members") or parameters.get("disagreement")
+        if needs_members and not self.can_return_members:
+            raise DataError(
+                f"the transforms of '{self.model}' merge its outputs, so the members' own outputs and their "
+                "disagreement are not available; remove the option, and compare members with `ensemblectl evaluate`"
+            )
 
     @property
     def infer_path(self) -> str:
@@ -100,9 +155,58 @@ def discover_model(url: str, model: str | None = None) -> ServedModel:
         classes = {output: tuple(json.loads(text or "[]")) for output, text in class_lists}
         specs = (_parse_output(text) for name, text in parameters.items() if name.startswith("output."))
         outputs = {spec.name: spec for spec in specs if spec is not None}
-        return ServedModel(base, model, inputs, int(settings["max_batch_size"]), rate, members, classes, outputs)
+        return ServedModel(
+            base,
+            model,
+            inputs,
+            int(settings["max_batch_size"]),
+            rate,
+            members,
+            classes,
+            outputs,
+            transforms=_parse_transforms(parameters),
+            can_return_members=parameters.get("return_members") != "false",
+        )
     except (LookupError, TypeError, ValueError, AttributeError) as error:
         raise ServerRefusedError(f"{base}{path}: the response is not model metadata ({error!r})") from error
+
+
+def describe_model(name: str, spec: EnsembleSpec) -> ServedModel:
+    """Return the metadata that an ensemble will report once it is served, without an address."""
+    signature = spec.request_signature
+    inputs = [
+        TensorMetadata(
+            tensor.name,
+            tensor.datatype,
+            tensor.shape,
+            tensor.max_length,
+            tensor.max_bytes,
+            tuple(tensor.examples),
+            tensor.columns or (),
+            tensor.column_types or (),
+            tensor.media_types or (),
+        )
+        for tensor in signature.inputs
+    ]
+    transforms = spec.transforms or ()
+    return ServedModel(
+        base="",
+        model=name,
+        inputs=tuple(inputs),
+        max_rows=1,
+        predicted_rows_per_second=None,
+        outputs={tensor.name: tensor for tensor in signature.outputs},
+        transforms=tuple(transform.type for transform in transforms),
+        can_return_members=keeps_outputs(spec),
+    )
+
+
+def read_progress(server: ServedModel, request_id: str) -> float | None:
+    """Return the finished fraction of a running request, or None if this connection's gateway does not know it."""
+    try:
+        return float(get_json(server.base, f"/v2/ensemble/progress/{quote(request_id)}")["progress"])
+    except (ServerRefusedError, ServerUnreachableError, LookupError, TypeError, ValueError):
+        return None
 
 
 def cascade_counts(server: ServedModel) -> tuple[int, int]:
@@ -118,10 +222,15 @@ def cascade_counts(server: ServedModel) -> tuple[int, int]:
 
 
 def _parse_output(text: str | None) -> TensorSpec | None:
-    try:
-        return TensorSpec.model_validate_json(text or "")
-    except ValueError:
-        return None  # a newer server may have further fields; the output is then printed as plain values
+    for spec_class in (TensorSpec, ItemSpec):
+        with suppress(ValueError):
+            return spec_class.model_validate_json(text or "")
+    return None  # a newer server may have further fields; the output is then printed as plain values
+
+
+def _parse_transforms(parameters: Mapping[str, str | None]) -> tuple[str, ...]:
+    listed = parameters.get("transforms")
+    return tuple(listed.split(",")) if listed else ()
 
 
 def _parse_tensor(document: Mapping[str, Any], parameters: Mapping[str, str | None]) -> TensorMetadata:
@@ -130,7 +239,9 @@ def _parse_tensor(document: Mapping[str, Any], parameters: Mapping[str, str | No
     max_length, max_bytes = (int(bound) if bound else None for bound in bounds)
     examples, columns = (tuple(json.loads(parameters.get(f"{key}.{name}") or "[]")) for key in ("examples", "columns"))
     types = tuple(map(ColumnType, json.loads(parameters.get(f"column_types.{name}") or "[]")))
-    return TensorMetadata(name, Datatype(document["datatype"]), shape, max_length, max_bytes, examples, columns, types)
+    media_types = tuple(json.loads(parameters.get(f"media_types.{name}") or "[]"))
+    datatype = Datatype(document["datatype"])
+    return TensorMetadata(name, datatype, shape, max_length, max_bytes, examples, columns, types, media_types)
 
 
 def get_json(base: str, path: str, *, own: bool = False) -> Any:

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_operator.client.files import to_object_array
 from ensemble_operator.data.files import TextFormat, read_bytes, read_rows
 from ensemble_operator.data.images import ImageFolder, list_images
 from ensemble_operator.data.values import fill_gaps
@@ -42,8 +43,10 @@ _IMAGE_COLUMNS = ("file", "filename", "file_name", "path", "image", "image_id", 
 def read_masks(folder: Path, data: Data) -> Array:
     """Read one mask image or .npy file per row, matched to image files by name, or else in natural order.
 
+    Masks that differ in size are an array of arrays.
+
     Raises:
-        DataError: A mask is missing, unreadable or in colour, or the masks differ in size.
+        DataError: A mask is missing, unreadable or in colour.
     """
     files = sorted(folder.glob("[!.]*.npy"), key=lambda file: natural(file.name)) or list(list_images(folder).files)
     if isinstance(data, ImageFolder):
@@ -57,7 +60,7 @@ def read_masks(folder: Path, data: Data) -> Array:
         note(f"masks are matched to the rows in the order of their names: {format_names(x.name for x in files)}")
     masks = [_read_mask(file) for file in files]
     if len({mask.shape for mask in masks}) > 1:
-        raise DataError(f"--labels: the masks in {folder} differ in size; resize them to the size of the output")
+        return to_object_array(masks)
     return np.stack(masks)
 
 
@@ -83,6 +86,8 @@ class BoxLabels:
     boxes: Sequence[Sequence[Box]]
     sizes: Sequence[Size | None]
     """For each row, the image size that its coordinates refer to, if it is known."""
+    file_sizes: Sequence[Size] = ()
+    """The size of each image file. If the server decodes the files, its boxes are in their pixels."""
 
     def to_targets(self, output: TensorSpec, images: Array, predictions: Array) -> Array:
         """Return the boxes in the coordinates of the predictions, as (rows, boxes, 6) with class -1 for padding.
@@ -99,7 +104,7 @@ class BoxLabels:
         has_relative_labels = max((max(box[:4]) for row in self.boxes for box in row), default=0) <= _MAX_RELATIVE
         scaled = None
         for row, (boxes, size) in enumerate(zip(self.boxes, self.sizes, strict=True)):
-            shown = (declared[1], declared[0]) if declared else _find_image_size(getattr(images[row], "shape", ()))
+            shown = (declared[1], declared[0]) if declared else self._find_input_size(images[row], row)
             if shown is not None and reach > _MAX_RELATIVE * max(shown):
                 shown = None  # the boxes do not refer to this input
             source = _UNIT if has_relative_labels else size or shown
@@ -116,6 +121,11 @@ class BoxLabels:
         if scaled:
             note(f"the true boxes are scaled to the coordinates of the predictions, for example from {scaled}")
         return targets
+
+    def _find_input_size(self, image: Any, row: int) -> Size | None:
+        if isinstance(image, np.ndarray):
+            return _find_image_size(image.shape)
+        return self.file_sizes[row] if self.file_sizes else None
 
 
 def _find_image_size(shape: Sequence[int]) -> Size | None:
@@ -151,7 +161,7 @@ def read_box_labels(data: Data, labels: str, text_format: TextFormat, classes: S
     except (LookupError, TypeError, ValueError, AttributeError, OverflowError, RecursionError) as error:
         cause = f"missing key {error}" if isinstance(error, KeyError) else str(error)
         raise DataError(f"--labels: cannot read boxes from {labels}: {cause}") from error
-    return data, BoxLabels(reader.boxes, reader.sizes)
+    return data, BoxLabels(reader.boxes, reader.sizes, reader.file_sizes)
 
 
 class _BoxReader:
@@ -164,9 +174,8 @@ class _BoxReader:
         self._rows |= {name: row for row, name in enumerate(self._names)}
         self._classes = {name.strip().casefold(): index for index, name in enumerate(classes)}
         self.boxes: list[list[Box]] = [[] for _ in range(rows)]
-        self.sizes: list[Size | None] = [None] * rows
-        if isinstance(data, ImageFolder):
-            self.sizes = [_read_image_size(file) for file in data.files]
+        self.file_sizes = list(map(_read_image_size, data.files)) if isinstance(data, ImageFolder) else []
+        self.sizes: list[Size | None] = [*self.file_sizes] or [None] * rows
 
     def read_array(self, rows: Sequence[Any] | Array) -> None:
         """Read x1, y1, x2, y2 and class for each box of each row; boxes without area or class are padding."""

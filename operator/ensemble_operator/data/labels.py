@@ -8,21 +8,23 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
-from ensemble_operator.client.inference import validate_inputs
-from ensemble_operator.client.server import ServedModel, TensorMetadata
+from ensemble_operator.client.inference import is_ragged, validate_inputs
+from ensemble_operator.client.server import describe_model
 from ensemble_operator.data.annotations import BoxLabels, read_box_labels, read_masks
 from ensemble_operator.data.files import TextFormat, find_sources, read_rows, read_selected
 from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.data.inputs import DataOptions, to_inputs
+from ensemble_operator.data.items import list_items, to_file_inputs, to_image_folder
 from ensemble_operator.data.values import fill_gaps
 from ensemble_operator.messages import format_names, note
-from ensemble_runtime.config import Datatype, OutputKind, Predictions, TensorSpec
+from ensemble_runtime.config import Combination, Datatype, OutputKind, Predictions, TensorSpec
+from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.columns import find_columns, normalize_name
 from ensemble_runtime.util.table_schema import TableSchema
@@ -30,6 +32,7 @@ from ensemble_runtime.util.tables import MISSING_VALUES
 
 Array = NDArray[Any]
 Arrays = Mapping[str, Array]
+_Declaration = TypeVar("_Declaration", TensorSpec, Combination)
 
 
 MAX_OUTPUT_BYTES = 4 * 2**30
@@ -373,25 +376,67 @@ def read_held_out(
     Raises:
         DataError: The data is unreadable, does not match the inputs or is too large, or a label is invalid.
     """
-    spec = ensemble.spec
+    spec = with_item_outputs(ensemble.spec)
     output = evaluated_output(spec, target)
     if labels is not None and output.kind is OutputKind.EMBEDDING:
         raise DataError(f"--labels: output '{output.name}' is an embedding, which has no labels; omit the option")
-    server = _expected_server(ensemble)
+    server = describe_model(ensemble.metadata.name, ensemble.spec)
+    items = list_items([str(data)], server, options)
     schema = TableSchema(server.inputs, options.columns, cache(note), find_labels=partial(find_label_columns, labels))
-    parsed = read_selected(find_sources(data), schema, options.text_format)
-    found: Array | BoxLabels | None = None
-    if labels is not None and output.kind is OutputKind.DETECTION:
-        parsed, found = read_box_labels(parsed, labels, options.text_format, output.classes)
-    elif labels is not None:
-        width = count_label_columns(output)
-        parsed, found = split_labels(parsed, labels, options.text_format, output.classes, width=width)
-    inputs = to_inputs(parsed, server, options)[0] if isinstance(parsed, ImageFolder) else schema.to_inputs(parsed)
+    parsed = to_image_folder(items) if items else read_selected(find_sources(data), schema, options.text_format)
+    parsed, found = _read_labels(parsed, labels, output, options.text_format)
+
+    inputs: Arrays
+    if items:
+        inputs = to_file_inputs(items, server)
+    elif isinstance(parsed, ImageFolder):
+        inputs, _ = to_inputs(parsed, server, options)
+    else:
+        inputs = schema.to_inputs(parsed)
     arrays, rows = validate_inputs(server, inputs)
-    _check_size(spec, arrays, rows)
+    if not server.has_varying_results:  # otherwise only the results show their size
+        _check_size(spec, arrays, rows)
     if found is None or isinstance(found, BoxLabels):
         return HeldOutSet(arrays, found, True, output)
-    return keep_labelled_rows(spec, output, arrays, found)
+    if not is_ragged(found):
+        return keep_labelled_rows(spec, output, arrays, found)
+    if not server.has_varying_results:
+        raise DataError(f"--labels: the masks in {labels} differ in size; resize them to the size of the output")
+    if len(found) != rows:
+        raise DataError(f"--labels: got {len(found):,} labels for {rows:,} rows")
+    return HeldOutSet(arrays, found, False, output)
+
+
+def _read_labels(
+    parsed: Arrays | ImageFolder, labels: str | None, output: TensorSpec, text_format: TextFormat
+) -> tuple[Arrays | ImageFolder, Array | BoxLabels | None]:
+    if labels is None:
+        return parsed, None
+    if output.kind is OutputKind.DETECTION:
+        return read_box_labels(parsed, labels, text_format, output.classes)
+    return split_labels(parsed, labels, text_format, output.classes, width=count_label_columns(output))
+
+
+def with_item_outputs(spec: EnsembleSpec) -> EnsembleSpec:
+    """Return the spec with the outputs of an item in place of a row's, if the transforms change them.
+
+    The result describes what is scored, and cannot be served.
+    """
+    if keeps_outputs(spec):
+        return spec
+    outputs = []
+    for output in spec.request_signature.outputs:
+        fields = {name: getattr(output, name) for name in TensorSpec.model_fields}
+        outputs.append(_without_logits(TensorSpec.model_construct(**fields)))
+    changes = {"outputs": tuple(outputs), "combination": _without_logits(spec.combination), "transforms": None}
+    return spec.model_copy(update=changes)
+
+
+def _without_logits(declaration: _Declaration) -> _Declaration:
+    """Declare probabilities, which the combination has made of logits before a transform sees them."""
+    if declaration.predictions is not Predictions.LOGITS:
+        return declaration
+    return declaration.model_copy(update={"predictions": Predictions.PROBABILITIES})
 
 
 def keep_labelled_rows(spec: EnsembleSpec, output: TensorSpec, arrays: Arrays, found: Array) -> HeldOutSet:
@@ -441,24 +486,6 @@ def evaluated_output(spec: EnsembleSpec, target: str | None = None) -> TensorSpe
 def has_class_scores(spec: EnsembleSpec, output: TensorSpec) -> bool:
     """Return whether an output holds class scores."""
     return output.has_probabilities or spec.combination.of(output, spec.outputs).predictions is not Predictions.VALUES
-
-
-def _expected_server(ensemble: InferenceEnsemble) -> ServedModel:
-    """Return the metadata that the ensemble will report once it is served."""
-    inputs = (
-        TensorMetadata(
-            x.name,
-            x.datatype,
-            x.shape,
-            x.max_length,
-            x.max_bytes,
-            tuple(x.examples),
-            x.columns or (),
-            x.column_types or (),
-        )
-        for x in ensemble.spec.inputs
-    )
-    return ServedModel("", ensemble.metadata.name, tuple(inputs), 1, None)
 
 
 def _check_size(spec: EnsembleSpec, arrays: Arrays, rows: int) -> None:

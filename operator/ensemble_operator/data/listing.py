@@ -56,15 +56,19 @@ class DataFile:
         return _to_file(self.filesystem, self.filesystem.info(self.path), self.path, self.name) != self
 
 
-def list_files(patterns: Sequence[str], warn: Warn, exclude: str | None = None) -> list[DataFile]:
+def list_files(
+    patterns: Sequence[str], warn: Warn, exclude: str | None = None, suffixes: tuple[str, ...] = ()
+) -> list[DataFile]:
     """List files, folders, globs and `-` (standard input) in natural order, without the files in the folder `exclude`.
+
+    Of a folder, this returns the files with one of `suffixes`; by default the images, or else the tables.
 
     Raises:
         DataError: A pattern matches nothing, or a folder has a data file that cannot be read.
         StorageError: A location cannot be read.
     """
     excluded = (resolve_filesystem(exclude)[1].rstrip("/") + "/",) if exclude else ()
-    listed = [_list_pattern(pattern, excluded, warn) for pattern in patterns]
+    listed = [_list_pattern(pattern, excluded, warn, suffixes) for pattern in patterns]
     common = len(posixpath.commonprefix([root.rstrip("/").split("/") for root, _ in listed]))
     unique = {file.path: file for _, files in listed for file in files}.values()
     named = (replace(file, name=file.name or "/".join(file.path.split("/")[common:])) for file in unique)
@@ -93,7 +97,9 @@ def _copy_standard_input() -> DataFile:
     return _to_file(filesystem, filesystem.info(path), path, "-")
 
 
-def _list_pattern(pattern: str, excluded: tuple[str, ...], warn: Warn, **options: bool) -> tuple[str, list[DataFile]]:
+def _list_pattern(
+    pattern: str, excluded: tuple[str, ...], warn: Warn, suffixes: tuple[str, ...], **options: bool
+) -> tuple[str, list[DataFile]]:
     """Return the folder that a pattern starts in, and its files: the images if there are any, else the tables."""
     if pattern == "-":
         return "", [_copy_standard_input()]
@@ -112,10 +118,12 @@ def _list_pattern(pattern: str, excluded: tuple[str, ...], warn: Warn, **options
             files, others = _find_files(filesystem, entries, root, excluded)
     except StorageError as error:
         if type(error.__cause__).__name__ == "NoCredentialsError" and not options:  # the bucket may be public
-            return _list_pattern(pattern, excluded, warn, anon=True)
+            return _list_pattern(pattern, excluded, warn, suffixes, anon=True)
         if isinstance(error.__cause__, FileNotFoundError):
             raise DataError(str(error)) from error
         raise
+    if suffixes:
+        return root, _choose_by_suffix(pattern, root, files, others, suffixes, warn)
     matched = {name for name, info in entries.items() if info.get("is_matched")}
     return root, _choose_files(pattern, root, files, others, matched, warn)
 
@@ -190,6 +198,18 @@ def _choose_files(
     if skipped:
         names = format_names(path[len(root) + 1 :] for path in skipped)
         warn(f"{pattern}: reading the {'images' if images else 'data files'}, and skipping {names}")
+    return chosen
+
+
+def _choose_by_suffix(
+    pattern: str, root: str, files: Sequence[DataFile], others: Sequence[str], suffixes: tuple[str, ...], warn: Warn
+) -> list[DataFile]:
+    chosen = [file for file in files if file.path.lower().endswith(suffixes)]
+    if not chosen:
+        raise DataError(f"--data: {pattern}: no file matches *{' or *'.join(suffixes)}; check the path")
+    skipped = sorted({*others, *(file.path for file in files)} - {file.path for file in chosen})
+    if skipped:
+        warn(f"{pattern}: skipping {format_names(path[len(root) + 1 :] for path in skipped)}")
     return chosen
 
 

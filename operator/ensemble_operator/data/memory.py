@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
+from ensemble_operator.client.files import FileValue, to_object_array
+from ensemble_operator.client.server import TensorMetadata
 from ensemble_operator.data.arrays import DataFrameReader, MappingReader
 from ensemble_operator.data.arrow_tables import ArrowReader
 from ensemble_operator.data.formats import import_pyarrow
@@ -44,3 +49,36 @@ def _prefer_array(values: Any) -> Any:
     except ValueError:
         return values
     return array if array.dtype.kind in "biuf" else values
+
+
+def convert_items(rows: Any, inputs: Sequence[TensorMetadata]) -> dict[str, NDArray[Any]]:
+    """Return the inputs of an ensemble that takes files, from one list or from lists by input name.
+
+    Raises:
+        DataError: A file is not in a list, or a list holds both files and arrays.
+    """
+    values = rows if isinstance(rows, Mapping) else {inputs[0].name: rows}
+    file_inputs = {tensor.name for tensor in inputs if tensor.media_types}
+    return {
+        name: _convert_item_list(name, items) if name in file_inputs else np.asarray(items)
+        for name, items in values.items()
+    }
+
+
+def _convert_item_list(name: str, items: Any) -> NDArray[Any]:
+    if isinstance(items, np.ndarray) and items.dtype.kind in "biuf":
+        return items
+    if isinstance(items, str | bytes | os.PathLike) or not isinstance(items, Iterable):
+        raise DataError(f"{_SOURCE}: got one {type(items).__name__} for '{name}', expected a list of items")
+    converted = to_object_array(map(_convert_item, items))
+    if len({isinstance(item, np.ndarray) for item in converted}) > 1:
+        raise DataError(f"{_SOURCE}: got both files and arrays for '{name}'; pass them in separate calls")
+    return converted
+
+
+def _convert_item(item: Any) -> FileValue | NDArray[Any]:
+    if isinstance(item, str | os.PathLike):
+        return Path(item)
+    if isinstance(item, bytes | bytearray | memoryview):
+        return bytes(item)
+    return np.asarray(item)

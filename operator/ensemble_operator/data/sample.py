@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.data.inputs import DataOptions
+from ensemble_operator.data.item_rows import split_items
 from ensemble_operator.data.labels import read_held_out
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.errors import DataError
@@ -49,6 +50,8 @@ def read_sample(ensemble: InferenceEnsemble, file: SampleFile) -> Sample:
         DataError: The data is unreadable, or does not match the inputs.
     """
     inputs, arrays = ensemble.spec.inputs, read_held_out(ensemble, file.path, None, file.options).arrays
+    if ensemble.spec.transforms:
+        arrays = split_items(ensemble.spec, arrays, max_bytes=_MAX_BYTES).inputs
     total = len(arrays[inputs[0].name])
     count = min(total, _MAX_ROWS, max(1, _MAX_BYTES // ensemble.spec.row_bytes))
     rows = [

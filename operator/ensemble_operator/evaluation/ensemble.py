@@ -7,11 +7,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
+from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.data.formats import import_pyarrow
 from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.data.labels import (
@@ -22,7 +24,9 @@ from ensemble_operator.data.labels import (
     has_class_scores,
     match_member_spelling,
     read_held_out,
+    with_item_outputs,
 )
+from ensemble_operator.evaluation.items import explain_missing_subsets, predict_items
 from ensemble_operator.evaluation.manifest_updates import write_cascade, write_weights
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 from ensemble_operator.local.measured_plans import load_measured_plan
@@ -40,6 +44,7 @@ from ensemble_runtime.config import Cascade, OutputKind, SameAnswer, TensorSpec
 from ensemble_runtime.config.combination import check_cascade
 from ensemble_runtime.config.outputs import combined_spec
 from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
 
 _ROWS_PER_REQUEST = 256
@@ -95,13 +100,18 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
     Raises:
         EnsembleError: The manifest, a model or a device is invalid or missing, or the data does not match the inputs.
     """
-    ensemble = read_manifest(file, to_evaluate=True).ensemble
+    manifest = read_manifest(file, to_evaluate=True)
+    ensemble = manifest.ensemble
+    spec = with_item_outputs(ensemble.spec)
     cascade = _requested_cascade(ensemble.spec, options.agreement)
     metric = _parse_metric_option(options)
-    evaluated = evaluated_output(ensemble.spec, options.target)
-    _check_output(ensemble.spec, evaluated, is_chosen=options.target is not None)
+    evaluated = evaluated_output(spec, options.target)
+    _check_output(spec, evaluated, is_chosen=options.target is not None)
 
-    if isinstance(options.data, Path):
+    if not keeps_outputs(ensemble.spec):
+        cascade = None
+        predictions, report = _evaluate_items(manifest, evaluated, options)
+    elif isinstance(options.data, Path):
         held_out = read_held_out(ensemble, options.data, options.labels, options.reading, options.target)
         prepared, plan = _plan_without_cascade(file, options.profiles)
         predictions = _Predictions(held_out, _predict_with_members(prepared, plan, held_out), plan)
@@ -113,7 +123,9 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
         predictions, counts = _read_log(file, ensemble, evaluated, options, needs_plan=cascade is not None)
         # The log may have been served with other weights than the manifest's.
         reweighted = not rule_traits(ensemble.spec.combination.rule).per_row
-        report = _evaluate(_without_cascade(ensemble.spec), predictions, cascade, metric, reweighted=reweighted)
+        report = _evaluate(
+            _without_cascade(ensemble.spec), predictions, cascade, metric, settings={"reweighted": reweighted}
+        )
         report["log"] = counts
 
     if report["nanRows"]:
@@ -121,7 +133,7 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
             f"{report['nanRows']:,} of {report['rows'] + report['nanRows']:,} rows have a NaN result, "
             "probably from missing input values, and are excluded from all scores"
         )
-    has_undeclared_logits = _has_undeclared_logits(ensemble.spec, predictions.held_out, predictions.outputs)
+    has_undeclared_logits = _has_undeclared_logits(spec, predictions.held_out, predictions.outputs)
     return Evaluation(ensemble.metadata.name, report, predictions, cascade, has_undeclared_logits)
 
 
@@ -140,12 +152,32 @@ def write_evaluation(file: Path, evaluation: Evaluation, options: EvaluateOption
     if has_new_weights:  # thresholds depend on the weights
         spec = _without_cascade(read_manifest(file, to_evaluate=True).ensemble.spec)
         metric = _parse_metric_option(options)
-        report = _evaluate(spec, evaluation.predictions, evaluation.cascade, metric, reweighted=True)
+        report = _evaluate(spec, evaluation.predictions, evaluation.cascade, metric, settings={"reweighted": True})
     write_cascade(file, report, evaluation.cascade)
 
 
 def _parse_metric_option(options: EvaluateOptions) -> str | None:
     return None if options.metric is None else parse_metric(options.metric)
+
+
+def _evaluate_items(
+    manifest: Manifest, output: TensorSpec, options: EvaluateOptions
+) -> tuple[_Predictions, dict[str, Any]]:
+    """Evaluate the results of whole items, for transforms that merge the outputs of rows."""
+    spec = manifest.ensemble.spec
+    if not isinstance(options.data, Path):
+        raise DataError("--log: a log has no results of single members if a transform merges them; use --data")
+    if options.agreement is not None:
+        raise DataError(
+            "--agreement: a cascade decides on rows; tune it on a copy of the manifest without `transforms`"
+        )
+    if any(item.is_file and item.name == output.name for item in spec.request_signature.outputs):
+        raise DataError(f"cannot evaluate output '{output.name}', which is a file; choose another with --target")
+    held_out = read_held_out(manifest.ensemble, options.data, options.labels, options.reading, options.target)
+    predictions = _Predictions(*predict_items(manifest, options.profiles, held_out))
+    items = {"areItems": True, "subsetsSkipped": explain_missing_subsets(spec, output)}
+    scored = _without_cascade(with_item_outputs(spec))
+    return predictions, _evaluate(scored, predictions, None, _parse_metric_option(options), settings=items)
 
 
 def _read_log(
@@ -274,8 +306,9 @@ def _evaluate(
     requested: Cascade | None,
     metric: str | None,
     *,
-    reweighted: bool = False,
+    settings: Mapping[str, object] = MappingProxyType({}),
 ) -> dict[str, Any]:
+    """Return the runtime's report. `settings` are further fields of its request."""
     held_out = predicted.held_out
     result = predicted.outputs
     output = held_out.output
@@ -297,7 +330,7 @@ def _evaluate(
         "output": dump_config(output),
         "dependents": [dump_config(other) for other in dependents],
         "metric": metric,
-        "reweighted": reweighted,
+        **settings,
         "combination": dump_config(combination),
         "members": [{"name": m.name, "weight": m.weight} | _get_costs(predicted.plan, m.name) for m in members],
     }

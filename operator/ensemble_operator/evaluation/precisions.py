@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,7 @@ from ensemble_operator.client.inference import is_ragged
 from ensemble_operator.client.unknown_categories import describe_unknown_categories, flatten_counts
 from ensemble_operator.data.annotations import BoxLabels
 from ensemble_operator.data.inputs import DataOptions
+from ensemble_operator.data.item_rows import split_items
 from ensemble_operator.data.labels import HeldOutSet, read_held_out
 from ensemble_operator.inventory.local import discover_local_devices
 from ensemble_operator.inventory.runtime_command import run_runtime_command
@@ -26,7 +27,11 @@ from ensemble_operator.manifest_file import edit_manifest, read_manifest
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
 from ensemble_operator.messages import note, note_if_no_tty, progress, warn
 from ensemble_runtime.config import Cell, DeviceKind, Member, RuntimeConfig, TensorSpec
+from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError, DeviceUnavailableError
+
+_MAX_ROW_BYTES = 2**30
+"""The limit on the rows that are made of items."""
 
 
 @dataclass(frozen=True)
@@ -69,7 +74,14 @@ def optimize_precisions(file: Path, options: OptimizeOptions) -> Optimization:
         EnsembleError: The manifest, a model or a device is invalid or missing, or the data is unfit or too small.
     """
     ensemble = read_manifest(file).ensemble
+    if options.labels is not None and not keeps_outputs(ensemble.spec):
+        raise DataError(
+            "--labels: they belong to whole items, and precisions are compared on the rows that the transforms make; "
+            "omit them, and check the result with `ensemblectl evaluate`"
+        )
     held_out = read_held_out(ensemble, options.data, options.labels, options.reading, options.target)
+    if ensemble.spec.transforms:
+        held_out = _split_into_rows(ensemble.spec, held_out)
     config = _build_config(ensemble)
     fetch_missing(config.members)
     rows = len(next(iter(held_out.arrays.values())))
@@ -87,6 +99,19 @@ def optimize_precisions(file: Path, options: OptimizeOptions) -> Optimization:
     if warning:
         warn(f"among the rows that were run, there are {warning}")
     return Optimization(report, ensemble.spec, config.members)
+
+
+def _split_into_rows(spec: EnsembleSpec, held_out: HeldOutSet) -> HeldOutSet:
+    """Return the rows that the members see, on which the precisions are compared."""
+    rows = split_items(spec, held_out.arrays, max_bytes=_MAX_ROW_BYTES)
+    total = len(next(iter(held_out.arrays.values())))
+    note(f"comparing on {len(rows.items):,} rows that the transforms make of {rows.items[-1] + 1:,} of {total:,} items")
+    labels = held_out.labels
+    if isinstance(labels, BoxLabels):
+        raise DataError(
+            "--labels: the boxes belong to whole items, and not to the rows that the transforms make; omit them"
+        )
+    return replace(held_out, arrays=rows.inputs, labels=None if labels is None else labels[rows.items])
 
 
 def _build_config(ensemble: InferenceEnsemble) -> RuntimeConfig:

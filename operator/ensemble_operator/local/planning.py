@@ -44,7 +44,7 @@ from ensemble_operator.planner import Plan, Problem, Progress
 from ensemble_operator.planner.solve import candidates, make_plan
 from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model
 from ensemble_operator.profiles.table import InterferenceKey, ProfileRequest, ProfileTable, parse_model_profiles
-from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.errors import EnsembleError
 
 _PHYSICAL_KINDS = (DeviceKind.GPU, DeviceKind.CPU)
@@ -267,7 +267,22 @@ def resolve_digests(spec: EnsembleSpec) -> tuple[EnsembleSpec, dict[str, str]]:
     fetched = fetch_digests(unpinned)
     pinned = {m.name: pin_digest(m, fetched[m.name]) for m in unpinned}
     members = tuple(x if (x := pinned.get(m.name)) and x.digest != x.model.sha256 else m for m in spec.members)
-    return spec.model_copy(update={"members": members}), {m.name: m.digest or fetched[m.name] for m in members}
+    spec = pin_transform_files(spec.model_copy(update={"members": members}))
+    return spec, {m.name: m.digest or fetched[m.name] for m in members}
+
+
+def pin_transform_files(spec: EnsembleSpec) -> EnsembleSpec:
+    """Return the spec with the digest of each file of a transform, fetching those that have none."""
+    if not spec.transforms:
+        return spec
+    transforms = []
+    for transform in spec.transforms:
+        files = dict(transform.files or {})
+        unpinned = [Member(name=role, model=file.source) for role, file in files.items() if file.sha256 is None]
+        for role, digest in fetch_digests(unpinned).items():
+            files[role] = files[role].model_copy(update={"sha256": digest})
+        transforms.append(transform.model_copy(update={"files": files or None}))
+    return spec.model_copy(update={"transforms": tuple(transforms)})
 
 
 def pin_digest(member: MemberSpec, sha256: str) -> MemberSpec:

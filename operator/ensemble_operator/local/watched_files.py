@@ -10,6 +10,7 @@ from urllib.parse import unquote
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.local.models import fetch_models
 from ensemble_runtime.config import Member, ModelSource
+from ensemble_runtime.config.transforms.spec import list_transform_files
 from ensemble_runtime.errors import DigestMismatchError
 from ensemble_runtime.util.filesystems import file_stamp
 
@@ -99,6 +100,7 @@ def stat_files(paths: Iterable[Path]) -> dict[Path, Stamp]:
 def _list_local_sources(spec: EnsembleSpec, simulated: Collection[str]) -> dict[str, ModelSource]:
     sources = {"combination.model": spec.combination.model}
     sources["verification"] = spec.verification.source if spec.verification else None
+    sources |= list_transform_files(spec.transforms)
     for index, member in enumerate(spec.members):
         if member.name in simulated and member.model.sha256 is not None:
             continue

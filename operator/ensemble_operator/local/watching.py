@@ -21,7 +21,7 @@ from ensemble_operator.local.models import (
     warn_about_spec,
     warn_once,
 )
-from ensemble_operator.local.planning import PlanningInput, pin_digest
+from ensemble_operator.local.planning import PlanningInput, pin_digest, pin_transform_files
 from ensemble_operator.local.serving import RuntimeProcess, local_runtime_config
 from ensemble_operator.local.watched_files import Stamp, WatchedFiles, stat_files
 from ensemble_operator.manifest_file import read_manifest
@@ -132,6 +132,7 @@ class ManifestWatcher:
             raise _RestartRequiredError("a member's deviceKinds exclude its device, which needs a new plan")
         warn_about_spec(spec)
         members = self._pin_members(spec)
+        spec = self._pin_unchanged_transforms(spec)
         digests = {member.name: str(member.digest) for member in members}
         physical = [device for device in plan.devices if device.kind is not DeviceKind.SIMULATED]
         spec = apply_length_limits(spec.model_copy(update={"members": members}), digests, physical)
@@ -161,6 +162,12 @@ class ManifestWatcher:
             digest = member.model.sha256 or local_digests.get(f"members[{index}].model")
             members.append(pin_digest(member, digest or self._fetch_remote_digest(member)))
         return tuple(members)
+
+    def _pin_unchanged_transforms(self, spec: EnsembleSpec) -> EnsembleSpec:
+        spec = pin_transform_files(spec)
+        if spec.transforms != self._prepared.ensemble.spec.transforms:
+            raise _RestartRequiredError("a transform or one of its files changed, which cannot be replaced in place")
+        return spec
 
     def _fetch_remote_digest(self, member: MemberSpec) -> str:
         if member.model.uri not in self._remote_digests:

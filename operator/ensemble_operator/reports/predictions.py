@@ -28,6 +28,9 @@ def render_predictions(outputs: Arrays, names: Sequence[str], server: ServedMode
 
     def format_cell(name: str, row: int) -> str:
         spec = find_output_spec(name, server)
+        is_summary = outputs[name].dtype.kind == "U" and spec is not None and not spec.text
+        if is_summary:
+            return str(outputs[name][row])
         classes = server.classes.get(spec.of if spec and spec.of else name.partition("@")[0], ())
         return format_row(outputs[name][row : row + 1], spec, classes)
 

@@ -25,6 +25,10 @@ class VerificationReport:
     members: Sequence[MemberCheck] = ()
     expected: Sequence[Comparison] = ()
     """The comparison of each combined output with `--expected`."""
+    transforms: Sequence[MemberCheck] = ()
+    """The results of whole items against the library that the ensemble comes from, or the lack of such a reference."""
+    approximations: Sequence[MemberCheck] = ()
+    """The server against itself without an approximation. This is not an independent reference."""
 
     @property
     def is_mismatch(self) -> bool:
@@ -33,21 +37,21 @@ class VerificationReport:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing could be compared."""
-        return not any(check.comparisons for check in self._list_checks())
+        """Whether nothing could be compared with an independent reference."""
+        return not self.expected and not any(check.comparisons for check in (*self.members, *self.transforms))
 
     def to_document(self) -> dict[str, Any]:
         """Return the report as plain values."""
-        members = [
-            check.model_dump(mode="json", by_alias=True) | {"result": _name_result(check)} for check in self.members
-        ]
-        return {
+        document = {
             "result": "mismatch" if self.is_mismatch else "unverified" if self.is_empty else "match",
             "rows": self.rows,
             "totalRows": self.total_rows,
-            "members": members,
+            "members": list(map(_dump_check, self.members)),
             "expected": [comparison.model_dump(mode="json", by_alias=True) for comparison in self.expected],
         }
+        if self.transforms or self.approximations:
+            document["transforms"] = list(map(_dump_check, (*self.transforms, *self.approximations)))
+        return document
 
     def render(self) -> RenderableType:
         """Return a table with one line for each member, and the details below it."""
@@ -62,28 +66,33 @@ class VerificationReport:
 
     def summarize(self) -> Iterator[str]:
         """Yield one line about the members that match, and one for each reason why others are not verified."""
-        matching = [check for check in self.members if _name_result(check) == "match"]
+        matching = [check for check in (*self.members, *self.transforms) if _name_result(check) == "match"]
         if matching:
             largest = max(_find_largest_difference(check) for check in matching)
             names = format_names(check.member for check in matching)
             yield f"verified {names} against their libraries on {self.rows:,} rows; largest difference {largest:.2g}"
         reasons: dict[str | None, list[str]] = {}
-        for check in self.members:
+        for check in (*self.members, *self.transforms, *self.approximations):
             if not check.comparisons:
                 reasons.setdefault(check.cause, []).append(check.member)
         for reason, members in reasons.items():
             yield f"not verified: {format_names(members)} ({reason})"
 
     def _list_checks(self) -> list[MemberCheck]:
+        checks = [*self.members, *self.transforms, *self.approximations]
         if not self.expected:
-            return list(self.members)
+            return checks
         # With all members right, only the combination can differ.
         are_members_right = bool(self.members) and all(_name_result(check) == "match" for check in self.members)
         cause = None
         if are_members_right and any(comparison.is_mismatch for comparison in self.expected):
             cause = "every member matches its library, so check the rule, the weights and the order of the rows"
         ensemble = MemberCheck(member="(ensemble)", library="--expected", comparisons=tuple(self.expected), cause=cause)
-        return [*self.members, ensemble]
+        return [*checks, ensemble]
+
+
+def _dump_check(check: MemberCheck) -> dict[str, Any]:
+    return check.model_dump(mode="json", by_alias=True) | {"result": _name_result(check)}
 
 
 def _name_result(check: MemberCheck) -> str:

@@ -15,6 +15,7 @@ from itertools import chain
 
 from ensemble_operator.data.arrays import read_npy_header
 from ensemble_operator.data.arrow_tables import ParquetReader
+from ensemble_operator.data.file_layout import Item
 from ensemble_operator.data.formats import SIGNATURE_BYTES, TextFormat, detect_binary_format, detect_codec, get_format
 from ensemble_operator.data.listing import DataFile, list_files
 from ensemble_operator.data.sources import Source, read_batches
@@ -51,6 +52,8 @@ class WorkUnit:
     index: int = 0
     weight: int = 0
     """The amount of work: rows if the dataset's rows are known, and otherwise bytes."""
+    items: tuple[Item, ...] = ()
+    """The rows, if they are files that the server decodes."""
 
     @property
     def source(self) -> Source:
@@ -66,6 +69,7 @@ class Dataset:
     units: tuple[WorkUnit, ...]
     rows: int | None
     is_images: bool
+    """Whether each row is a file, or an item of several files."""
     has_many_files: bool
     fingerprint: str
     tables: tuple[str, ...] = ()
@@ -105,7 +109,7 @@ def list_dataset(patterns: Sequence[str], exclude: str | None = None) -> Dataset
     if images:
         if images < len(files):
             raise DataError("--data: got both images and tables; score them in separate runs")
-        size = min(_UNIT_IMAGES, max(16, math.ceil(images / _UNITS)))
+        size = _count_unit_images(images)
         units = [WorkUnit(x := tuple(files[i : i + size]), "images", len(x)) for i in range(0, images, size)]
     else:
         with ThreadPoolExecutor(16) as pool:
@@ -114,13 +118,34 @@ def list_dataset(patterns: Sequence[str], exclude: str | None = None) -> Dataset
         raise DataError(f"--data: {format_names(file.name for file in files)}: no rows")
     is_counted = all(unit.rows is not None for unit in units)
     weights = [(unit.rows or 0) if is_counted else unit.weight for unit in units]
-    digest = hashlib.sha256()
-    for unit in units:
-        digest.update(json.dumps([unit.first_row, [(x.name, x.size, x.version) for x in unit.files]]).encode())
     indexed = tuple(replace(unit, index=i, weight=weights[i]) for i, unit in enumerate(units))
     tables = () if images else tuple(file.name for file in files)
     rows = sum(weights) if is_counted else None
-    return Dataset(indexed, rows, images > 0, len(files) > 1, digest.hexdigest(), tables)
+    return Dataset(indexed, rows, images > 0, len(files) > 1, _hash_units(units), tables)
+
+
+def split_items(items: Sequence[Item]) -> Dataset:
+    """Return the dataset of the files that a transform takes."""
+    has_images = all(file.is_image for item in items for file in item.files)
+    # Another item, such as a scan, may take minutes, so each is committed on its own.
+    size = _count_unit_images(len(items)) if has_images else 1
+    units = []
+    for index, start in enumerate(range(0, len(items), size)):
+        chosen = tuple(items[start : start + size])
+        files = tuple(file for item in chosen for file in item.files)
+        units.append(WorkUnit(files, "items", len(chosen), index=index, weight=len(chosen), items=chosen))
+    return Dataset(tuple(units), len(items), is_images=True, has_many_files=True, fingerprint=_hash_units(units))
+
+
+def _count_unit_images(total: int) -> int:
+    return min(_UNIT_IMAGES, max(16, math.ceil(total / _UNITS)))
+
+
+def _hash_units(units: Sequence[WorkUnit]) -> str:
+    digest = hashlib.sha256()
+    for unit in units:
+        digest.update(json.dumps([unit.first_row, [(x.name, x.size, x.version) for x in unit.files]]).encode())
+    return digest.hexdigest()
 
 
 def _split_file(file: DataFile, files: int) -> list[WorkUnit]:

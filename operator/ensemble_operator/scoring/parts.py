@@ -9,6 +9,8 @@ process that resumes verifies the digests of its own parts, and removes those th
     _errors.jsonl, _SUCCESS                         written by `finish`; _SUCCESS holds the row counts as JSON
     _state/run-DIGEST.json                          the manifest, models, options and inputs that all parts share
     _state/000007-ROWS-ERRORS-DIGEST.jsonl          a commit record
+    _state/000007-DIGEST.files.json                 the digests of the result files that the part names, if any
+    photo.png, OUTPUT/photo.npy                     result files, such as masks
 """
 
 from __future__ import annotations
@@ -90,8 +92,14 @@ class Part:
         self._store, self._unit = store, unit
         self.file: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
 
-    def commit(self, rows: int, errors: Sequence[RowError] = (), rows_read: int | None = None) -> None:
-        """Publish the part with its number of scored rows and its bad rows.
+    def commit(
+        self,
+        rows: int,
+        errors: Sequence[RowError] = (),
+        rows_read: int | None = None,
+        result_files: Mapping[str, str] | None = None,
+    ) -> None:
+        """Publish the part with its number of scored rows, its bad rows, and the digests of its result files.
 
         Raises:
             RowCountError: These do not add up to `rows_read`, or to the rows that the file's metadata states.
@@ -105,7 +113,7 @@ class Part:
                         f"{name}: {rows:,} rows were scored and {len(errors):,} are bad, expected {expected:,} in all; "
                         "the part was not written; please report this"
                     )
-            self._store.commit(self._unit, self.file, rows, errors)
+            self._store.commit(self._unit, self.file, rows, errors, result_files)
 
     def __enter__(self) -> Self:
         return self
@@ -170,16 +178,32 @@ class PartStore:
         """Start a unit's part. Nothing is visible until it is committed."""
         return Part(self, unit)
 
-    def commit(self, unit: WorkUnit, file: IO[bytes], rows: int, errors: Sequence[RowError]) -> None:
+    def commit(
+        self,
+        unit: WorkUnit,
+        file: IO[bytes],
+        rows: int,
+        errors: Sequence[RowError],
+        result_files: Mapping[str, str] | None = None,
+    ) -> None:
         """See `Part.commit`."""
         record = _Record(unit.index, rows, len(errors), _hash(file) if rows else _NO_PART)
         with storage_errors(self.out):
+            if result_files:
+                self._write(_name_file_list(unit.index, record.digest), BytesIO(json.dumps(result_files).encode()))
             self._write(record.path, BytesIO("".join(json.dumps(asdict(x)) + "\n" for x in errors).encode()))
             if rows:
                 self._write(self._name_part(unit.index), file)
         with self._lock:
             self._records[unit.index] = record
             self._log_progress()
+
+    def write_result_file(self, path: str, content: bytes) -> str:
+        """Publish a result file under a relative path, and return its digest for `Part.commit`."""
+        file = BytesIO(content)
+        with storage_errors(self.out):
+            self._write(path, file)
+        return _hash(file)
 
     def finish(self) -> Totals:
         """Collect the bad rows of all shards, write `_SUCCESS` if all units are committed, and return the totals."""
@@ -215,9 +239,9 @@ class PartStore:
         return {"rowsRead": totals.rows + totals.errors, "rows": totals.rows, "badRows": totals.errors}
 
     def abandon(self) -> None:
-        """Remove the run's state if it has no part, so that a corrected command can use the same folder."""
+        """Remove the run's state if it has no results, so that a corrected command can use the same folder."""
         with storage_errors(self.out):
-            if not any(name.startswith("part-") for name in self._list()):
+            if all(name.startswith((".", "_")) for name in self._list()):
                 for name in ("_errors.jsonl", "_SUCCESS", *(f"_state/{name}" for name in sorted(self._list("_state")))):
                     self._remove(name)
 
@@ -244,17 +268,35 @@ class PartStore:
         """Remove this shard's parts and records that have changed since their commit, so that they are redone."""
         parts = self._list()  # parts first: each then has its record
         attempts = self._list_records()
+        state = self._list("_state")
         for unit in self._units:
             name = self._name_part(unit.index)
             digests = {record.digest for record in attempts.get(unit.index, ()) if self._verify_record(record)}
             if name not in parts:
                 continue
             with self._filesystem.open(self._path(name), "rb") as file:
-                is_intact = _hash(file) in digests
+                digest = _hash(file)
+                is_intact = digest in digests
                 is_usable = is_intact and is_compatible(file)
             if not is_usable:
                 note(f"{name} {'has other id types' if is_intact else 'is damaged'}, and is computed again")
                 self._remove(name)
+                continue
+            file_list = _name_file_list(unit.index, digest)
+            if posixpath.basename(file_list) in state and not self._verify_result_files(file_list):
+                note(f"a result file of {name} is missing or damaged, and is computed again")
+                self._remove(name)
+
+    def _verify_result_files(self, file_list: str) -> bool:
+        """Return whether each file of a part's list has the digest that it was committed with."""
+        try:
+            for path, digest in json.loads(self._filesystem.cat_file(self._path(file_list))).items():
+                with self._filesystem.open(self._path(path), "rb") as file:
+                    if _hash(file) != digest:
+                        return False
+        except (FileNotFoundError, ValueError):
+            return False
+        return True
 
     def _verify_record(self, record: _Record) -> bool:
         """Return whether a record still lists all its bad rows, and remove it if not."""
@@ -325,6 +367,10 @@ class PartStore:
     def _remove(self, name: str) -> None:
         with suppress(FileNotFoundError):
             self._filesystem.rm_file(self._path(name))
+
+
+def _name_file_list(unit: int, digest: str) -> str:
+    return f"_state/{unit:06d}-{digest}.files.json"
 
 
 def _hash(file: IO[bytes]) -> str:

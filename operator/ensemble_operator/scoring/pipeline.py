@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import cache
-from http import HTTPStatus
 from io import BytesIO
 from itertools import chain, groupby
 from typing import Any
@@ -26,12 +25,16 @@ import pyarrow
 from numpy.typing import NDArray
 
 from ensemble_operator.choices import ScoreFormat
-from ensemble_operator.client.inference import mask_nan_labels, predict
+from ensemble_operator.client.inference import ROW_ERROR_STATUSES, mask_nan_labels, predict
+from ensemble_operator.client.server import ServedModel
 from ensemble_operator.client.unknown_categories import UnknownCategories
+from ensemble_operator.data.file_layout import Item
 from ensemble_operator.data.ids import IdSchema
 from ensemble_operator.data.images import ImageDecoder
 from ensemble_operator.data.inputs import DataOptions
+from ensemble_operator.data.items import to_file_inputs
 from ensemble_operator.data.listing import DataFile
+from ensemble_operator.data.result_files import ResultWriter, list_large_outputs
 from ensemble_operator.data.sources import resolve_schema
 from ensemble_operator.data.values import take_rows
 from ensemble_operator.errors import ServerRefusedError
@@ -48,8 +51,8 @@ Arrays = Mapping[str, NDArray[Any]]
 
 _BATCH_SECONDS, _BATCH_BYTES, _BATCH_ROWS = 0.5, 2**24, 2**13
 _MIN_THREADS, _MAX_THREADS = 4, 32
-_ROW_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.INTERNAL_SERVER_ERROR)
-"""The statuses that one row can cause; a member may fail on a value such as an unknown token."""
+_LARGE_RESULT_THREADS = 8
+_FILE_BYTES_IN_FLIGHT = 2**27
 _ROW_IN_BATCH = re.compile(r" (in|for) row 0\b|\brow 0, ")
 
 
@@ -63,6 +66,13 @@ class ScoreOptions:
     disagreement: bool = False
     format: ScoreFormat = ScoreFormat.PARQUET
     max_errors: int = 100
+    include: tuple[str, ...] = ()
+    """Outputs that are computed only on request."""
+
+    @property
+    def parameters(self) -> dict[str, bool]:
+        """The parameters of each request."""
+        return {"return_members": self.members, "disagreement": self.disagreement}
 
     def to_args(self) -> list[str]:
         """Return the command-line options."""
@@ -70,7 +80,7 @@ class ScoreOptions:
         values = {"columns": ",".join(data.columns), "pixels": data.pixels, **vars(data.text_format)}
         values |= {"format": self.format, "max-errors": str(self.max_errors)}
         flags = {"members": self.members, "disagreement": self.disagreement, "resize": data.resize}
-        pairs = [*values.items(), *(("id", name) for name in self.ids)]
+        pairs = [*values.items(), *(("id", name) for name in self.ids), *(("include", name) for name in self.include)]
         return [f"--{name}={value}" for name, value in pairs if value] + [f"--{x}" for x in flags if flags[x]]
 
 
@@ -83,6 +93,8 @@ class _Batch:
     decode: Callable[[slice], Arrays] = lambda _: {}
     locate: Callable[[int], tuple[str, int | None]] = lambda _: ("", None)
     errors: Sequence[RowError] = ()
+    stems: Sequence[str] = ()
+    """The name of each row's result files, if the rows are items."""
 
 
 @dataclass
@@ -91,6 +103,8 @@ class _Result:
 
     scored: list[tuple[Mapping[str, Any], Arrays]] = field(default_factory=list)
     errors: list[RowError] = field(default_factory=list)
+    files: dict[str, str] = field(default_factory=dict)
+    """The digests of the result files that were written, by path."""
     rows_read: int = 0
     rows: int = 0
     nan_rows: int = 0
@@ -122,19 +136,38 @@ class Pipeline:
         self._size = max(
             1, min(round(plan.rate * _BATCH_SECONDS), _BATCH_BYTES // (spec.row_bytes + output_bytes), _BATCH_ROWS)
         )
-        if dataset.is_images and not all(x.fixed for x in spec.outputs):
+        self._outputs = server.model.select_outputs(options.include)
+        self._result_writer = _create_result_writer(server.model, dataset, self._outputs)
+        has_variable_outputs = dataset.is_images and not all(x.fixed for x in spec.outputs)
+        if has_variable_outputs or server.model.has_varying_results:
             self._size = 1  # the outputs of two images may not share an array
         # Each cell needs a running batch and a queued one, even while other threads decode.
         in_flight = 2 * max(map(sum, zip(*plan.matrix, strict=True)))
         decoding = len(os.sched_getaffinity(0))
         self._threads = min(_MAX_THREADS, max(_MIN_THREADS, math.ceil(in_flight / self._size) + decoding))
+        self._threads = min(self._threads, self._limit_threads_by_memory())
+        self._on_item_progress: Callable[[str, float], None] = lambda name, fraction: None
 
-    def run(self, on_progress: Callable[[float], None]) -> None:
-        """Score and commit the units; `on_progress` receives the weight that this run has finished.
+    def _limit_threads_by_memory(self) -> int:
+        """Return how many batches may be in flight, given that each holds whole files."""
+        sizes = (sum(file.size for file in item.files) for unit in self._store.pending for item in unit.items)
+        limit = max(2, _FILE_BYTES_IN_FLIGHT // max(1, *sizes, 1))
+        return limit if self._result_writer is None else min(limit, _LARGE_RESULT_THREADS)
+
+    def run(
+        self,
+        on_progress: Callable[[float], None],
+        on_item_progress: Callable[[str, float], None] = lambda name, fraction: None,
+    ) -> None:
+        """Score and commit the units.
+
+        `on_progress` receives the weight that this run has finished. `on_item_progress` receives the name of a slow
+        item and its finished fraction, in another thread.
 
         Raises:
             EnsembleError: There are too many bad rows, the data does not match the inputs, or I/O failed.
         """
+        self._on_item_progress = on_item_progress
         resolve_schema(self._schema, self._dataset.sources, self._options.data.text_format)
         pool = ThreadPoolExecutor(self._threads, "score")
         finished = 0
@@ -151,6 +184,7 @@ class Pipeline:
         """Write and commit a unit's results, and yield the finished weight after each."""
         rows_read = 0
         errors: list[RowError] = []
+        files: dict[str, str] = {}
         with self._store.begin(unit) as part:
             with PartWriter(part.file, self._options.format, self._warn) as writer:
                 for result in results:
@@ -158,22 +192,37 @@ class Pipeline:
                         writer.write(keys, outputs)
                     rows_read += result.rows_read
                     errors += result.errors
+                    files |= result.files
                     self.rows += result.rows
                     self.nan_rows += result.nan_rows
                     self.unknown_categories += result.unknown_categories
                     yield unit.weight * rows_read / unit.rows if unit.rows else 0
-            part.commit(writer.rows, sorted(errors, key=lambda error: error.row or 0), rows_read)
+            part.commit(writer.rows, sorted(errors, key=lambda error: error.row or 0), rows_read, files)
 
     def _score_units(self, pool: ThreadPoolExecutor) -> Iterator[tuple[WorkUnit, Future[_Result]]]:
         """Yield the batches' results in order, and keep the pool busy with later ones, also of later units."""
         window: deque[tuple[WorkUnit, Future[_Result]]] = deque()
         for unit in self._store.pending:
-            batches = self._read_images(unit) if self._dataset.is_images else self._read_table(unit)
-            for batch in chain([_Batch()], batches):  # the empty batch commits a unit that has no rows
+            for batch in chain([_Batch()], self._read_unit(unit)):  # the empty batch commits a unit that has no rows
                 window.append((unit, pool.submit(self._score_batch, batch)))
                 while window and (len(window) > 2 * self._threads or window[0][1].done()):
                     yield window.popleft()
         yield from window
+
+    def _read_unit(self, unit: WorkUnit) -> Iterator[_Batch]:
+        if unit.items:
+            starts = range(0, len(unit.items), self._size)
+            return (self._batch_items(unit.items[start : start + self._size]) for start in starts)
+        return self._read_images(unit) if self._dataset.is_images else self._read_table(unit)
+
+    def _batch_items(self, items: Sequence[Item]) -> _Batch:
+        return _Batch(
+            len(items),
+            {"file": pyarrow.array([_to_unicode(item.name) for item in items])},
+            lambda rows: to_file_inputs(items[rows], self._model),
+            lambda row: (items[row].name, None),
+            stems=[_to_unicode(item.stem) for item in items],
+        )
 
     def _read_images(self, unit: WorkUnit) -> Iterator[_Batch]:
         data = self._options.data
@@ -227,29 +276,53 @@ class Pipeline:
         return result
 
     def _score_rows(self, batch: _Batch, start: int, stop: int, result: _Result) -> None:
-        rows, options = slice(start, stop), self._options
-        parameters = {"return_members": options.members, "disagreement": options.disagreement}
+        rows = slice(start, stop)
+
+        def report_item(done: float, total: int) -> None:
+            if total == 1 and 0 < done < 1:
+                self._on_item_progress(batch.locate(start)[0], done)
+
         try:
             inputs = batch.decode(rows)
-            response = predict(self._model, inputs, rows_per_request=self._request_rows, parameters=parameters)
+            response = predict(
+                self._model,
+                inputs,
+                rows_per_request=self._request_rows,
+                parameters=self._options.parameters,
+                outputs=self._outputs,
+                on_progress=report_item,
+            )
         except (DataError, ServerRefusedError) as error:
-            if isinstance(error, ServerRefusedError) and error.status not in _ROW_STATUSES:
+            if isinstance(error, ServerRefusedError) and error.status not in ROW_ERROR_STATUSES:
                 raise
             reason = _ROW_IN_BATCH.sub("", str(error))
         else:
             outputs = response.outputs
             result.unknown_categories += response.unknown_categories
             labels, nan_rows = mask_nan_labels(outputs, self._model.outputs)
-            result.scored.append(({name: key[rows] for name, key in batch.keys.items()}, {**outputs, **labels}))
+            outputs = self._store_large_outputs(batch, start, {**outputs, **labels}, result)
+            result.scored.append(({name: key[rows] for name, key in batch.keys.items()}, outputs))
             result.rows += stop - start
             result.nan_rows += len(nan_rows)
             return
         if stop - start == 1:
             file, row = batch.locate(start)
-            self._add_error(result, RowError(file, row, reason.removeprefix(f"{file}: ")))
+            self._add_error(result, RowError(file, row, reason.removeprefix(f"{file}: ").removeprefix("item 0: ")))
         else:
             self._score_rows(batch, start, middle := (start + stop) // 2, result)
             self._score_rows(batch, middle, stop, result)
+
+    def _store_large_outputs(self, batch: _Batch, row: int, outputs: Arrays, result: _Result) -> Arrays:
+        """Write the result files of a batch of one row, and return the outputs for the part."""
+        if self._result_writer is None:
+            return outputs
+
+        def write(path: str, content: bytes) -> None:
+            result.files[path] = self._store.write_result_file(path, content)
+
+        file, number = batch.locate(row)
+        stem = batch.stems[row] if batch.stems else _to_unicode(file if number is None else f"{file}-{number}")
+        return self._result_writer.store(stem, outputs, write)
 
     def _add_error(self, result: _Result, error: RowError) -> None:
         result.errors.append(error)
@@ -262,6 +335,11 @@ class Pipeline:
                     f"more than {self._options.max_errors} rows are bad, such as {self.first_error}; "
                     "to continue, run again with a higher --max-errors"
                 )
+
+
+def _create_result_writer(model: ServedModel, dataset: Dataset, requested: Sequence[str]) -> ResultWriter | None:
+    large = list_large_outputs(model, requested, are_items_files=bool(dataset.units[0].items))
+    return ResultWriter(model, large) if large else None
 
 
 def _check_row_numbers(batch: Batch, first_row: int, name: str) -> int:

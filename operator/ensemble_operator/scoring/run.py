@@ -16,16 +16,20 @@ import pyarrow.parquet
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.choices import ScoreFormat
+from ensemble_operator.client.server import describe_model
 from ensemble_operator.client.unknown_categories import describe_unknown_categories
 from ensemble_operator.data.ids import IdSchema, resolve_id_schema
+from ensemble_operator.data.items import list_items
 from ensemble_operator.local.measured_plans import stable_hash
 from ensemble_operator.local.serving import raise_on_sigterm
+from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.messages import format_number, note, note_if_no_tty, progress, warn
-from ensemble_operator.scoring.dataset import list_dataset
+from ensemble_operator.scoring.dataset import Dataset, list_dataset, split_items
 from ensemble_operator.scoring.parts import PartStore, Shard
 from ensemble_operator.scoring.pipeline import Pipeline, ScoreOptions
 from ensemble_operator.scoring.server import OfflineServer, read_offline_manifest
 from ensemble_runtime.config import ModelSource
+from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.errors import DataError, EnsembleError
 
 _LOG_SECONDS = 30
@@ -40,9 +44,7 @@ def score_dataset(
         EnsembleError: The manifest, a model or the data is invalid, `out` belongs to another run, or I/O failed.
         Terminated: The process received SIGTERM; the run can be resumed.
     """
-    dataset = list_dataset(data, exclude=out)
-    if dataset.is_images and options.ids:
-        raise DataError("--id: images are identified by their file names; remove it")
+    dataset = _list_rows(file, data, out, options)
     needs_all_members = options.members or options.disagreement
     manifest = read_offline_manifest(file, cascade=not needs_all_members)
     identity = describe_run(manifest.ensemble.spec, options)
@@ -69,6 +71,19 @@ def score_dataset(
         raise
 
 
+def _list_rows(file: Path, data: Sequence[str], out: str, options: ScoreOptions) -> Dataset:
+    """List the data, and check it and the options against the manifest before any model is fetched."""
+    ensemble = read_manifest(file).ensemble
+    model = describe_model(ensemble.metadata.name, ensemble.spec)
+    model.check_parameters(options.parameters)
+    model.select_outputs(options.include)
+    items = list_items(data, model, options.data, exclude=out)
+    dataset = list_dataset(data, exclude=out) if items is None else split_items(items)
+    if dataset.is_images and options.ids:
+        raise DataError("--id: images and other files are identified by their file names; remove it")
+    return dataset
+
+
 def _finish_run(store: PartStore, options: ScoreOptions, first_error: str, *, is_shard: bool) -> dict[str, Any]:
     """Mark the output as complete if it is, and return its row counts."""
     totals = store.finish()
@@ -91,11 +106,22 @@ def describe_run(spec: EnsembleSpec, options: ScoreOptions) -> dict[str, str]:
         m.model_copy(update={"model": _strip(m.model), "prepare": _strip(m.prepare), **placement}) for m in spec.members
     ]
     combination = spec.combination.model_copy(update={"model": _strip(stacking)})
-    return {
+    settings = asdict(options) | {"max_errors": None}
+    if not options.include:
+        del settings["include"]  # so that the runs of earlier releases resume
+    identity = {
         "manifest": stable_hash([members, spec.inputs, spec.outputs, combination]),
         "models": stable_hash([*digests, stacking and stacking.sha256]),
-        "options": stable_hash(asdict(options) | {"max_errors": None}),
+        "options": stable_hash(settings),
     }
+    if spec.transforms:
+        identity["transforms"] = stable_hash(list(map(_describe_transform, spec.transforms)))
+    return identity
+
+
+def _describe_transform(transform: TransformSpec) -> list[Any]:
+    digests = {role: file.sha256 for role, file in (transform.files or {}).items()}
+    return [transform.type, transform.options, digests]
 
 
 def _has_id_types(ids: IdSchema, format: ScoreFormat, part: IO[bytes]) -> bool:
@@ -131,7 +157,7 @@ def _run(pipeline: Pipeline, total: int) -> dict[str, float]:
                 note_if_no_tty(f"scoring: {detail}")
                 logged = now
 
-        pipeline.run(report)
+        pipeline.run(report, lambda name, fraction: bar.update(task, detail=f"{name}: {fraction:.0%}"))
     if pipeline.nan_rows:
         warn(f"the result is NaN for {pipeline.nan_rows:,} rows, which get no label; check for missing values")
     unknown_categories = describe_unknown_categories(pipeline.unknown_categories)

@@ -12,12 +12,11 @@ import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest
-from ensemble_operator.client.inference import predict
 from ensemble_operator.client.server import ServedModel
-from ensemble_operator.client.unknown_categories import describe_unknown_categories
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.manifests.runtime_config import to_runtime_member
-from ensemble_operator.messages import note_if_no_tty, progress, warn
+from ensemble_operator.messages import note_if_no_tty, progress
+from ensemble_operator.scoring.prediction import predict_with_progress
 from ensemble_operator.scoring.server import OfflineServer, to_offline_manifest
 from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, select_rows
 from ensemble_runtime.config import DeviceKind, Member
@@ -45,9 +44,24 @@ class ServedRows:
 
     def choose_tolerance(self, member: Member) -> Tolerance:
         """Return the tolerance that a member's precision and device allow."""
-        if format_info(member.model.format).is_tabular:
-            return _TABULAR_TOLERANCE
-        return get_tolerance(member.precision, self.device_kind)
+        return _choose_tolerance(member, self.device_kind)
+
+
+def _choose_tolerance(member: Member, device_kind: DeviceKind) -> Tolerance:
+    if format_info(member.model.format).is_tabular:
+        return _TABULAR_TOLERANCE
+    return get_tolerance(member.precision, device_kind)
+
+
+def find_loosest_tolerance(server: OfflineServer) -> Tolerance:
+    """Return the tolerance of the combined outputs, which is that of the least exact member."""
+    tolerances = [_choose_tolerance(member, _find_device_kind(server)) for member in server.spec.members]
+    return max(tolerances, key=lambda tolerance: tolerance.relative)
+
+
+def _find_device_kind(server: OfflineServer) -> DeviceKind:
+    uses_gpu = any(device.kind is DeviceKind.GPU for device in server.plan.devices)
+    return DeviceKind.GPU if uses_gpu else DeviceKind.CPU
 
 
 def start_server(manifest: Manifest) -> closing[OfflineServer]:
@@ -73,24 +87,12 @@ def serve_rows(server: OfflineServer, source: RowSource) -> ServedRows:
     """
     rows = select_rows(source, server.model)
     outputs = request_outputs(server.model, rows.inputs, members=True)
-    uses_gpu = any(device.kind is DeviceKind.GPU for device in server.plan.devices)
-    return ServedRows(server.spec, rows, outputs, DeviceKind.GPU if uses_gpu else DeviceKind.CPU)
+    return ServedRows(server.spec, rows, outputs, _find_device_kind(server))
 
 
 def request_outputs(server: ServedModel, inputs: Arrays, *, members: bool = False) -> Arrays:
     """Return the outputs for some rows, show the progress, and warn about unknown categories."""
-    with progress() as bar:
-        task = bar.add_task("predicting", detail="")
-
-        def report(done: int, total: int) -> None:
-            bar.update(task, completed=done, total=total, detail=f"{done} of {total} rows")
-
-        parameters = {"return_members": members}
-        result = predict(server, inputs, rows_per_request=_ROWS_PER_REQUEST, parameters=parameters, on_progress=report)
-    unknown = describe_unknown_categories(result.unknown_categories)
-    if unknown is not None:
-        warn(unknown)
-    return result.outputs
+    return predict_with_progress(server, inputs, _ROWS_PER_REQUEST, {"return_members": members}).outputs
 
 
 def check_members(served: ServedRows, source: RowSource, tolerance: float | None = None) -> list[MemberCheck]:

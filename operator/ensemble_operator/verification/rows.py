@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -13,9 +13,11 @@ from numpy.typing import NDArray
 
 from ensemble_operator.client.inference import validate_inputs
 from ensemble_operator.client.server import ServedModel
+from ensemble_operator.data.file_layout import Item
 from ensemble_operator.data.files import STDIN, find_sources, read_selected
 from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.data.inputs import DataOptions, to_inputs
+from ensemble_operator.data.items import list_items, to_file_inputs
 from ensemble_operator.messages import note
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.columns import match_columns
@@ -48,6 +50,8 @@ class SelectedRows:
     """The position of each row in the file."""
     total: int
     """The number of rows in the file."""
+    items: Sequence[Item] = ()
+    """The rows, if they are files that the server decodes."""
 
 
 def select_rows(source: RowSource, server: ServedModel) -> SelectedRows:
@@ -56,6 +60,11 @@ def select_rows(source: RowSource, server: ServedModel) -> SelectedRows:
     Raises:
         DataError: The data is unreadable, or does not match the inputs.
     """
+    items = list_items([str(source.path)], server, source.options)
+    if items is not None:
+        indices = _choose_indices(len(items), source.max_rows)
+        chosen_items = [items[index] for index in indices]
+        return SelectedRows(to_file_inputs(chosen_items, server), indices, len(items), chosen_items)
     find_labels = partial(match_columns, [] if source.labels is None else [source.labels])
     schema = TableSchema(server.inputs, source.options.columns, cache(note), find_labels=find_labels)
     parsed = read_selected(find_sources(source.path), schema, source.options.text_format)

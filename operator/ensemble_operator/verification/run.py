@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ensemble_operator.api.manifest import Manifest
-from ensemble_operator.client.server import ServedModel, discover_model
+from ensemble_operator.client.server import ServedModel, describe_model, discover_model
 from ensemble_operator.data.files import TextFormat, read_rows
 from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.data.inputs import DataOptions
@@ -15,15 +15,24 @@ from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.messages import note, note_if_no_tty
 from ensemble_operator.reports.verification import VerificationReport
 from ensemble_operator.verification.expected import pair_with_expected
+from ensemble_operator.verification.item_results import compare_servers
 from ensemble_operator.verification.members import (
     check_members,
+    find_loosest_tolerance,
     list_shadows,
     request_outputs,
     serve_rows,
     start_server,
 )
+from ensemble_operator.verification.references import find_reference
 from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, select_rows, take_rows
 from ensemble_operator.verification.samples import record_samples
+from ensemble_operator.verification.served_items import ServedItems
+from ensemble_operator.verification.transforms import (
+    check_members_on_rows,
+    check_reduced_decoding,
+    report_unverified_transforms,
+)
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.errors import DataError, EnsembleError, VerificationError
@@ -32,6 +41,7 @@ from ensemble_runtime.util.differences import summarize_differences
 from ensemble_runtime.util.samples import Samples
 
 _INIT_ROWS = 200
+_INIT_FILES = 8
 
 
 @dataclass(frozen=True)
@@ -65,15 +75,47 @@ def verify_manifest(file: Path, options: VerifyOptions) -> Verification:
     _require_files(options)
     if manifest.ensemble.spec.combination.cascade is not None:
         note("the cascade is switched off, so that every member runs on every row")
+    return _verify(manifest, options)
+
+
+def _verify(manifest: Manifest, options: VerifyOptions) -> Verification:
+    if manifest.ensemble.spec.transforms:
+        return _verify_items(manifest, options)
     with start_server(manifest) as server:
         served = serve_rows(server, options.source)
-        loosest = max(map(served.choose_tolerance, served.spec.members), key=lambda tolerance: tolerance.relative)
+        loosest = find_loosest_tolerance(server)
         expected = _compare_with_expected(server.model, served.rows, served.outputs, loosest, options)
         members = [*check_members(served, options.source, options.tolerance), *list_shadows(manifest.ensemble.spec)]
         report = VerificationReport(len(served.rows.indices), served.rows.total, members, expected)
         if options.write and not report.is_mismatch:
             return Verification(report, record_samples(manifest, server, served))
     return Verification(report)
+
+
+def _verify_items(manifest: Manifest, options: VerifyOptions) -> Verification:
+    """Check the results of whole items, and then the members on the rows that the transforms make."""
+    spec = manifest.ensemble.spec
+    rows = select_rows(options.source, describe_model(manifest.ensemble.metadata.name, spec))
+    reference = find_reference(spec)
+    with start_server(manifest) as server:
+        tolerance = find_loosest_tolerance(server) if options.tolerance is None else Tolerance(options.tolerance)
+        served = ServedItems(server.spec, server.model, options.source, rows, tolerance)
+        expected = _compare_items_with_expected(server.model, rows, tolerance, options)
+        transforms = []
+        if reference is not None:
+            transforms.append(reference(served))
+        elif not expected:
+            transforms.append(report_unverified_transforms(served))
+        approximations = check_reduced_decoding(manifest, served, options.tolerance)
+    report = VerificationReport(len(rows.indices), rows.total, (), expected, transforms, approximations)
+
+    # A library's result for the whole ensemble covers the members too.
+    compare = reference is None
+    record = options.write and not report.is_mismatch
+    if not compare and not record:
+        return Verification(report)
+    members, samples = check_members_on_rows(manifest, served, options.tolerance, compare=compare, record=record)
+    return Verification(replace(report, members=[*members, *list_shadows(spec)]), samples)
 
 
 def verify_server(url: str, options: VerifyOptions) -> Verification:
@@ -85,8 +127,8 @@ def verify_server(url: str, options: VerifyOptions) -> Verification:
     _require_files(options)
     server = discover_model(url)
     rows = select_rows(options.source, server)
-    outputs = request_outputs(server, rows.inputs)
-    expected = _compare_with_expected(server, rows, outputs, get_tolerance(Precision.FP32), options)
+    tolerance = get_tolerance(Precision.FP32) if options.tolerance is None else Tolerance(options.tolerance)
+    expected = _compare_items_with_expected(server, rows, tolerance, options)
     return Verification(VerificationReport(len(rows.indices), rows.total, expected=expected))
 
 
@@ -96,6 +138,22 @@ def _require_files(options: VerifyOptions) -> None:
         raise DataError(f"--data: {options.source.path}: No such file or folder")
     if options.expected is not None and "://" not in options.expected and not Path(options.expected).is_file():
         raise DataError(f"--expected: {options.expected}: No such file")
+
+
+def _compare_items_with_expected(
+    server: ServedModel, rows: SelectedRows, tolerance: Tolerance, options: VerifyOptions
+) -> list[Comparison]:
+    """Request the outputs for `--expected`. Results whose size depends on the item are compared one by one."""
+    if options.expected is None:
+        return []
+    if not server.has_varying_results:
+        return _compare_with_expected(server, rows, request_outputs(server, rows.inputs), tolerance, options)
+    if "://" not in options.expected:
+        raise DataError("--expected: the results differ in size, and do not fit one file; pass the URL of an ensemble")
+    comparisons = compare_servers(server, discover_model(options.expected), rows.inputs, rows.indices, tolerance)
+    if not comparisons:
+        raise DataError(f"--expected: {options.expected} has none of the outputs {', '.join(server.default_outputs)}")
+    return comparisons
 
 
 def _compare_with_expected(
@@ -138,10 +196,8 @@ def verify_new_manifest(
     """
     note_if_no_tty("verifying the predictions; --no-verify skips this")
     try:
-        source = RowSource(data, DataOptions(text_format=text_format), _INIT_ROWS, labels)
-        with start_server(manifest) as server:
-            served = serve_rows(server, source)
-        report = VerificationReport(len(served.rows.indices), served.rows.total, check_members(served, source))
+        source = RowSource(data, DataOptions(text_format=text_format), _count_init_rows(manifest), labels)
+        report = _verify(manifest, VerifyOptions(source, expected=None, tolerance=None, write=False)).report
     except EnsembleError as error:  # the file may hold only a header, and the manifest may be for another machine
         note(f"WARNING: nothing was verified: {error}")
         return
@@ -152,3 +208,8 @@ def verify_new_manifest(
         raise VerificationError("\n".join(f"--strict forbids wrong predictions: {line}" for line in mismatches))
     for line in mismatches:
         note(f"\nWARNING: WRONG PREDICTIONS: {line}\n")
+
+
+def _count_init_rows(manifest: Manifest) -> int:
+    takes_files = any(tensor.media_types for tensor in manifest.ensemble.spec.request_signature.inputs)
+    return _INIT_FILES if takes_files else _INIT_ROWS

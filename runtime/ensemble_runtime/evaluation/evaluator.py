@@ -69,6 +69,8 @@ class EvaluationRequest(Schema):
     reweighted: bool = Field(False, description="The weights differ from the served ones, so `answers` is recomputed.")
     members: tuple[EvaluatedMember, ...] = Field(min_length=1)
     arrays: Path
+    are_items: bool = Field(False, description="The rows are the results of transforms, which merged combined rows.")
+    subsets_skipped: str | None = Field(None, description="A reason why the rule does not apply to these results.")
     agreement: float | None = Field(None, gt=0.5, lt=1, description="Target agreement of the cascade to find.")
     eased: float | None = Field(None, gt=0.5, lt=1, description="Lower target agreement for use under load.")
 
@@ -91,6 +93,8 @@ def evaluate(request: EvaluationRequest) -> dict[str, Any]:
 class _Evaluation:
     def __init__(self, request: EvaluationRequest, arrays: Mapping[str, Array]) -> None:
         self._names = [member.name for member in request.members]
+        self._are_items = request.are_items
+        self._subsets_skipped = request.subsets_skipped
         self._costs = [member.seconds for member in request.members]
         self._targets = None if request.agreement is None else (request.agreement, request.eased)
         self._member_costs = [member.cost for member in request.members]
@@ -113,7 +117,7 @@ class _Evaluation:
 
     def report(self) -> dict[str, Any]:
         """Return the report."""
-        obstacle = self._explain_fixed_members()
+        obstacle = self._subsets_skipped or self._explain_fixed_members()
         found: dict[str, Any] = {
             "rows": len(self._predictions),
             "labelled": self._truth is not None,
@@ -127,7 +131,7 @@ class _Evaluation:
         has_costs = any(self._costs)  # a prediction log is evaluated without profiles
         if has_costs:
             found["frontier"] = self._frontier()
-        if has_costs and len(self._names) > 1 and can_cascade(self._rule, self._outputs[0]):
+        if has_costs and self._can_cascade():
             found["cascade"] = self._cascade()
             search = CascadeSearch(self._members, self._member_costs, self._truth)
             staged = (self._describe_cascade(search.find(agreement), agreement) for agreement in _AGREEMENTS)
@@ -135,6 +139,10 @@ class _Evaluation:
             if self._targets is not None:
                 found["wanted"] = self._requested_cascade(search, *self._targets)
         return found | (self._weights() if self._truth is not None else {})
+
+    def _can_cascade(self) -> bool:
+        # The stages of a cascade see rows, so the results of items cannot calibrate it.
+        return len(self._names) > 1 and not self._are_items and can_cascade(self._rule, self._outputs[0])
 
     def _choose_metric(self, name: str | None) -> Metric:
         valid = {metric.name: metric for metric in self._metrics if metric.higher_is_better is not None}
@@ -148,7 +156,11 @@ class _Evaluation:
         if traits.per_row or traits.needs_all_members:
             return f"rule {self._rule.rule} is evaluated only with all members"
         again = self._combine(range(len(self._names)))
-        if np.mean(~np.isclose(again, self._predictions, rtol=1e-2, atol=1e-3)) > _MAX_MISMATCH:
+        differs = ~np.isclose(again, self._predictions, rtol=1e-2, atol=1e-3)
+        if self._are_items and self._outputs[0].kind is OutputKind.DETECTION:
+            # Combining before and after a transform may differ, and the padding would hide that.
+            differs = differs[(again != 0) | (self._predictions != 0)]
+        if differs.size and differs.mean() > _MAX_MISMATCH:
             return f"rule {self._rule.rule} does not reproduce the served result from the members' outputs"
         return None
 

@@ -48,8 +48,10 @@ def score(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
         printed = capsys.readouterr()
         return json.loads(printed.out) | {"code": code, "stderr": printed.err}
 
-    manifest = SimpleNamespace(ensemble=SimpleNamespace(spec=None))
+    manifest = SimpleNamespace(ensemble=SimpleNamespace(spec=None, metadata=SimpleNamespace(name="echo")))
     monkeypatch.setattr(scoring_run, "read_offline_manifest", lambda *_, **__: manifest)
+    monkeypatch.setattr(scoring_run, "read_manifest", lambda _: manifest)
+    monkeypatch.setattr(scoring_run, "describe_model", lambda *_: ServedModel("", "echo", (), 1, None))
     monkeypatch.setattr(scoring_run, "describe_run", lambda *_: {})
     monkeypatch.setattr(pipeline, "predict", echo)
     monkeypatch.setattr(csv_tables, "_BATCH_CELLS", 60)

@@ -3,26 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from rich.console import Group, RenderableType
 
 from ensemble_operator.cli.output import OutputFormat, emit
-from ensemble_operator.client.benchmark import benchmark_server
 from ensemble_operator.client.load_generator import Load
 from ensemble_operator.client.server import ServedModel, resolve_server
+from ensemble_operator.local.benchmark import benchmark_server
 from ensemble_operator.messages import format_number
 from ensemble_operator.reports.terminal import titled_table
 
 
-def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: float, output: OutputFormat) -> None:
+def run_bench(
+    address: str, port: int, *, connections: int, rows: int, seconds: float, data: Path | None, output: OutputFormat
+) -> None:
     """Run a load test against a server, and print throughput and latency.
 
     Raises:
         EnsembleError: The server is unreachable or returned an error.
     """
     server = resolve_server(address, port)
-    document = benchmark_server(server, Load(connections, rows, seconds))
+    document = benchmark_server(server, Load(connections, rows, seconds), data)
     emit(output, document, lambda: _render(server, document))
 
 

@@ -2,38 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
-from ensemble_operator.cli.output import OutputFormat, emit
+from ensemble_operator.cli.output import BAD_ROWS_EXIT_CODE, OutputFormat, emit
 from ensemble_operator.client.results import to_lists
-from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.messages import note
 from ensemble_operator.reports.predictions import render_predictions
-from ensemble_operator.scoring.prediction import predict_file
+from ensemble_operator.scoring.prediction import Predictions, PredictOptions, predict_file
 
 
-def show_predictions(
-    address: str,
-    port: int,
-    data: Path,
-    *,
-    options: DataOptions,
-    rows_per_request: int,
-    parameters: Mapping[str, object],
-    save: Path | None,
-    output: OutputFormat,
-) -> None:
-    """Run inference on the rows of a file, and print or save the outputs.
+def show_predictions(address: str, port: int, data: Path, options: PredictOptions, output: OutputFormat) -> int:
+    """Run inference on a file or a folder, print or save the outputs, and return the exit code.
 
     Raises:
         EnsembleError: The data cannot be read, or the server is unreachable or returned an error.
     """
-    predictions = predict_file(address, port, data, options, rows_per_request, parameters)
-    if save is not None:
-        predictions.save(save)
-        note(f"wrote {', '.join(predictions.outputs)} to {save}")
-        return
-    values = {} if output is OutputFormat.TABLE else to_lists(predictions.outputs, predictions.server)
-    document = {"outputs": values, "parameters": dict(predictions.parameters)}
-    emit(output, document, lambda: render_predictions(predictions.outputs, predictions.names, predictions.server))
+    predictions = predict_file(address, port, data, options)
+    if options.save is not None:
+        note(f"wrote {', '.join(predictions.outputs)} to {options.save}")
+    else:
+        document = None if output is OutputFormat.TABLE else _to_document(predictions)
+        emit(output, document, lambda: render_predictions(predictions.outputs, predictions.names, predictions.server))
+    for name, reason in predictions.errors.items():
+        note(f"left out {name}: {reason}")
+    return BAD_ROWS_EXIT_CODE if predictions.errors else 0
+
+
+def _to_document(predictions: Predictions) -> dict[str, Any]:
+    document: dict[str, Any] = {
+        "outputs": to_lists(predictions.outputs, predictions.server),
+        "parameters": dict(predictions.parameters),
+    }
+    if predictions.names:
+        document["files"] = list(predictions.names)
+    if predictions.errors:
+        document["errors"] = [{"file": name, "reason": reason} for name, reason in predictions.errors.items()]
+    return document

@@ -1,0 +1,133 @@
+"""The checks that an ensemble with transforms needs: of their approximations, and of the members on their rows."""
+
+from __future__ import annotations
+
+import mimetypes
+import tempfile
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.client.inference import RequestSender, is_ragged, split_rows
+from ensemble_operator.data.inputs import DataOptions
+from ensemble_operator.data.item_rows import ItemRows, split_items
+from ensemble_operator.messages import format_names, note_if_no_tty
+from ensemble_operator.scoring.prediction import show_row_progress
+from ensemble_operator.verification.item_results import compare_servers
+from ensemble_operator.verification.members import check_members, find_loosest_tolerance, serve_rows, start_server
+from ensemble_operator.verification.rows import RowSource, select_rows, take_rows
+from ensemble_operator.verification.samples import record_samples
+from ensemble_operator.verification.served_items import ServedItems
+from ensemble_runtime.config import Precision
+from ensemble_runtime.config.library_check import MemberCheck
+from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
+from ensemble_runtime.config.transforms.photo import without_approximations
+from ensemble_runtime.util.comparison import Comparison
+from ensemble_runtime.util.samples import Samples
+
+_MAX_ROW_BYTES = 2**27
+_ROWS_PER_REQUEST = 256
+_DECODING = "(JPEG decoding)"
+_DECODING_CAUSE = "large JPEGs are decoded at a reduced size; set `reducedDecoding: false` in the options of Photo"
+
+
+def report_unverified_transforms(served: ServedItems) -> MemberCheck:
+    """Check that every item gets a result, and return the report that nothing confirms these results.
+
+    Raises:
+        EnsembleError: An item is bad, or a transform or a member fails.
+    """
+    inputs = served.rows.inputs
+    parts = split_rows(served.server, inputs, len(served.rows.indices), _ROWS_PER_REQUEST, 1)
+    with show_row_progress() as on_progress:
+        RequestSender(served.server, inputs, {}, on_progress=on_progress).send(parts, lambda index, result: None)
+    names = format_names(dict.fromkeys(served.server.transforms))
+    return MemberCheck(member="(transforms)", cause=f"only the server can run {names}; use --expected")
+
+
+def check_reduced_decoding(manifest: Manifest, served: ServedItems, tolerance: float | None) -> list[MemberCheck]:
+    """Compare the results for JPEGs with those of full decoding, unless the ensemble always decodes them fully."""
+    transforms = manifest.ensemble.spec.transforms or ()
+    exact = without_approximations(transforms)
+    if [x.parse_options() for x in exact] == [x.parse_options() for x in transforms]:
+        return []
+    is_jpeg = [mimetypes.guess_type(item.name)[0] == "image/jpeg" for item in served.rows.items]
+    positions = np.flatnonzero(is_jpeg)
+    if not len(positions):
+        return [MemberCheck(member=_DECODING, cause="--data has no JPEG file; add some of the largest that you expect")]
+    note_if_no_tty(f"comparing {len(positions):,} JPEG files with their full decoding")
+    # Decoding at a reduced size changes the pixels about as much as 16 bits change the activations.
+    allowed = get_tolerance(Precision.FP16) if tolerance is None else Tolerance(tolerance)
+    inputs = take_rows(served.rows.inputs, positions)
+    with start_server(_update_spec(manifest, transforms=exact)) as reference:
+        comparisons = compare_servers(served.server, reference.model, inputs, served.rows.indices[positions], allowed)
+    cause = _DECODING_CAUSE if any(comparison.is_mismatch for comparison in comparisons) else None
+    return [MemberCheck(member=_DECODING, library="full decoding", comparisons=comparisons, cause=cause)]
+
+
+def compare_approximations(manifest: Manifest, source: RowSource) -> list[Comparison]:
+    """Serve a manifest, and return the comparisons of `check_reduced_decoding`; none if there is nothing to compare.
+
+    Raises:
+        EnsembleError: The ensemble does not start, or the data is invalid.
+    """
+    with start_server(manifest) as server:
+        rows = select_rows(source, server.model)
+        served = ServedItems(server.spec, server.model, source, rows, find_loosest_tolerance(server))
+        return [
+            comparison for check in check_reduced_decoding(manifest, served, None) for comparison in check.comparisons
+        ]
+
+
+def check_members_on_rows(
+    manifest: Manifest, served: ServedItems, tolerance: float | None, *, compare: bool, record: bool
+) -> tuple[list[MemberCheck], Samples | None]:
+    """Serve the ensemble without its transforms on the rows that these make of the items.
+
+    Args:
+        tolerance: Replaces the tolerances that follow from the precisions.
+        compare: Whether to compare each member with its library.
+        record: Whether to record samples for the self-check of replicas, unless a member differs.
+    """
+    rows = _keep_commonest_shape(split_items(served.spec, served.rows.inputs, max_bytes=_MAX_ROW_BYTES))
+    serving = manifest.ensemble.spec.serving.model_copy(update={"transform_workers": None})
+    manifest = _update_spec(manifest, transforms=None, serving=serving)
+    with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder, start_server(manifest) as server:
+        source = RowSource(Path(folder, "rows.npz"), DataOptions(), len(rows.items))
+        np.savez(source.path, allow_pickle=False, **rows.inputs)
+        served_rows = serve_rows(server, source)
+        checks = check_members(served_rows, source, tolerance) if compare else []
+        is_mismatch = any(check.is_mismatch for check in checks)
+        samples = record_samples(manifest, server, served_rows) if record and not is_mismatch else None
+    numbers = served.rows.indices[rows.items].tolist()
+    return [_renumber_rows(check, numbers) for check in checks], samples
+
+
+def _update_spec(manifest: Manifest, **changes: object) -> Manifest:
+    spec: EnsembleSpec = manifest.ensemble.spec.model_copy(update=changes)
+    return replace(manifest, ensemble=manifest.ensemble.model_copy(update={"spec": spec}))
+
+
+def _keep_commonest_shape(rows: ItemRows) -> ItemRows:
+    """Return the rows that fit into one array for each input, as the libraries read them."""
+    ragged = [values for values in rows.inputs.values() if is_ragged(values)]
+    if not ragged:
+        return rows
+    shapes = [tuple(values[row].shape for values in ragged) for row in range(len(rows.items))]
+    ((commonest, _),) = Counter(shapes).most_common(1)
+    kept = np.flatnonzero([shape == commonest for shape in shapes])
+    return ItemRows({name: np.stack(list(values[kept])) for name, values in rows.inputs.items()}, rows.items[kept])
+
+
+def _renumber_rows(check: MemberCheck, numbers: list[int]) -> MemberCheck:
+    """Name each row by the position of its item in the user's data."""
+    comparisons = []
+    for comparison in check.comparisons:
+        mismatched = tuple(numbers[row] for row in comparison.mismatched_rows)
+        changed = tuple(numbers[row] for row in comparison.changed_class_rows)
+        comparisons.append(comparison.model_copy(update={"mismatched_rows": mismatched, "changed_class_rows": changed}))
+    return check.model_copy(update={"comparisons": tuple(comparisons)})
