@@ -1511,6 +1511,16 @@ spec:
                     maximum: 65536
                     minimum: 1
                     type: integer
+                  itemShape:
+                    description: 'With `transforms`: the size of the synthetic item on which they are profiled, such as a
+                      photo''s height and width. `rate` and `requestRows` then count items, and `p99Ms` includes the transforms.'
+                    maxItems: 4
+                    minItems: 1
+                    type: array
+                    items:
+                      maximum: 16384
+                      minimum: 1
+                      type: integer
                   nodeCost:
                     default: 0.001
                     description: Minimum relative throughput gain that justifies each additional node.
@@ -2425,7 +2435,7 @@ spec:
                 minimum: 0
                 type: integer
               rate:
-                description: Predicted throughput in rows per second.
+                description: Predicted throughput in rows per second, or with `transforms` in items per second.
                 minimum: 0
                 type: number
               observedRate:

@@ -107,6 +107,36 @@ spec:
                 description: Engines that computed the batches, separated by commas. For information only.
                 maxLength: 256
                 type: string
+              transform:
+                description: Set in the profile of an ensemble's `transforms`. `model.sha256` is then a hash of their settings,
+                  and the points hold CPU seconds for a batch of items.
+                type: object
+                properties:
+                  item:
+                    default: ''
+                    description: The item that was measured, or the reason why none was.
+                    maxLength: 256
+                    type: string
+                  rowsPerItem:
+                    description: Mean number of rows of an item. If omitted, only the memory was measured.
+                    exclusiveMinimum: true
+                    maximum: 1000000000.0
+                    minimum: 0
+                    type: number
+                  itemBytes:
+                    default: 0
+                    description: Mean size of an item in a request.
+                    maximum: 1099511627776
+                    minimum: 0
+                    type: integer
+                  files:
+                    additionalProperties:
+                      pattern: ^[0-9a-f]{64}$
+                      type: string
+                    default: {}
+                    description: Digests of the files that the manifest does not pin, by field path.
+                    maxProperties: 128
+                    type: object
               points:
                 description: Measurements, one for each batch size.
                 maxItems: 32

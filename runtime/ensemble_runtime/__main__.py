@@ -9,6 +9,7 @@ import resource
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import redirect_stdout
 from dataclasses import asdict
 from importlib.metadata import version
 from pathlib import Path
@@ -108,6 +109,11 @@ def _build_parser() -> argparse.ArgumentParser:
     profile.add_argument("document", metavar="REQUEST.json", type=Path)
     profile.set_defaults(command=_profile)
 
+    transforms = commands.add_parser("profile-transforms", help="profile transforms; prints one JSON record per line")
+    transforms.add_argument("document", metavar="REQUEST.json", type=Path)
+    transforms.add_argument("--cache", type=Path, default=default_cache(), help="folder for fetched files")
+    transforms.set_defaults(command=_profile_transforms)
+
     check = commands.add_parser("check", help="validate members against a manifest; one JSON record per member")
     check.add_argument("document", metavar="REQUEST.json", type=Path)
     check.set_defaults(command=_check)
@@ -162,14 +168,14 @@ def _build_parser() -> argparse.ArgumentParser:
 
     for command in (serve, fetch, describe, profile, check, engines, lengths, interference, partition, optimize):
         command.add_argument("--cache", type=Path, default=default_cache(), help="folder for fetched models")
-    for command in (fetch, profile, partition):
+    for command in (fetch, profile, transforms, partition):
         command.add_argument(
             "--pins",
             type=Path,
             metavar="PATH",
             help="JSON file of digests by URI: fetch adds its downloads, and the others then use the cached files",
         )
-    for command in (serve, profile, partition):
+    for command in (serve, profile, transforms, partition):
         command.add_argument(
             "--termination-message",
             type=Path,
@@ -312,6 +318,20 @@ def _profile(options: argparse.Namespace) -> int:
             # Written after every record, so that partial results survive an OOM kill of the container.
             measured[tuple(record[key] for key in ("digest", "deviceType", "precision", "batchSize"))] = record
             report.write_message(report.pack([*measured.values()]), options.termination_message)
+    return 0
+
+
+def _profile_transforms(options: argparse.Namespace) -> int:
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
+    from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
+    from ensemble_runtime.profiling.transforms import profile_transforms
+
+    request = _read_document(options.document, TransformProfileRequest)
+    with redirect_stdout(sys.stderr):  # a transform may print
+        records = profile_transforms(request, options.cache, _read_pins(options.pins))
+    for record in records:
+        _emit(record)
+    report.write_message(report.pack(records), options.termination_message)
     return 0
 
 

@@ -22,9 +22,23 @@ from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, Output
 from ensemble_runtime.config.formats import FormatInfo
 from ensemble_runtime.config.model_description import Signature, TensorSignature
 from ensemble_runtime.config.rules import RuleTraits
+from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
 from ensemble_runtime.engines.base import Engine, ModelTarget, UnsupportedBatchError
 from ensemble_runtime.engines.conformance import check_engine
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.transforms.base import (
+    WAIT,
+    BatchTransform,
+    InvalidItemError,
+    ItemTooLargeError,
+    MemberPart,
+    OnePart,
+    Split,
+    Tensors,
+    Transform,
+    TransformContext,
+)
+from ensemble_runtime.transforms.conformance import check_transform
 
 __all__ = [  # noqa: RUF022  # grouped by extension point
     # Shared
@@ -65,4 +79,19 @@ __all__ = [  # noqa: RUF022  # grouped by extension point
     "WeightedSum",
     "normalise_shares",
     "check_rule",
+    # Transforms
+    "BatchTransform",
+    "InvalidItemError",
+    "ItemSignature",
+    "ItemSpec",
+    "ItemTooLargeError",
+    "MemberPart",
+    "OnePart",
+    "Split",
+    "Tensors",
+    "Transform",
+    "TransformContext",
+    "TransformOptions",
+    "WAIT",
+    "check_transform",
 ]

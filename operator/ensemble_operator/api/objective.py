@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Self
+from typing import Annotated, Any, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from ensemble_operator.api.contradiction import refuse
 from ensemble_runtime.config import Schema
-from ensemble_runtime.config.base import Choice
+from ensemble_runtime.config.base import Choice, optional
 
 
 class Goal(Choice):
@@ -59,6 +59,12 @@ class Objective(Schema):
         description="Upper bound on p99 latency. Required by Goodput. It turns the default goal into Goodput.",
     )
     request_rows: int = Field(1, ge=1, le=65_536, description="Rows per request, for latency estimates.")
+    item_shape: tuple[Annotated[int, Field(ge=1, le=16_384)], ...] | None = optional(
+        "With `transforms`: the size of the synthetic item on which they are profiled, such as a photo's height and "
+        "width. `rate` and `requestRows` then count items, and `p99Ms` includes the transforms.",
+        min_length=1,
+        max_length=4,
+    )
 
     node_cost: float = Field(
         0.001,
@@ -80,6 +86,12 @@ class Objective(Schema):
         if not isinstance(fields, dict) or fields.get("p99Ms", fields.get("p99_ms")) is None:
             return fields
         return fields | {"goal": Goal.GOODPUT} if fields.get("goal", Goal.THROUGHPUT) == Goal.THROUGHPUT else fields
+
+    @field_validator("item_shape", mode="before")
+    @classmethod
+    def _accept_list(cls, value: Any) -> Any:
+        """After `_imply_goodput`, a JSON array is a Python list, which strict validation would reject."""
+        return tuple(value) if isinstance(value, list) else value
 
     @model_validator(mode="after")
     def _check_parameters(self) -> Self:

@@ -10,6 +10,7 @@ from ensemble_operator.api.contradiction import distinct
 from ensemble_operator.api.ensemble import MAX_BATCH_SIZES, DeviceType, Metadata
 from ensemble_operator.api.schema import keyed_list
 from ensemble_runtime.config import MAX_MEMBERS, BatchSize, Partition, Precision, Schema, Sha256
+from ensemble_runtime.config.base import optional
 
 _Seconds = Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)]
 _Mebibytes = Annotated[float, Field(ge=0, le=2**24, allow_inf_nan=False)]
@@ -59,6 +60,21 @@ class Interference(Schema):
     )
 
 
+class ProfiledTransform(Schema):
+    """The facts about one item of an ensemble's transforms."""
+
+    item: Annotated[str, StringConstraints(max_length=256)] = Field(
+        "", description="The item that was measured, or the reason why none was."
+    )
+    rows_per_item: float | None = Field(
+        None, gt=0, le=1e9, description="Mean number of rows of an item. If omitted, only the memory was measured."
+    )
+    item_bytes: int = Field(0, ge=0, le=2**40, description="Mean size of an item in a request.")
+    files: dict[Annotated[str, StringConstraints(max_length=128)], Sha256] = Field(
+        {}, max_length=128, description="Digests of the files that the manifest does not pin, by field path."
+    )
+
+
 class ModelProfileSpec(Schema):
     """The measured costs of one model on one type of device at one precision."""
 
@@ -81,6 +97,10 @@ class ModelProfileSpec(Schema):
     )
     engine: Annotated[str, StringConstraints(max_length=256)] | None = Field(
         None, description="Engines that computed the batches, separated by commas. For information only."
+    )
+    transform: ProfiledTransform | None = optional(
+        "Set in the profile of an ensemble's `transforms`. `model.sha256` is then a hash of their settings, and the "
+        "points hold CPU seconds for a batch of items."
     )
     points: Annotated[tuple[ProfilePoint, ...], distinct("batch_size")] = Field(
         min_length=1,

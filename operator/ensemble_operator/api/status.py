@@ -181,7 +181,9 @@ class EnsembleStatus(Schema):
     members: str | None = Field(None, max_length=64, description="Ready members out of all members, e.g. 3/4.")
     devices: int | None = Field(None, ge=0, description="Devices that the plan uses.")
     nodes: int | None = Field(None, ge=0, description="Nodes that the plan uses.")
-    rate: float | None = Field(None, ge=0, description="Predicted throughput in rows per second.")
+    rate: float | None = Field(
+        None, ge=0, description="Predicted throughput in rows per second, or with `transforms` in items per second."
+    )
     observed_rate: float | None = Field(
         None, ge=0, description="Observed throughput in rows per second, updated when it changes by more than 10%."
     )

@@ -107,7 +107,7 @@ def measure_startup(pods: Sequence[ManagedPod]) -> float | None:
     return min(max(median(seconds), _MIN_STARTUP_SECONDS), _MAX_STARTUP_SECONDS) if seconds else None
 
 
-def describe_decision(options: ScalingOptions, scale: Scale, cause: str) -> Event:
+def describe_decision(options: ScalingOptions, scale: Scale, cause: str, unit: str) -> Event:
     """Return the Event for a change from the current scale."""
     before = options.scale
     if scale.idle != before.idle:
@@ -116,13 +116,18 @@ def describe_decision(options: ScalingOptions, scale: Scale, cause: str) -> Even
         reason = "Resized"
     else:
         reason = "ScaledUp" if scale.replicas > before.replicas else "ScaledDown"
-    return Event("Normal", reason, f"from {before} to {scale}, for {options.get_capacity(scale):,.0f} rows/s: {cause}")
+    return Event("Normal", reason, f"from {before} to {scale}, for {options.get_capacity(scale):,.0f} {unit}: {cause}")
 
 
-def _describe_load(history: LoadHistory, startup: float) -> str:
+def _get_unit(spec: EnsembleSpec) -> str:
+    """Return the unit of an ensemble's load. Its pods count what requests hold, which `Plan.throughput` does too."""
+    return "items/s" if spec.transforms else "rows/s"
+
+
+def _describe_load(history: LoadHistory, startup: float, unit: str) -> str:
     slow = f"; replicas were slow and count at {history.efficiency:.0%}" if history.efficiency < 1 / _RATE_STEP else ""
     return (
-        f"{history.rate or 0:,.1f} rows/s arrive, and the demand is {history.demand:,.1f} with the recent peak, "
+        f"{history.rate or 0:,.1f} {unit} arrive, and the demand is {history.demand:,.1f} with the recent peak, "
         f"queues, and bursts during a start-up of {startup:.0f} s{slow}"
     )
 
@@ -260,7 +265,7 @@ class Autoscaler:
         hpa = hpas.get((record.namespace, record.name))
         scale, cause, reason, message = self._decide(state, spec, options, hpa, has_sample=bool(pairs))
         is_new = scale not in (options.scale, state.report.target)
-        event = describe_decision(options, scale, cause) if is_new else None
+        event = describe_decision(options, scale, cause, _get_unit(spec)) if is_new else None
         decisions = state.report.decisions
         if event is not None:
             decisions = (*decisions, (format_now(), event.reason, event.message))[-MAX_SCALING_DECISIONS:]
@@ -289,13 +294,14 @@ class Autoscaler:
             scale = Scale(replicas, min(options.goodput) if current.idle else current.devices)
             return scale, message, "HpaConflict", message
         if has_sample:
-            scale, cause = choose_scale(state.history, options, settings), _describe_load(state.history, state.startup)
+            scale = choose_scale(state.history, options, settings)
+            cause = _describe_load(state.history, state.startup, _get_unit(spec))
         else:
             scale, cause = limit_replicas(current, settings), "the limits in spec.autoscaling apply"
         if state.failures >= _FAILURES_TO_REPORT:
             return scale, cause, "NoLoadData", "a ready pod does not report its load, so no capacity is released"
         if not scale.idle and state.history.demand > options.get_capacity(scale):
-            message = f"the demand exceeds the {options.get_capacity(scale):,.0f} rows/s of {scale}"
+            message = f"the demand exceeds the {options.get_capacity(scale):,.0f} {_get_unit(spec)} of {scale}"
             return scale, cause, "ScalingLimited", message
         if settings.idle is not None and not options.idle_devices:
             return scale, cause, "Active", "`idle` has no effect: the ensemble does not have both GPU and CPU plans"
@@ -332,7 +338,7 @@ class Autoscaler:
         plans = list(decision.placement.plans.values())
         now = self._clock()
         since, peak = self._usage.pop(record.uid, (now, 0.0))
-        capacity = sum(plan.goodput or plan.rate for plan in plans)
+        capacity = sum(plan.end_to_end_goodput or plan.throughput for plan in plans)
         if rate is None or not rate < _LOW_UTILIZATION * capacity:
             return None
         peak = max(peak, rate)
@@ -343,7 +349,8 @@ class Autoscaler:
         if (needed := estimate_gpus(plans[0], peak)) >= gpus:
             return None
         message = (
-            f"at most {peak:,.0f} of {capacity:,.0f} rows/s were used in the last {_USAGE_SECONDS / 3600:.0f} hours; "
+            f"at most {peak:,.0f} of {capacity:,.0f} {plans[0].unit}/s were used in the last "
+            f"{_USAGE_SECONDS / 3600:.0f} hours; "
             f"about {gpus - needed} of {gpus} GPUs could be freed, depending on the latency target. Set "
             "spec.objective.p99Ms and spec.autoscaling"
         )

@@ -129,6 +129,10 @@ def _parse_static_inventory(maps: Mapping[ObjectKey, Mapping[str, str]]) -> tupl
     return None, None
 
 
+TRANSFORMS = "spec.transforms"
+"""The `MissingProfile.member` of an ensemble's transforms. No member can have this name."""
+
+
 @dataclass(frozen=True, slots=True)
 class MissingProfile:
     """A profile that an ensemble needs and that has not been measured."""
@@ -151,6 +155,16 @@ class MissingProfile:
     """Name of the profiling pod."""
     known: tuple[Point, ...] = ()
     """Points that were measured earlier, if only the fusion costs are missing."""
+
+    @property
+    def is_transform(self) -> bool:
+        """Whether it is the profile of the ensemble's transforms, which needs no device."""
+        return self.member == TRANSFORMS
+
+    @property
+    def can_start(self) -> bool:
+        """Whether its pod has all the devices that it needs."""
+        return self.device is not None or self.is_transform
 
 
 @dataclass(frozen=True, slots=True)

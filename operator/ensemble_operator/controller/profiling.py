@@ -22,9 +22,16 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.profiling import RowSize, build_profiling_objects, parse_profiles, select_profiles
 from ensemble_operator.manifests.settings import PodSettings
+from ensemble_operator.manifests.transform_profiling import build_transform_profiling_objects
 from ensemble_operator.planner.variants.partitioning import is_pair
 from ensemble_operator.profiles.profile import Profile
-from ensemble_operator.profiles.table import dump_manifest_point, get_key, merge_profiles, parse_model_profiles
+from ensemble_operator.profiles.table import (
+    dump_manifest_point,
+    dump_transform_facts,
+    get_key,
+    merge_profiles,
+    parse_model_profiles,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -201,20 +208,9 @@ class ProfilingManager:
                     continue
                 if pod_key in existing:
                     wanted[pod_key] = (one, missing)
-                elif missing.device is not None:
+                elif missing.can_start:
                     wanted[pod_key] = (one, missing)
-                    member = next(m for m in one.ensemble.spec.members if m.name == missing.member)
-                    digest = one.digests.get(missing.member)
-                    apply += build_profiling_objects(
-                        one.ensemble,
-                        one.record.uid,
-                        member,
-                        missing.device,
-                        namespace_pod_settings(one.record.namespace, settings, cache),
-                        second=missing.second,
-                        digest=digest,
-                        known=missing.known,
-                    )
+                    apply += _build_objects(one, missing, namespace_pod_settings(one.record.namespace, settings, cache))
         return wanted, apply
 
     def _is_postponed(self, pod_key: ObjectKey, pod: ManagedPod | None, now: float) -> bool:
@@ -252,13 +248,38 @@ class ProfilingManager:
         if wanted is not None:
             one, missing = wanted
             rows = one.profiling.rows or rows
-            member = next(m for m in one.ensemble.spec.members if m.name == missing.member)
-            uri = None if member.model.sha256 else member.model.uri
+            uri = _get_unpinned_uri(one, missing)
             partition = missing.key[-1]
         # A pair's profile needs the partition objective, which only the requesting ensemble provides.
         kept = [replace(profile, partition=partition) for profile in profiles]
         kept = [profile for profile in kept if profile.partition or not is_pair(profile.device_type)]
         return [_merge_with_stored(cache, pod_key[0], profile, rows, uri) for profile in kept]
+
+
+def _build_objects(request: ProfilingRequest, missing: MissingProfile, settings: PodSettings) -> list[Object]:
+    """Build the pod that measures a missing profile, and the objects that it needs."""
+    if missing.is_transform:
+        return build_transform_profiling_objects(request.ensemble, request.record.uid, settings)
+    assert missing.device is not None
+    member = next(member for member in request.ensemble.spec.members if member.name == missing.member)
+    return build_profiling_objects(
+        request.ensemble,
+        request.record.uid,
+        member,
+        missing.device,
+        settings,
+        second=missing.second,
+        digest=request.digests.get(missing.member),
+        known=missing.known,
+    )
+
+
+def _get_unpinned_uri(request: ProfilingRequest, missing: MissingProfile) -> str | None:
+    """Return the URI of a profiled member that has no digest. The profile of transforms lists their files itself."""
+    if missing.is_transform:
+        return None
+    member = next(member for member in request.ensemble.spec.members if member.name == missing.member)
+    return None if member.model.sha256 else member.model.uri
 
 
 def _annotated_rows(pod: ManagedPod, profiles: Iterable[Profile]) -> RowSize | None:
@@ -311,6 +332,8 @@ def build_model_profile(namespace: str, profile: Profile, row_bytes: int | None,
     }
     if profile.partition is not None:
         spec["partition"] = profile.partition.model_dump(mode="json", by_alias=True, exclude_none=True)
+    if profile.transform is not None:
+        spec["transform"] = dump_transform_facts(profile.transform)
     return PROFILES.build_object(metadata, spec=spec)
 
 
@@ -328,5 +351,7 @@ def _is_lost(pod: ManagedPod, nodes: Mapping[str, NodeRecord]) -> bool:
     if any(device.awaits for device in held):
         return False  # the pod waits for a scale-up
     node_name = pod.node or next((device.node for device in held), "")
+    if not node_name:
+        return False  # it holds no device, and waits for any node
     node = nodes.get(node_name)
     return node is None or not node.ready or (node.cordoned and not pod.node)

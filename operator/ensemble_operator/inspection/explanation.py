@@ -6,7 +6,7 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from pydantic import ValidationError
@@ -66,7 +66,8 @@ def explain_ensemble(cluster: Cluster, name: str) -> EnsembleExplanation:
     pods = cluster.pods(f"{labels.ENSEMBLE}={name},app.kubernetes.io/component={labels.SERVING}")
     for replica, (devices, cells, reached) in sorted(_read_replicas(pods).items()):
         try:
-            plans[replica] = reconstruct_plan(_build_problem(cluster, body, devices, reached), cells)
+            problem = _with_transform_cores(_build_problem(cluster, body, devices, reached), pods, replica)
+            plans[replica] = reconstruct_plan(problem, cells)
         except EnsembleError as error:
             reasons.append(f"cannot reconstruct the plan of replica {replica}: {error}")
     if not pods and status.get("matrix"):
@@ -101,6 +102,18 @@ def _read_replicas(pods: list[KubeObject]) -> dict[int, tuple[tuple[Device, ...]
         reached = max(labels.parse_stage_ratios(annotations) for annotations, _ in placements)
         replicas[replica] = (tuple(devices.values()), cells, reached)
     return replicas
+
+
+def _with_transform_cores(problem: Problem, pods: list[KubeObject], replica: int) -> Problem:
+    """Return the problem with the cores that the newest head pod of a replica has for its transforms."""
+    if problem.transform is None:
+        return problem
+    cores = 0
+    for pod in sorted(pods, key=lambda pod: str(pod["metadata"]["creationTimestamp"])):
+        recorded = labels.parse_transform_cores(pod["metadata"]["annotations"])
+        if recorded is not None and pod["metadata"]["labels"].get(labels.COPY) == str(replica):
+            cores = recorded.cores
+    return replace(problem, transform=replace(problem.transform, cores=cores))
 
 
 def reconstruct_plan(problem: Problem, cells: Cells) -> Plan:

@@ -154,7 +154,7 @@ def load_measured_plan(prepared: PlanningInput) -> MeasuredPlan | None:
         return None
     note(
         f"using plan {measured.plan.digest}, the fastest in `ensemblectl plan --measure`: "
-        f"{format_number(measured.rate)} rows/s measured"
+        f"{format_number(measured.rate)} {measured.plan.unit}/s measured"
     )
     return measured
 
@@ -162,13 +162,15 @@ def load_measured_plan(prepared: PlanningInput) -> MeasuredPlan | None:
 def _plan_path(prepared: PlanningInput) -> Path:
     """Return the cache file, named by everything that a plan and its throughput depend on."""
     problem = prepared.problem
-    key = [
+    key: list[object] = [
         {name: getattr(prepared.ensemble.spec, name) for name in _SPEC_FIELDS},
         sorted(prepared.digests.items()),
         problem.devices,
         [sorted(_unfused_profiles(own)) for member in problem.members for own in (member.profiles, member.pairs)],
         sorted(problem.interference.items()),
     ]
+    if problem.transform is not None:
+        key += [prepared.ensemble.spec.transforms, problem.transform]
     return get_default_root().parent / "plans" / f"{stable_hash(key)}.json"
 
 

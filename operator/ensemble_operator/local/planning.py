@@ -16,6 +16,7 @@ from typing import Any
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
 from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.api.objective import Goal
+from ensemble_operator.data.item_sample import read_item_sample
 from ensemble_operator.data.sample import Sample, SampleFile, read_sample
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.local import build_simulated_devices, discover_local_devices, merge_cpu_devices
@@ -30,6 +31,7 @@ from ensemble_operator.local.models import (
     warn_about_spec,
 )
 from ensemble_operator.local.profiling import Profiler
+from ensemble_operator.local.transform_profiling import load_transform_profile
 from ensemble_operator.manifest_file import read_manifest, read_profiles
 from ensemble_operator.manifests.fusion import add_missing_fusion_costs
 from ensemble_operator.manifests.planning_problem import (
@@ -111,11 +113,21 @@ class PlanningInput:
     profiler: Profiler
     provisional: tuple[ProfileRequest, ...] = ()
     """The profiles for which quick ones stand in."""
+    local_cores: int | None = None
+    """With transforms: the cores of this machine."""
 
     @property
     def problem(self) -> Problem:
         """The allocation problem for the planner."""
-        return build_problem(self.ensemble.spec, self.digests, self.devices, self.profiles, pairs=True, folds=True)
+        return build_problem(
+            self.ensemble.spec,
+            self.digests,
+            self.devices,
+            self.profiles,
+            pairs=True,
+            folds=True,
+            local_cores=self.local_cores,
+        )
 
 
 def prepare_planning(
@@ -157,10 +169,30 @@ def prepare_planning(
     ensemble = manifest.ensemble.model_copy(update={"spec": spec})
     sample = read_sample(ensemble, data) if data else None
     profile_on = partial(_profile_devices, ensemble, digests, stated, row_bytes, sample, refresh=refresh, quick=quick)
+    if spec.transforms:
+        transforms = _profile_transforms(ensemble, stated, data, refresh=refresh)
+        profile_on = partial(_add_transforms, profile_on, transforms)
     is_open = spec.devices.max is None and "cpu_cores_per_device" not in spec.devices.model_fields_set
     if spec.objective.goal is Goal.LATENCY and is_open:
         return _choose_core_sets(devices, profile_on)
     return profile_on(devices)
+
+
+def _profile_transforms(
+    ensemble: InferenceEnsemble, stated: ProfileTable, data: SampleFile | None, *, refresh: bool
+) -> ProfileTable:
+    items = None if data is None else read_item_sample(ensemble, data)
+    store = _profile_store(ensemble.spec, items)
+    return load_transform_profile(ensemble.spec, stated, store, items, refresh=refresh)
+
+
+def _add_transforms(
+    profile_on: Callable[[tuple[Device, ...]], PlanningInput], transforms: ProfileTable, devices: tuple[Device, ...]
+) -> PlanningInput:
+    """Profile the members on the devices, and add the transforms' profile and the cores that they may use."""
+    prepared = profile_on(devices)
+    cores = sum(device.kind is DeviceKind.CPU for device in discover_local_devices(1))
+    return replace(prepared, profiles=prepared.profiles.merge(transforms), local_cores=cores)
 
 
 def _choose_core_sets(

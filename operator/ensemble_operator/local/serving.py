@@ -184,7 +184,7 @@ def _count_ready_cells(url: str) -> int:
 def local_runtime_config(prepared: PlanningInput, plan: Plan, listen: Listen) -> RuntimeConfig:
     """Build the runtime configuration; unless the manifest sets `gateways`, derive it from the plan."""
     config = build_local_config(prepared.ensemble, prepared.digests, plan, listen)
-    needed = count_required_gateways(prepared.ensemble.spec, plan.rate)
+    needed = count_required_gateways(prepared.ensemble.spec, plan)
     if needed == 1 or config.serving.gateways is not None:
         return config
     gateways = min(needed, _spare_cores(plan), _MAX_SHARED_MEMORY_BYTES // shared_memory_bound(config))
@@ -196,7 +196,7 @@ def local_runtime_config(prepared: PlanningInput, plan: Plan, listen: Listen) ->
 def describe_gateway_limit(prepared: PlanningInput, plan: Plan) -> str | None:
     """Return a message if the gateways limit the plan's throughput, otherwise None."""
     gateways = local_runtime_config(prepared, plan, Listen()).serving.gateway_count
-    return describe_gateway_bottleneck(prepared.ensemble.spec, plan.rate, gateways)
+    return describe_gateway_bottleneck(prepared.ensemble.spec, plan, gateways)
 
 
 def _spare_cores(plan: Plan) -> int:

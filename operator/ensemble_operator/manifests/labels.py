@@ -6,10 +6,11 @@ import json
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from ensemble_operator.inventory.device import Device, GpuShare
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.config.serving import MAX_TRANSFORM_WORKERS
 from ensemble_runtime.config.updates import Update
 
 MANAGER = "ensemble-operator"
@@ -31,6 +32,8 @@ DEVICES = f"{GROUP}/devices"
 REACHED = f"{GROUP}/reached"
 MOVABLE = f"{GROUP}/movable"
 """Set on pods that consolidation may move. Pods of older releases lack it, so that an upgrade restarts nothing."""
+TRANSFORM_CORES = f"{GROUP}/transform-cores"
+"""See `TransformCores`."""
 ROW_BYTES = f"{GROUP}/row-bytes"
 """Set on profiling pods: the maximum size of the rows that they profile with."""
 UPDATE = f"{GROUP}/update"
@@ -129,6 +132,32 @@ def annotate_stage_ratios(reached: Iterable[float]) -> Labels:
     """Return the annotation with the fraction of rows that the plan expects at each cascade stage."""
     shares = list(reached)
     return {REACHED: _dump_compact(shares)} if shares else {}
+
+
+class TransformCores(NamedTuple):
+    """The cores that a head pod requests for its transforms, and what they were chosen for."""
+
+    cores: int
+    seconds: float | None
+    """The CPU seconds per item."""
+    devices: int
+    """The number of devices of its replica."""
+
+
+def annotate_transform_cores(cores: TransformCores | None) -> Labels:
+    """Return the annotation from which a restarted operator recovers the cores of a pod's transforms."""
+    return {} if cores is None else {TRANSFORM_CORES: _dump_compact(cores._asdict())}
+
+
+def parse_transform_cores(annotations: Mapping[str, str]) -> TransformCores | None:
+    """Parse the annotation of `annotate_transform_cores`. A missing or malformed one gives None."""
+    try:
+        fields = json.loads(annotations[TRANSFORM_CORES])
+        seconds = None if fields["seconds"] is None else float(fields["seconds"])
+        parsed = TransformCores(int(fields["cores"]), seconds, int(fields["devices"]))
+    except (KeyError, ValueError, TypeError, OverflowError):
+        return None
+    return parsed if 0 <= parsed.cores <= MAX_TRANSFORM_WORKERS else None
 
 
 def annotate_update(update: Update) -> Labels:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.manifests.objects import Object, dump_without_defaults
 from ensemble_runtime.config import Member, ModelSource
+from ensemble_runtime.config.transforms.spec import TransformFile, TransformSpec, list_transform_files
 from ensemble_runtime.config.verification import Verification
 
 CACHE = "/var/cache/ensembles"
@@ -47,6 +48,26 @@ def resolve_verification_in_pod(verification: Verification | None) -> Verificati
 def list_samples_to_fetch(spec: EnsembleSpec) -> list[Member]:
     """Return the samples file, if there is one, as a member for `plan_fetch_steps`."""
     return [] if spec.verification is None else [Member(name="verification", model=spec.verification.source)]
+
+
+def resolve_transforms_in_pod(transforms: tuple[TransformSpec, ...] | None) -> tuple[TransformSpec, ...] | None:
+    """Return the transforms with their files as the pod sees them; see `resolve_source_in_pod`."""
+    if transforms is None:
+        return None
+    resolved = []
+    for transform in transforms:
+        files = {
+            role: TransformFile(uri=resolve_uri_in_pod(file.uri), sha256=file.sha256)
+            for role, file in (transform.files or {}).items()
+        }
+        resolved.append(transform.model_copy(update={"files": files or None}))
+    return tuple(resolved)
+
+
+def list_transform_files_to_fetch(transforms: tuple[TransformSpec, ...] | None) -> list[Member]:
+    """Return the files of transforms as members for `plan_fetch_steps`."""
+    sources = list_transform_files(transforms).values()
+    return [Member(name=f"transform-file-{i}", model=source) for i, source in enumerate(sources)]
 
 
 def resolve_uri_in_pod(uri: str) -> str:
@@ -97,13 +118,13 @@ def list_ensemble_claims(spec: EnsembleSpec) -> tuple[str, ...]:
 
 
 def list_sources(spec: EnsembleSpec) -> list[ModelSource]:
-    """Return all files of an ensemble: its models, and its samples."""
+    """Return all files of an ensemble: its models, its samples, and the files of its transforms."""
     sources = [source for member in spec.members for source in member.sources]
     if spec.combination.model is not None:
         sources.append(spec.combination.model)
     if spec.verification is not None:
         sources.append(spec.verification.source)
-    return sources
+    return [*sources, *list_transform_files(spec.transforms).values()]
 
 
 def build_claim_volumes(claims: Iterable[str]) -> list[Object]:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.fusion import equalize_latencies, find_fusion_groups
+from ensemble_operator.manifests.transforms import add_transform_stage
 from ensemble_operator.planner import OpenStages, Plan, PlanMember, Problem
 from ensemble_operator.planner.variants.fusion_groups import fuse_members
 from ensemble_operator.planner.variants.partitioning import pair_types, possible_pair_types
@@ -135,6 +136,7 @@ def build_problem(
     *,
     pairs: bool = False,
     folds: bool = False,
+    local_cores: int | None = None,
 ) -> Problem:
     """Build the planner's problem.
 
@@ -144,6 +146,7 @@ def build_problem(
         profiles: All known profiles. Batch sizes that a member does not allow are ignored.
         pairs: Whether members with `partition` may use two devices, if they have a profile for the pair.
         folds: Whether members with the same architecture may be fused, if their profiles have fusion costs.
+        local_cores: The cores of this machine, for transforms. None in a cluster, where the scheduler assigns them.
 
     Raises:
         ManifestError: A member has no profile on any device that it may use.
@@ -167,7 +170,7 @@ def build_problem(
     groups = find_fusion_groups(spec, digests, devices, profiles) if folds else ()
     equalized, objective = equalize_latencies(members, groups), spec.objective
     fused = (fuse_members([member for member in equalized if member.name in names]) for names in groups)
-    return Problem(
+    problem = Problem(
         tuple(devices),
         equalized,
         objective,
@@ -177,6 +180,7 @@ def build_problem(
         open_stages=build_open_stages(spec),
         folds=tuple(fold for fold in fused if fold is not None),
     )
+    return add_transform_stage(problem, spec, profiles, local_cores)
 
 
 def _find_isolated_device_types(spec: EnsembleSpec, devices: Sequence[Device]) -> set[str]:

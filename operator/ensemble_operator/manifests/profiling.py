@@ -27,8 +27,8 @@ from ensemble_operator.manifests.resources import MIB, TORCH_BYTES, Resources
 from ensemble_operator.manifests.runtime_config import to_runtime_device
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.variants.partitioning import pair_type
-from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.table import dump_known_point, parse_point
+from ensemble_operator.profiles.profile import Point, Profile, TransformFacts
+from ensemble_operator.profiles.table import dump_known_point, parse_point, parse_transform_facts
 from ensemble_runtime.config import DeviceKind, Member, ModelSource, TensorSpec, core_count
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES
@@ -77,7 +77,7 @@ def _get_profile_key(document: ModelProfile) -> object:
 
 
 REQUEST_FILE = "request.json"
-_PINS_FILE = "/tmp/pins.json"  # noqa: S108  # in the pod, a volume of its own
+PINS_FILE = "/tmp/pins.json"  # noqa: S108  # in the pod, a volume of its own
 DEADLINE_SECONDS = 3600
 _SHARED_MEMORY_BYTES = 64 * MIB
 _MIN_MEMORY_BYTES = 512 * MIB
@@ -123,7 +123,7 @@ def build_profiling_objects(
     pinned = Member(model=_pin_model(member, digest), **fields)
     files = Member(name=member.name, model=pinned.model, prepare=member.prepare)
     fetches = model_volumes.plan_fetch_steps([files] if is_private else [], unpinned=True)
-    options = [*FILE_OPTIONS, *(["--pins", _PINS_FILE] if fetches else [])]
+    options = [*FILE_OPTIONS, *(["--pins", PINS_FILE] if fetches else [])]
     spec = build_pod_spec(
         node=device.node,
         devices=[device],
@@ -137,7 +137,7 @@ def build_profiling_objects(
         settings=settings,
         claims=model_volumes.list_claims(member.sources),
         fetches=fetches,
-        pins=_PINS_FILE,
+        pins=PINS_FILE,
         claim_template=name if is_claimed else None,
     )
     spec |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_seconds}
@@ -209,6 +209,7 @@ def parse_profiles(message: str) -> tuple[Profile, ...]:
     points: dict[tuple[str, str, str], dict[int, Point]] = {}
     architectures: dict[str, str] = {}
     engines: dict[tuple[str, str, str], str] = {}
+    facts: dict[tuple[str, str, str], TransformFacts] = {}
     try:
         for record in unpack(message):
             key = (str(record["digest"]), str(record["deviceType"]), str(record["precision"]))
@@ -218,10 +219,19 @@ def parse_profiles(message: str) -> tuple[Profile, ...]:
                 architectures[key[0]] = str(record["architecture"])
             if "engine" in record:
                 engines[key] = str(record["engine"])[:256]
+            if "transform" in record:
+                facts[key] = parse_transform_facts(record["transform"])
     except (KeyError, TypeError) as error:
         raise ValueError(f"no profile: {error!r}") from error
     return tuple(
-        Profile(*key, tuple(found[size] for size in sorted(found)), None, architectures.get(key[0]), engines.get(key))
+        Profile(
+            *key,
+            tuple(found[size] for size in sorted(found)),
+            None,
+            architectures.get(key[0]),
+            engines.get(key),
+            facts.get(key),
+        )
         for key, found in points.items()
     )
 

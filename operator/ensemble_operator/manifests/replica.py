@@ -50,6 +50,7 @@ from ensemble_operator.manifests.revision import (
 )
 from ensemble_operator.manifests.runtime_config import PORT, build_head_config, build_shard_config, to_runtime_member
 from ensemble_operator.manifests.settings import PodSettings
+from ensemble_operator.manifests.transforms import get_planned_transforms
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.config.updates import Update, Version
@@ -87,7 +88,7 @@ def build_replica_objects(
 
     objects = []
     for part, config in build_pod_configs(ensemble, plan, digests, name_pod):
-        fetches = model_volumes.plan_fetch_steps(_list_members_to_fetch(ensemble, part, digests))
+        fetches = model_volumes.plan_fetch_steps(_list_members_to_fetch(ensemble, part, digests, plan))
         data = {CONFIG_FILE: config.model_dump_json(by_alias=True, exclude_defaults=True)}
         data |= {fetch.file: fetch.request for fetch in fetches}
         config_hash = hash_json(data, 10)
@@ -145,6 +146,7 @@ def build_replica_objects(
             **placement.annotations,
             **labels.annotate_devices(part.devices, part.cells),
             **labels.annotate_stage_ratios(cascade.reached if cascade else ()),
+            **labels.annotate_transform_cores(_get_transform_cores(part, plan)),
             labels.MODEL_BYTES: str(max(0, limit - resources.memory_bytes + model_bytes + SLACK_BYTES)),
             **labels.annotate_update(Update(current=Version.of(config, version or spec_version))),
             labels.MOVABLE: "true",
@@ -152,6 +154,13 @@ def build_replica_objects(
         metadata = owner.metadata(name, pod_labels, annotations)
         objects.append({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
     return objects
+
+
+def _get_transform_cores(part: PodPlan, plan: Plan) -> labels.TransformCores | None:
+    transform = plan.transform
+    if transform is None or not part.head:
+        return None
+    return labels.TransformCores(transform.cores, transform.stage.seconds, len(plan.devices))
 
 
 def compute_gpu_pod_memory(ensemble: InferenceEnsemble, plan: Plan, digests: Mapping[str, str]) -> dict[str, int]:
@@ -191,11 +200,15 @@ def _compute_update_bytes(spec: EnsembleSpec, part: PodPlan, plan: Plan, limits:
     return spare if needed + spare <= allowed else 0
 
 
-def _list_members_to_fetch(ensemble: InferenceEnsemble, part: PodPlan, digests: Mapping[str, str]) -> list[Member]:
+def _list_members_to_fetch(
+    ensemble: InferenceEnsemble, part: PodPlan, digests: Mapping[str, str], plan: Plan
+) -> list[Member]:
     """Return the members whose files a pod loads. Simulated devices load none."""
     loaded = {name for device, name, _ in part.cells if device.kind is not DeviceKind.SIMULATED}
     found = [to_runtime_member(m, digests[m.name]) for m in ensemble.spec.members if m.name in loaded]
     stacking = ensemble.spec.combination.model if part.head else None
     if loaded:
         found += model_volumes.list_samples_to_fetch(ensemble.spec)
+    if part.head:
+        found += model_volumes.list_transform_files_to_fetch(get_planned_transforms(ensemble.spec, plan))
     return found + ([Member(name=STACKING, model=stacking)] if stacking else [])

@@ -131,14 +131,23 @@ def compute_resources(part: PodPlan, plan: Plan, config: RuntimeConfig, *, torch
     gateways = config.serving.gateway_count
     bodies = gateways * _BUFFERED_BODIES * config.serving.max_body_mib * MIB
     own = PROCESSES_BYTES + (TORCH_BYTES if torch else 0) + compute_writer_bytes(config.serving)
+    transform_millis, transform_bytes = _compute_transform_requests(plan) if part.head else (0, 0)
     anonymous = Counter(get_resource_name(device) for device in gpus if device.driver is None)
     return Resources(
-        cpu_millis=compute_pod_millis(cores, len(gpus)) + compute_extra_gateway_millis(gateways),
-        memory_bytes=_round_up_to_mib(own + cells + connections + bodies + shared),
+        cpu_millis=compute_pod_millis(cores, len(gpus)) + compute_extra_gateway_millis(gateways) + transform_millis,
+        memory_bytes=_round_up_to_mib(own + cells + connections + bodies + shared + transform_bytes),
         shared_memory_bytes=shared,
         gpus=tuple(sorted(anonymous.items())),
         exclusive=bool(cores),
     )
+
+
+def _compute_transform_requests(plan: Plan) -> tuple[int, int]:
+    """Return the millicores and the bytes of a replica's transform workers, which run in its head."""
+    transform = plan.transform
+    if transform is None:
+        return 0, 0
+    return MILLIS * transform.cores, transform.workers * transform.stage.worker_bytes
 
 
 def compute_spare_bytes(part: PodPlan, plan: Plan) -> int:

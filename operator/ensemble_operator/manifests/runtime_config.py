@@ -13,6 +13,7 @@ from ensemble_operator.manifests.fusion import split_groups_by_stage
 from ensemble_operator.manifests.model_volumes import (
     resolve_member_in_pod,
     resolve_source_in_pod,
+    resolve_transforms_in_pod,
     resolve_verification_in_pod,
 )
 from ensemble_operator.manifests.planning_problem import apply_planned_stages
@@ -23,6 +24,7 @@ from ensemble_operator.manifests.resources import (
     get_incremental_bytes,
     get_second_device_bytes,
 )
+from ensemble_operator.manifests.transforms import get_planned_transforms, set_transform_workers
 from ensemble_operator.planner import Plan
 from ensemble_runtime import config
 from ensemble_runtime.config import Combination, DeviceKind, Listen, Member, Predictions, Remote, RuntimeConfig, Serving
@@ -58,10 +60,10 @@ def build_local_config(
             *(to_runtime_device(cores) for cores in beside),
         ),
         cells=tuple(_build_cell(*cell, plan) for cell in plan.cells),
-        serving=_extend_member_timeout(spec.serving, plan),
+        serving=set_transform_workers(_extend_member_timeout(spec.serving, plan), plan),
         listen=listen,
         folds=split_groups_by_stage(plan.problem.folded, combination),
-        predicted_rows_per_second=plan.rate,
+        predicted_rows_per_second=_get_request_rate(plan),
         verification=spec.verification,
     )
 
@@ -94,18 +96,24 @@ def build_head_config(
         members=tuple(resolve_member_in_pod(to_runtime_member(m, digests[m.name])) for m in spec.members),
         inputs=spec.inputs,
         outputs=spec.outputs,
-        transforms=spec.transforms,
+        transforms=resolve_transforms_in_pod(get_planned_transforms(spec, plan)),
         combination=combination.model_copy(update={"model": resolve_source_in_pod(stacking) if stacking else None}),
         devices=tuple(_build_slot(device, part, plan) for device in part.devices),
         cells=tuple(cells),
         remotes=tuple(remotes),
-        serving=configure_head_serving(_extend_member_timeout(spec.serving, plan)),
+        serving=configure_head_serving(set_transform_workers(_extend_member_timeout(spec.serving, plan), plan)),
         listen=_ALL_ADDRESSES,
         folds=split_groups_by_stage(plan.problem.folded, combination),
-        predicted_rows_per_second=plan.rate,
+        predicted_rows_per_second=_get_request_rate(plan),
         under_load_requests=_compute_under_load_requests(ensemble, plan),
         verification=resolve_verification_in_pod(spec.verification),
     )
+
+
+def _get_request_rate(plan: Plan) -> float | None:
+    """Return the predicted throughput in the unit of requests, or None if the rows per item are unknown."""
+    transform = plan.transform
+    return None if transform is not None and transform.stage.rows is None else plan.throughput
 
 
 def _compute_under_load_requests(ensemble: InferenceEnsemble, plan: Plan) -> int | None:
@@ -113,7 +121,8 @@ def _compute_under_load_requests(ensemble: InferenceEnsemble, plan: Plan) -> int
     spec, cascade = ensemble.spec, ensemble.spec.combination.cascade
     if spec.autoscaling is None or cascade is None or cascade.under_load is None or spec.objective.p99_ms is None:
         return None
-    requests = (plan.goodput or plan.rate) * spec.objective.p99_ms / 1000 / spec.objective.request_rows
+    rate = plan.end_to_end_goodput or plan.throughput
+    requests = rate * spec.objective.p99_ms / 1000 / spec.objective.request_rows
     return max(1, round(requests / spec.serving.gateway_count))
 
 

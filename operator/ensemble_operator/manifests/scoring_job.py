@@ -73,9 +73,9 @@ def build_scoring_job(
     memory = (options.memory_mib or 2048 * (1 + cores)) * MIB
     devices = [Device("", "", DeviceKind.GPU if gpus else DeviceKind.CPU, "", 0)]
     stacking = [Member(name="combination", model=spec.combination.model)] if spec.combination.model else []
-    samples = volumes.list_samples_to_fetch(spec)
+    others = [*volumes.list_samples_to_fetch(spec), *volumes.list_transform_files_to_fetch(spec.transforms)]
     fetches = volumes.plan_fetch_steps(
-        [*(Member(name=m.name, model=x) for m in spec.members for x in m.sources), *stacking, *samples]
+        [*(Member(name=m.name, model=x) for m in spec.members for x in m.sources), *stacking, *others]
     )
     claims = sorted({*volumes.list_ensemble_claims(spec), *filter(None, map(volumes.get_claim, (*data, out)))})
     other_resources = {
@@ -197,7 +197,10 @@ def _check_locations(spec: EnsembleSpec, data: Sequence[str], out: str) -> None:
 
 def _dump_manifest(ensemble: InferenceEnsemble, profiles: Sequence[ModelProfile]) -> str:
     """Serialize the ensemble as the pod sees it, followed by the profiles."""
-    spec = ensemble.spec.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
+    located = ensemble.spec
+    if located.transforms:
+        located = located.model_copy(update={"transforms": volumes.resolve_transforms_in_pod(located.transforms)})
+    spec = located.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
     spec.pop("placement", None)
     for secret in ("tls", "apiKeys"):
         spec.get("serving", {}).pop(secret, None)

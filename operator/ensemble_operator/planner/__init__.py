@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from ensemble_operator.planner._aliases import ALIASES, AliasImporter
 from ensemble_operator.planner.model.plan import Plan
 from ensemble_operator.planner.model.problem import Fold, OpenStages, PlanMember, Problem
+from ensemble_operator.planner.model.transforms import TransformPlan, TransformStage
 from ensemble_operator.planner.search.budget import Progress
 from ensemble_operator.planner.variants.fusion import with_folds
 from ensemble_operator.planner.variants.partitioning import with_pairs
@@ -41,6 +42,8 @@ __all__ = [
     "Problem",
     "Progress",
     "Saving",
+    "TransformPlan",
+    "TransformStage",
     "candidates",
     "curve",
     "given_plan",

@@ -17,6 +17,7 @@ from ensemble_operator.planner.model.throughput import solve_steady_state
 from ensemble_operator.planner.search.knapsack import fit_batch_sizes
 from ensemble_operator.planner.variants.fusion import collapse_plan
 from ensemble_operator.planner.variants.fusion_groups import is_slower_for_single_rows, select_members
+from ensemble_operator.planner.variants.transforms import describe_transform_bottleneck
 
 _MAX_ALTERNATIVES = 24
 """Maximum number of alternative devices evaluated to explain a cell's placement."""
@@ -70,8 +71,14 @@ def explain_plan(plan: Plan, *, cells: int | None = None) -> Explanation:
     Args:
         cells: Maximum number of cells to explain. Each needs its own search.
     """
+    explanation = _explain_members(plan, cells)
+    limit = describe_transform_bottleneck(plan)
+    return explanation if limit is None else dataclasses.replace(explanation, bottleneck=f"bottleneck: {limit}")
+
+
+def _explain_members(plan: Plan, cells: int | None) -> Explanation:
     if plan.problem.folded:
-        collapsed = explain_plan(collapse_plan(plan), cells=cells)
+        collapsed = _explain_members(collapse_plan(plan), cells)
         reasons = _expand_fused_cells(collapsed.cells, plan.problem.folded)
         return dataclasses.replace(collapsed, cells=tuple(islice(reasons, cells)))
     instance = build_instance(plan.problem, every_batch=True)

@@ -121,15 +121,15 @@ def one_more(
         if stop():
             break
         try:
-            rate = make_plan(what_if(problem, {type_: 1}), evaluations=evaluations, stop=stop).rate
+            rate = make_plan(what_if(problem, {type_: 1}), evaluations=evaluations, stop=stop).throughput
         except EnsembleError:  # the search was stopped, or the objective needs a fusion that is ruled out
             continue
-        results.append(OneMore(type_, rate, rate / plan.rate, is_complete=not stop()))
+        results.append(OneMore(type_, rate, rate / plan.throughput, is_complete=not stop()))
     return tuple(sorted(results, key=lambda result: -result.rate))
 
 
 def curve(problem: Problem, *, points: int = 8, evaluations: int = 300) -> tuple[tuple[int, float], ...]:
-    """Return (device count, rows per second) for growing subsets of the devices.
+    """Return (device count, `Plan.throughput`) for growing subsets of the devices.
 
     Device counts at which the members do not fit, or no plan meets the objective, are omitted.
     """
@@ -140,7 +140,7 @@ def curve(problem: Problem, *, points: int = 8, evaluations: int = 300) -> tuple
         # Evenly spaced devices preserve the proportions of the types.
         subset = tuple(devices[index * len(devices) // count] for index in range(count))
         try:
-            rate = make_plan(dataclasses.replace(problem, devices=subset), evaluations=evaluations).rate
+            rate = make_plan(dataclasses.replace(problem, devices=subset), evaluations=evaluations).throughput
         except EnsembleError:
             continue
         # Extra devices can stay idle, but they can also rule out a fused group.

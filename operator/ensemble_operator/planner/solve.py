@@ -25,6 +25,7 @@ from ensemble_operator.planner.search.goals.throughput import solve_for_throughp
 from ensemble_operator.planner.variants.cascades import choose_stages
 from ensemble_operator.planner.variants.fusion import choose_fusion, solve_fused
 from ensemble_operator.planner.variants.partitioning import choose_partitioning
+from ensemble_operator.planner.variants.transforms import solve_with_transforms
 
 EVALUATIONS = 2_000
 """The default number of matrices that a search evaluates."""
@@ -75,6 +76,8 @@ def candidates(
 ) -> list[Plan]:
     """Return up to `count` distinct plans, best first, for live measurement. See `make_plan` for the arguments."""
     planner = _Planner(count, seed, evaluations, exact_nodes, stop, progress)
+    if problem.transform is not None and not problem.fixed:
+        return solve_with_transforms(problem, planner.solve)
     return [dataclasses.replace(plan, posed=problem) for plan in planner.solve(problem)]
 
 

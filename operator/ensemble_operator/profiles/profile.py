@@ -44,6 +44,19 @@ class Point:
 
 
 @dataclass(frozen=True, slots=True)
+class TransformFacts:
+    """What the profile of an ensemble's transforms holds besides its points, which count items and CPU seconds."""
+
+    item: str
+    """The item that was measured, or the reason why none was."""
+    rows: float | None
+    """The mean number of rows of an item, or None if only the memory was measured."""
+    item_bytes: int = 0
+    files: tuple[tuple[str, str], ...] = ()
+    """The key and the digest of each file that the manifest does not pin."""
+
+
+@dataclass(frozen=True, slots=True)
 class Profile:
     """The points of one model digest, device type, precision and partition, by increasing batch size."""
 
@@ -57,6 +70,8 @@ class Profile:
     """A hash that is equal for models that can be fused, or None if unknown."""
     engine: str | None = None
     """The engines that computed the batches, separated by commas, or None if unknown."""
+    transform: TransformFacts | None = None
+    """Set in the profile of an ensemble's transforms."""
 
     @property
     def middle(self) -> Point:

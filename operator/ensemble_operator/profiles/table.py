@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from ensemble_operator.api.profile import ModelProfile
-from ensemble_operator.profiles.profile import Point, Profile
+from ensemble_operator.api.profile import ModelProfile, ProfiledTransform
+from ensemble_operator.profiles.profile import Point, Profile, TransformFacts
 from ensemble_runtime.config import Partition
 from ensemble_runtime.config.base import legacy_device_types
 from ensemble_runtime.config.batch_sizes import find_largest_useful_size
@@ -91,6 +91,8 @@ def get_key(profile: Profile) -> ProfileKey:
 
 def merge_profiles(old: Profile, new: Profile) -> Profile:
     """Merge two profiles with the same key. Points of `new` take precedence."""
+    if new.transform is not None:  # its points belong to its item
+        return new
     points = {point.batch_size: point for point in (*old.points, *new.points)}
     architecture = new.architecture or old.architecture
     return replace(
@@ -114,6 +116,22 @@ def parse_point(record: Mapping[str, Any]) -> Point:
         int(record.get("contextBytes", 0)),
         float(record.get("furtherSeconds", 0)),
     )
+
+
+def parse_transform_facts(document: object) -> TransformFacts:
+    """Parse the `transform` of a ModelProfile, or of a record of the runtime's `profile-transforms` command.
+
+    Raises:
+        ValueError: The document is invalid.
+    """
+    parsed = ProfiledTransform.model_validate(document)
+    return TransformFacts(parsed.item, parsed.rows_per_item, parsed.item_bytes, tuple(sorted(parsed.files.items())))
+
+
+def dump_transform_facts(facts: TransformFacts) -> dict[str, Any]:
+    """Serialize the `transform` of a ModelProfile."""
+    fields = {"item": facts.item, "rowsPerItem": facts.rows, "itemBytes": facts.item_bytes, "files": dict(facts.files)}
+    return {name: value for name, value in fields.items() if value}
 
 
 def dump_known_point(point: Point) -> dict[str, float]:
@@ -166,6 +184,8 @@ def parse_model_profiles(documents: Iterable[ModelProfile]) -> ProfileTable:
         profile = Profile(
             digest, device_type, precision, tuple(sorted(points)), spec.partition, spec.architecture, spec.engine
         )
+        if spec.transform is not None:
+            profile = replace(profile, transform=parse_transform_facts(spec.transform))
         factors = {(device_type, digest, other.sha256): other.factor for other in spec.interference}
         result = result.merge(ProfileTable({get_key(profile): profile}, factors))
     return result

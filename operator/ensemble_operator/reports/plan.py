@@ -7,7 +7,7 @@ from html import escape
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from ensemble_operator.planner import OneMore, Plan, Saving
+from ensemble_operator.planner import OneMore, Plan, Saving, TransformPlan
 from ensemble_operator.planner.explain import Explanation, describe_skipped_fusion
 from ensemble_operator.reports.html import ACCENT, PRIMARY, bar, chart, figures, html_page, natural, round_figure, table
 
@@ -96,7 +96,7 @@ def render_plan_html(
             )
             for one in more
         ]
-        sections.append(("With one more device", table(["type", "rows/s", "change"], lines)))
+        sections.append(("With one more device", table(["type", f"{plan.unit}/s", "change"], lines)))
     sections += [
         ("Allocation matrix", _matrix_table(plan)),
         ("Devices", _device_table(explanation)),
@@ -107,8 +107,8 @@ def render_plan_html(
         sections.append(("Cascade", table(["members of the stage", "rows that reach it"], stages)))
     members, devices = len(plan.problem.members), len(plan.open_problem.devices)
     intro = (
-        f"The predicted throughput is {round_figure(plan.rate)} rows/s for {members} member{'s' * (members > 1)} "
-        f"on {devices} device{'s' * (devices > 1)} (plan {plan.digest})."
+        f"The predicted throughput is {round_figure(plan.throughput)} {plan.unit}/s "
+        f"for {members} member{'s' * (members > 1)} on {devices} device{'s' * (devices > 1)} (plan {plan.digest})."
     )
     remarks = [
         f"{explanation.bottleneck[0].upper()}{explanation.bottleneck[1:]}.",
@@ -126,14 +126,36 @@ def describe_gap(plan: Plan) -> str:
     return f"within {plan.gap:.1%} of the best possible{limited}"
 
 
+def describe_transform(transform: TransformPlan) -> str:
+    """Describe the cost of a plan's transforms, the item that it applies to, and their cores and workers."""
+    stage = transform.stage
+    workers = f"{transform.workers} worker{'s' * (transform.workers > 1)}"
+    if stage.seconds is None:
+        return f"{stage.name}: {workers}; not profiled and not counted, as {stage.item}"
+    cores = []
+    if transform.cores:
+        cores.append(f"{transform.cores} core{'s' * (transform.cores > 1)}")
+    if transform.shared_cores:
+        cores.append(f"the members' {transform.shared_cores} core{'s' * (transform.shared_cores > 1)}")
+    rows = "1 row" if stage.rows == 1 else f"{round_figure(stage.rows or 1)} rows"
+    return (
+        f"{stage.name}: {workers} on {' and '.join(cores) or 'less than a core'}; "
+        f"{round_figure(stage.seconds * 1000)} CPU ms and {rows} per item, for {stage.item}"
+    )
+
+
 def _key_figures(plan: Plan, measured: float | None, saving: Saving | None) -> Iterator[tuple[str, str, str]]:
-    yield "Predicted throughput", f"{round_figure(plan.rate)} rows/s", describe_gap(plan)
+    unit = f"{plan.unit}/s"
+    transform = plan.transform
+    remark = describe_gap(plan) if transform is None else describe_transform(transform)
+    yield "Predicted throughput", f"{round_figure(plan.throughput)} {unit}", remark
     if measured is not None:
-        yield "Measured throughput", f"{round_figure(measured)} rows/s", f"{measured / plan.rate:.0%} of the prediction"
-    if plan.goodput is not None:
-        yield "Goodput", f"{round_figure(plan.goodput)} rows/s", "predicted"
-    if plan.p99_seconds is not None:
-        yield "p99 latency", f"{round_figure(plan.p99_seconds * 1000)} ms", "predicted"
+        ratio = measured / plan.throughput
+        yield "Measured throughput", f"{round_figure(measured)} {unit}", f"{ratio:.0%} of the prediction"
+    if plan.end_to_end_goodput is not None:
+        yield "Goodput", f"{round_figure(plan.end_to_end_goodput)} {unit}", "predicted"
+    if plan.end_to_end_p99_seconds is not None:
+        yield "p99 latency", f"{round_figure(plan.end_to_end_p99_seconds * 1000)} ms", "predicted"
     if saving is not None:
         yield "Members per row", f"{saving.members:.1f} of {saving.of}", saving.summary
     yield "Speedup", f"{plan.gain:.2f}×", f"over {round_figure(plan.baseline_rate)} rows/s with one worker per member"
@@ -181,10 +203,10 @@ def _scaling_chart(plan: Plan, points: Sequence[tuple[int, float]]) -> str:
         from matplotlib.ticker import EngFormatter, MaxNLocator
 
         devices = len(plan.open_problem.devices)
-        counts, rates = zip(*sorted((dict(points) | {devices: plan.rate}).items()), strict=True)
+        counts, rates = zip(*sorted((dict(points) | {devices: plan.throughput}).items()), strict=True)
         axes.plot(counts, rates, "o-", color=PRIMARY, label="best plan")
-        axes.plot([devices], [plan.rate], "D", color=ACCENT, markersize=8, label="this plan")
-        axes.set(xlabel="Devices", ylabel="Predicted throughput (rows/s)", ylim=(0, 1.1 * max(rates)))
+        axes.plot([devices], [plan.throughput], "D", color=ACCENT, markersize=8, label="this plan")
+        axes.set(xlabel="Devices", ylabel=f"Predicted throughput ({plan.unit}/s)", ylim=(0, 1.1 * max(rates)))
         axes.xaxis.set_major_locator(MaxNLocator(6, integer=True))
         axes.yaxis.set_major_formatter(EngFormatter(sep="") if max(rates) >= 10_000 else "{x:,g}")
 

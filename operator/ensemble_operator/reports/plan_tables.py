@@ -15,8 +15,9 @@ from ensemble_operator.messages import format_number, progress
 from ensemble_operator.planner import Plan, Saving, curve, one_more
 from ensemble_operator.planner.explain import Explanation, describe_skipped_fusion, explain_plan
 from ensemble_operator.planner.sensitivity import estimate_cascade_saving
+from ensemble_operator.planner.variants.transforms import describe_transform_bottleneck
 from ensemble_operator.reports.html import natural
-from ensemble_operator.reports.plan import describe_gap, render_plan_html, render_plan_terminal
+from ensemble_operator.reports.plan import describe_gap, describe_transform, render_plan_html, render_plan_terminal
 from ensemble_operator.reports.terminal import fits_stdout, has_colour, titled_table
 
 _MAX_LINES = 24
@@ -32,21 +33,31 @@ def render_plan(plan: Plan, measured: float | None = None) -> RenderableType:
 
 def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, str]]:
 
-    yield "predicted", f"{format_number(plan.rate)} rows/s, {describe_gap(plan)}"
+    unit = f"{plan.unit}/s"
+    transform = plan.transform
+    if transform is None:
+        yield "predicted", f"{format_number(plan.rate)} rows/s, {describe_gap(plan)}"
+    else:
+        yield "predicted", f"{format_number(plan.throughput)} {unit}"
+        yield "transform", describe_transform(transform)
+        yield "members", f"{format_number(plan.rate)} rows/s, {describe_gap(plan)}"
     if measured is not None:
-        yield "measured", f"{format_number(measured)} rows/s, {measured / plan.rate:.0%} of the prediction"
+        yield "measured", f"{format_number(measured)} {unit}, {measured / plan.throughput:.0%} of the prediction"
     yield "baseline", f"{format_number(plan.baseline_rate)} rows/s with the best batch sizes and one worker per member"
     yield "gain", f"{plan.gain:.2f}x"
     for fold in plan.problem.folded:
         yield "fused", f"{', '.join(fold)}: {len(fold)} members of one architecture"
     yield from (("fusion", reason) for reason in describe_skipped_fusion(plan))
-    yield "bottleneck", f"device {plan.bottleneck}, member {plan.bottleneck_member}"
+    yield (
+        "bottleneck",
+        describe_transform_bottleneck(plan) or f"device {plan.bottleneck}, member {plan.bottleneck_member}",
+    )
     if plan.members_per_row < len(plan.problem.members):
         yield "cascade", f"{format_number(plan.members_per_row)} of {len(plan.problem.members)} members per row"
-    if plan.p99_seconds is not None:
-        yield "p99", f"{format_number(plan.p99_seconds * 1000)} ms, predicted"
-    if plan.goodput is not None:
-        yield "goodput", f"{format_number(plan.goodput)} rows/s, predicted"
+    if plan.end_to_end_p99_seconds is not None:
+        yield "p99", f"{format_number(plan.end_to_end_p99_seconds * 1000)} ms, predicted"
+    if plan.end_to_end_goodput is not None:
+        yield "goodput", f"{format_number(plan.end_to_end_goodput)} {unit}, predicted"
     if plan.fewest_devices is not None:
         yield "fewest", f"no plan meets the rate with fewer than {plan.fewest_devices} devices"
 
@@ -157,6 +168,6 @@ def _extra_device_lines(plan: Plan) -> Iterator[str]:
         outcomes = one_more(plan, stop=lambda: time.monotonic() > deadline)
     for more in outcomes:
         caveat = "" if more.is_complete else f" (search stopped early; use --what-if devices=+1x{more.type})"
-        yield f"one more {more.type}: {format_number(more.rate)} rows/s, {more.gain - 1:+.1%}{caveat}"
+        yield f"one more {more.type}: {format_number(more.rate)} {plan.unit}/s, {more.gain - 1:+.1%}{caveat}"
     if not outcomes:
         yield "one more device: use --what-if devices=+1xTYPE"

@@ -134,7 +134,8 @@ class Pipeline:
         spec, plan = server.spec, server.plan
         output_bytes = sum(x.row_bytes for x in spec.outputs) * (1 + options.members * len(spec.members))
         self._size = max(
-            1, min(round(plan.rate * _BATCH_SECONDS), _BATCH_BYTES // (spec.row_bytes + output_bytes), _BATCH_ROWS)
+            1,
+            min(round(plan.throughput * _BATCH_SECONDS), _BATCH_BYTES // (spec.row_bytes + output_bytes), _BATCH_ROWS),
         )
         self._outputs = server.model.select_outputs(options.include)
         self._result_writer = _create_result_writer(server.model, dataset, self._outputs)

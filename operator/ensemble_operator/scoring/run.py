@@ -62,7 +62,7 @@ def score_dataset(
             with raise_on_sigterm(), closing(OfflineServer(manifest, profiles, _warm_up_arrow)) as server:
                 pipeline = Pipeline(server, dataset, store, options, ids)
                 statistics |= _run(pipeline, sum(unit.weight for unit in store.pending))
-                statistics["plannedRowsPerSecond"] = server.plan.rate
+                statistics["plannedRowsPerSecond"] = server.plan.throughput
                 first_error = pipeline.first_error
         return _finish_run(store, options, first_error, is_shard=shard is not None) | statistics
     except EnsembleError:

@@ -59,6 +59,8 @@ class TransformContext:
     """The names of the members that are combined."""
     threads: int = 1
     """The number of cores that it may use."""
+    example_shape: tuple[int, ...] | None = None
+    """For `Transform.make_example`: the manifest's `objective.itemShape`, such as a photo's height and width."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +113,9 @@ class Transform(ABC, Generic[OptionsT]):
 
     A subclass loads its files in `__init__`, and keeps the state of an item in a `Split`.
     """
+
+    default_example_shape: tuple[int, ...] = ()
+    """If `make_example` returns a file: its size without `context.example_shape`, which the plan then states."""
 
     def __init__(self, options: OptionsT, context: TransformContext) -> None:
         self.options = options

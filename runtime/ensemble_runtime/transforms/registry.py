@@ -26,13 +26,19 @@ def fetch_transform_files(ensemble: Transformable, cache: Path) -> dict[str, Fet
     return {key: fetch(source, cache) for key, source in list_transform_files(ensemble.transforms).items()}
 
 
-def load_chain(ensemble: Transformable, files: Mapping[str, FetchedModel] | None = None, threads: int = 1) -> Chain:
+def load_chain(
+    ensemble: Transformable,
+    files: Mapping[str, FetchedModel] | None = None,
+    threads: int = 1,
+    example_shape: tuple[int, ...] | None = None,
+) -> Chain:
     """Load the transforms of an ensemble that has some.
 
     Args:
         ensemble: A validated spec or `RuntimeConfig`.
         files: The result of `fetch_transform_files`.
         threads: The number of cores that the transforms may use.
+        example_shape: See `TransformContext.example_shape`.
 
     Raises:
         EnsembleError: A transform or one of its libraries cannot be loaded.
@@ -50,6 +56,7 @@ def load_chain(ensemble: Transformable, files: Mapping[str, FetchedModel] | None
             combination=ensemble.combination,
             members=members,
             threads=threads,
+            example_shape=example_shape if index == 0 else None,
         )
         transforms.append(_create_transform(f"transforms[{index}]", spec.parse_options(), context))
     return Chain(transforms)

@@ -34,7 +34,7 @@ def score(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
         server = SimpleNamespace(
             model=ServedModel("", "echo", (TensorMetadata("x", Datatype.FP64, (width,), columns=columns),), 64, None),
             spec=SimpleNamespace(outputs=(), members=(), row_bytes=8 * width),
-            plan=SimpleNamespace(rate=14, matrix=[[1]]),  # batches of 7 rows
+            plan=SimpleNamespace(throughput=14, matrix=[[1]]),  # batches of 7 rows
             request_rows=64,
             close=lambda: None,
         )

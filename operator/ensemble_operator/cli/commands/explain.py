@@ -36,12 +36,13 @@ def _render(body: KubeObject, reasons: list[str], plans: Mapping[int, Plan], rem
     name = body["metadata"]["name"]
     parts: list[RenderableType] = [*reasons]
     if scaling := get_status(body).get("autoscaling"):
+        unit = "items" if body["spec"].get("transforms") else "rows"
         scale = Scale(scaling["replicas"], scaling["devicesPerReplica"], scaling["idle"])
-        parts += ["", Text(f"Autoscaling: {scale}, for {scaling['capacity']:,.0f} rows/s", style="bold")]
+        parts += ["", Text(f"Autoscaling: {scale}, for {scaling['capacity']:,.0f} {unit}/s", style="bold")]
         parts += [f"- {x['time']} {x['reason']} {x['message']}" for x in scaling.get("decisions", ())]
     for replica, plan in plans.items():
         title = f"Plan {plan.digest} of {name}" + (f", replica {replica}" if len(plans) > 1 else "")
-        gateway_limit = describe_gateway_bottleneck(parse_deployed_spec(body), plan.rate)
+        gateway_limit = describe_gateway_bottleneck(parse_deployed_spec(body), plan)
         parts += ["", Text(title, style="bold"), "", render_explanation(plan, gateway_limit=gateway_limit)]
     actions = [f"- {remedy}" for remedy in remedies] or ["No action is needed."]
     parts += ["", Text("What to do", style="bold"), *actions]

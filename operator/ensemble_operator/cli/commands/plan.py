@@ -77,15 +77,17 @@ def _print_trials(best: SelectedPlan, output: OutputFormat) -> None:
     tried = []
     for trial in best.trials:
         failure = {"failure": trial.failure} if trial.failure else {}
-        tried.append({"digest": trial.plan.digest, "rate": trial.plan.rate, "measuredRate": trial.rate, **failure})
+        tried.append(
+            {"digest": trial.plan.digest, "rate": trial.plan.throughput, "measuredRate": trial.rate, **failure}
+        )
     document = explanation_document(best.plan) | {"measuredRate": best.measured_rate, "tried": tried}
     emit(output, document, lambda: _render_trials(best))
 
 
 def _render_trials(best: SelectedPlan) -> RenderableType:
     rows = [
-        [t.plan.digest, format_number(t.plan.rate), "failed" if t.failure else format_number(t.rate)]
+        [t.plan.digest, format_number(t.plan.throughput), "failed" if t.failure else format_number(t.rate)]
         for t in best.trials
     ]
-    columns = ["plan", "predicted rows/s", "measured rows/s"]
+    columns = ["plan", f"predicted {best.plan.unit}/s", f"measured {best.plan.unit}/s"]
     return Group(titled_table("Measured plans", columns, rows), render_explanation(best.plan, best.measured_rate))

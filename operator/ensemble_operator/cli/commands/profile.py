@@ -11,6 +11,7 @@ from ensemble_operator.cli.output import OutputFormat, emit
 from ensemble_operator.data.sample import SampleFile
 from ensemble_operator.local.planning import PlanningInput, prepare_planning, with_interference
 from ensemble_operator.local.profile_documents import build_profile_document, list_member_profiles
+from ensemble_operator.manifests.transforms import find_transform_profile
 from ensemble_operator.messages import format_number
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import MIB
@@ -42,7 +43,26 @@ def show_profiles(
         prepared = with_interference(prepared)
     known = list(list_member_profiles(prepared))
     documents = [build_profile_document(name, profile, prepared) for name, profile in known]
-    emit(output, documents, lambda: Group(*_render(prepared, known)))
+    transforms = find_transform_profile(prepared.ensemble.spec, prepared.profiles)
+    if transforms is not None:
+        documents.append(build_profile_document(f"transforms-{transforms.digest[:12]}", transforms, prepared))
+    emit(output, documents, lambda: Group(*_render(prepared, known), *_render_transforms(transforms)))
+
+
+def _render_transforms(profile: Profile | None) -> Iterator[RenderableType]:
+    facts = profile and profile.transform
+    if profile is None or facts is None:
+        return
+    if facts.rows is None:
+        yield f"The transforms are not profiled, as {facts.item}; pass --data."
+        return
+    rows = []
+    for point in profile.points:
+        figures = (point.seconds / point.batch_size * 1000, facts.rows, point.memory_bytes / MIB)
+        rows.append([str(point.batch_size), *map(format_number, figures)])
+    columns = ["batch size", "CPU ms per item", "rows per item", "MiB"]
+    yield titled_table("Transforms", columns, rows, left=0)
+    yield f"measured on {facts.item}"
 
 
 def _render(prepared: PlanningInput, known: Sequence[tuple[str, Profile]]) -> Iterator[RenderableType]:

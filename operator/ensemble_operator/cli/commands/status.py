@@ -35,7 +35,8 @@ def _document(body: KubeObject) -> dict[str, Any]:
 
 
 def _render_list(ensembles: list[KubeObject], namespace: str) -> RenderableType:
-    columns = ["name", "ready", "reason", "members", "replicas", "devices", "nodes", "planned rows/s", "observed"]
+    unit = "items" if any(body["spec"].get("transforms") for body in ensembles) else "rows"
+    columns = ["name", "ready", "reason", "members", "replicas", "devices", "nodes", f"planned {unit}/s", "observed"]
     rows = [_summary_row(body, get_status(body)) for body in ensembles]
     return titled_table(f"Ensembles in namespace {namespace}", columns, rows, left=3)
 
@@ -74,7 +75,8 @@ def _header_lines(body: KubeObject, status: Mapping[str, Any]) -> Iterator[str]:
     yield f"{body['metadata']['name']}: {status.get('members', '0')} members, {replicas} replicas ready"
     if is_stale(body):
         yield "the operator has not observed the current spec yet; this status describes an earlier one"
-    yield f"plan {status.get('plan') or _NONE}: {predicted} rows/s predicted, {observed} observed"
+    unit = "items" if body["spec"].get("transforms") else "rows"
+    yield f"plan {status.get('plan') or _NONE}: {predicted} {unit}/s predicted, {observed} observed"
     if rollout := status.get("rollout"):
         yield from _rollout_lines(rollout)
     if status.get("bottleneck"):

@@ -282,4 +282,4 @@ def estimate_gpus(plan: Plan, rate: float) -> int:
         if not free or max(free) < size:
             free.append(gpus[0].memory_bytes)
         free[free.index(max(free))] -= size
-    return max(1, len(free), math.ceil(2 * rate / plan.rate * len(gpus)))
+    return max(1, len(free), math.ceil(2 * rate / plan.throughput * len(gpus)))

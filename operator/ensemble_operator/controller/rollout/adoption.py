@@ -41,6 +41,8 @@ class AdoptedPod:
     version: VersionId
     """The version that it is to serve. It differs from `pod_revision` after an in-place update."""
     is_updatable: bool
+    transform: labels.TransformCores | None = None
+    """For a head pod with transforms, their cores."""
 
 
 def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
@@ -67,6 +69,7 @@ def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
             movable=labels.MOVABLE in pod.annotations,
             version=VersionId(pod.annotations.get(labels.VERSION, pod.revision).partition(".")[0]),
             is_updatable=labels.UPDATE in pod.annotations,
+            transform=labels.parse_transform_cores(pod.annotations),
         )
     except ValueError:
         return None

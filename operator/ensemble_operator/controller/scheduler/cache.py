@@ -170,13 +170,15 @@ def _canonical_key(problem: Problem) -> Hashable:
         problem.open_stages,
         tuple((fold.members, tuple(sorted(fold.profiles.items()))) for fold in problem.folds),
         problem.fixed,
+        problem.transform,
     )
 
 
 def _exact_key(problem: Problem) -> Hashable:
     """Return a cache key that includes names. Members compare by identity, since repeated requests reuse them."""
     running = frozenset(problem.running.items())
-    return problem.devices, id(problem.members), problem.objective, running, problem.open_stages, problem.fixed
+    settings = problem.objective, problem.open_stages, problem.fixed, problem.transform
+    return problem.devices, id(problem.members), running, settings
 
 
 def _device_name(place: int) -> str:
@@ -347,7 +349,7 @@ class SchedulerCache:
 
     def get_host_memory(self, demand: Demand, placed: ReplicaPlacement) -> Mapping[str, int]:
         """Return the bytes that a placement's GPU pods request, by node."""
-        record, key = demand.record, (demand.spec_revision, frozenset(placed.running.items()))
+        record, key = demand.record, (demand.spec_revision, frozenset(placed.running.items()), placed.plan.transform)
         known = self.ensembles[record.uid].host_memory
         if len(known) > _MAX_CACHED_PLACEMENTS:
             known.clear()

@@ -81,6 +81,7 @@ from ensemble_operator.controller.scheduler.rejections import NO_SURGE, QUEUED
 from ensemble_operator.controller.scheduler.request import DeviceRequest, Holdings, Rank, Replica, index_cells
 from ensemble_operator.controller.scheduler.scaling import ReplicaScaler, keep_scale
 from ensemble_operator.controller.scheduler.shortfall import explain_no_devices
+from ensemble_operator.controller.scheduler.transforms import assign_transform_cores, find_missing_transform_profile
 from ensemble_operator.controller.scheduler.trust import distrust_foreign_pods
 from ensemble_operator.inventory.builder import LINUX
 from ensemble_operator.inventory.constraints import NodeConstraints, is_draining, restrict_to_nodes
@@ -277,6 +278,7 @@ class _SchedulingCycle:
         measured, without_folds = self._cache.get_profiles(namespace, self._cluster.profiles.get(namespace, ()), rows)
         table = add_estimates(measured, rollout.state.estimates)
         needed, missing = self._find_missing_profiles(record, spec, rollout.digests, offer, constraints, table)
+        missing += find_missing_transform_profile(spec, table, self._cluster, namespace)
         background: tuple[MissingProfile, ...] = ()
         if rollout.pod_revision is not None and not spec.devices.simulated:
             background = find_missing_fusion_costs(
@@ -329,6 +331,8 @@ class _SchedulingCycle:
             problem = self._cache.get_problem(demand, kinds, context.table, is_fallback=is_fallback)
         except EnsembleError as error:
             return draft.block_for_capacity(str(error))
+        if demand.spec.transforms and problem.transform is None:  # it has their cost and the digests of their files
+            return draft.block(BlockReason.WAITING, "waiting for the profile of the transforms")
         autoscaling = demand.spec.autoscaling
         if autoscaling is not None and not is_fallback:
             return self._request_autoscaled(draft, demand, problem, offer)
@@ -437,6 +441,7 @@ class _SchedulingCycle:
             ready_pods=demand.ready_pods,
             pod_slots=frozenset((d.node, d.name) for pod in pods for d in pod.devices),
         )
+        problem = assign_transform_cores(demand, problem, max_devices, self._inventory.nodes, pods)
         movable = find_movable_replicas(spec, pods, self._capacity.nodes)
         compute_memory = partial(self._cache.get_host_memory, demand)
         return build_request(demand, problem, rank, holdings, movable, compute_memory, max_devices)
@@ -575,6 +580,8 @@ class _SchedulingCycle:
     def _plan_simulated(self, draft: Draft, demand: Demand, problem: Problem) -> Draft:
         """Plan on simulated devices. They are unlimited, so each replica gets all of them."""
         before = demand.held.get(0, Replica((), {}))
+        pods = self._pods.by_owner[demand.record.uid]
+        problem = assign_transform_cores(demand, problem, len(problem.devices), self._inventory.nodes, pods)
         try:
             plan = self._cache.solve(replace(problem, running=dict(before.running)))
         except EnsembleError as error:

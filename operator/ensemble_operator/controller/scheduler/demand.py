@@ -30,7 +30,7 @@ from ensemble_operator.controller.scheduler.request import (
     index_cells,
 )
 from ensemble_operator.inventory.constraints import NodeAffinity, NodeConstraints
-from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS
+from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Node
 from ensemble_operator.inventory.pools import get_pod_group
@@ -38,7 +38,7 @@ from ensemble_operator.manifests.fusion import has_single_gpu_process
 from ensemble_operator.manifests.prediction_log import compute_uploader_requests, compute_writer_bytes
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, TORCH_BYTES, compute_extra_gateway_millis
 from ensemble_operator.manifests.revision import PodRevision, SpecRevision
-from ensemble_operator.planner import Plan, Problem
+from ensemble_operator.planner import Plan, Problem, TransformStage
 from ensemble_runtime.config import DeviceKind
 
 _MAX_ATTEMPTS = 3
@@ -131,6 +131,13 @@ def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()
     )
 
 
+def get_device_limit(spec: EnsembleSpec, problem: Problem, max_devices: int | None) -> int:
+    """Return the most devices of a replica. `max_devices` overrides the spec's limit."""
+    # The CPU device of a partitioned member counts as a device of the replica.
+    default = len(spec.members) + sum(bool(member.pairs) for member in problem.members)
+    return max_devices or spec.devices.max or default
+
+
 def build_request(
     demand: Demand,
     problem: Problem,
@@ -142,14 +149,14 @@ def build_request(
 ) -> DeviceRequest:
     """Build the device request for a demand. `max_devices` overrides the spec's limit per replica."""
     spec = demand.spec
-    # The CPU device of a partitioned member counts as a device of the replica.
-    default = len(spec.members) + sum(bool(member.pairs) for member in problem.members)
+    # Pods report items, and shares of GPUs are planned in rows.
+    rows_per_item = (problem.transform and problem.transform.rows) or 1
     has_process_per_member = demand.constraints.sharing and not has_single_gpu_process(spec)
     replicas = ReplicaDemand(
-        max_devices=max_devices or spec.devices.max or default,
+        max_devices=get_device_limit(spec, problem, max_devices),
         indices=demand.replica_indices,
         gpu_members=_gpu_only_members(demand) if spec.devices.kinds is None else {},
-        observed_rate=demand.observed_rate,
+        observed_rate=demand.observed_rate and demand.observed_rate * rows_per_item,
         gpu_processes=len(problem.members) if has_process_per_member else 1,
     )
     # A pod with a share requests the host cores for one GPU, whatever its replica may grow to.
@@ -159,7 +166,7 @@ def build_request(
         pod_bytes=PROCESSES_BYTES + TORCH_BYTES + 2 * spec.serving.max_body_mib * MIB,
         gpu_millis=0 if gpus_only else GPU_MILLIS,
         gpu_exclusive_millis=0 if gpus_only else GPU_EXCLUSIVE_MILLIS,
-        overhead=_pod_overhead(demand),
+        overhead=_pod_overhead(demand, problem.transform),
         compute_memory=compute_memory,
     )
     moves = MovePolicy(
@@ -198,11 +205,14 @@ def find_movable_replicas(spec: EnsembleSpec, pods: Iterable[AdoptedPod], nodes:
     )
 
 
-def _pod_overhead(demand: Demand) -> tuple[int, int]:
-    """Return the millicores and bytes that a pod requests for sidecars, logging and additional gateways."""
+def _pod_overhead(demand: Demand, transform: TransformStage | None) -> tuple[int, int]:
+    """Return the millicores and bytes that a pod requests for sidecars, logging, transforms and further gateways."""
     (millis, size), serving = demand.injected, demand.spec.serving
     upload_millis, upload_bytes = compute_uploader_requests(serving)
     millis, size = millis + upload_millis, size + upload_bytes + compute_writer_bytes(serving)
+    if transform is not None:
+        millis += MILLIS * transform.cores
+        size += transform.count_workers(transform.cores) * transform.worker_bytes
     others = serving.gateway_count - 1
     return millis + compute_extra_gateway_millis(serving.gateway_count), size + others * 2 * serving.max_body_mib * MIB
 

@@ -198,7 +198,8 @@ class ProfilingDevices:
     def __init__(self, left: Ledger, missing: Iterable[MissingProfile]) -> None:
         """Assign from `left`, the devices that are neither allocated nor reserved, for the `missing` profiles."""
         self._left = left.clone()
-        self._busy_types = {one.key[1] for one in missing if one.measuring and one.problem is None}
+        running = (one for one in missing if one.measuring and one.problem is None)
+        self._busy_types = {one.key[1] for one in running if not one.is_transform}
         """The device types on which a profiling pod runs or starts, and which therefore become free soon."""
         self._chosen: dict[ObjectKey, Device] = {}
         self._pairs: dict[ObjectKey, DevicePair] = {}
@@ -207,6 +208,8 @@ class ProfilingDevices:
         self, namespace: str, missing: MissingProfile, samples: Iterable[Device], constraints: NodeConstraints
     ) -> MissingProfile:
         """Return a missing profile with the device or the pair to measure it on, if one is free."""
+        if missing.is_transform:
+            return missing
         pod_key = namespace, missing.pod
         device = self.device_for(pod_key, missing.key, samples, constraints)
         pair = None if device else self.pair_for(pod_key, missing.key, constraints)

@@ -107,7 +107,9 @@ class ReplicaScaler:
         limit = min(request.demand.max_devices, spec.autoscaling.max_devices // spec.autoscaling.min_replicas)
         types = frozenset(device.type for device in (*offer.kinds, *offer.ahead))
         supply = min(offer.supply.devices, spec.autoscaling.max_devices)
-        inputs = demand.spec_revision, request.members, types, limit, supply, spec.autoscaling.idle is None
+        transform = request.problem.transform
+        costs = request.members, transform and (transform.seconds, transform.rows)
+        inputs = demand.spec_revision, costs, types, limit, supply, spec.autoscaling.idle is None
         if inputs != state.inputs or (state.steps is None and not state.sizes.goodput):
             state.sizes, state.needs_all_sizes = _Sizes(), False
             state.steps = self._solve_sizes(state, demand, build, limit)
@@ -146,7 +148,7 @@ class ReplicaScaler:
             sized = build(demand, devices)
             plan = self._plan(spec, replace(sized, demand=replace(sized.demand, on_cpu=True)))
             if plan is not None:
-                sizes.idle_devices, sizes.idle_rate = len(plan.devices), plan.rate
+                sizes.idle_devices, sizes.idle_rate = len(plan.devices), plan.throughput
                 break
             yield
         state.sizes = sizes
@@ -267,7 +269,7 @@ def _apply_scale(request: DeviceRequest, scale: Scale, sizes: _Sizes, *, has_ret
 
 
 def _get_goodput(spec: EnsembleSpec, plan: Plan) -> float:
-    return min(plan.goodput or 0.0, compute_gateway_rate(spec))
+    return min(plan.end_to_end_goodput or 0.0, compute_gateway_rate(spec, plan))
 
 
 def _with_indices(demand: Demand, indices: frozenset[int]) -> Demand:

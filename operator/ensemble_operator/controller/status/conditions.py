@@ -28,6 +28,7 @@ from ensemble_operator.manifests.gateway_capacity import describe_gateway_bottle
 from ensemble_operator.manifests.objects import Owner, hash_json
 from ensemble_operator.manifests.services import make_endpoint_url
 from ensemble_operator.planner import Plan
+from ensemble_operator.planner.variants.transforms import describe_transform_bottleneck
 
 ConditionStatus = Literal["True", "False", "Unknown"]
 
@@ -211,7 +212,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         "selector": labels.format_selector(labels.select_heads(view.record.name)),
         "reason": _summary_reason(conditions),
         "plan": _plan_hash(plans),
-        "rate": _round_significant(sum(plan.rate for plan in plans.values())) if plans else None,
+        "rate": _round_significant(sum(plan.throughput for plan in plans.values())) if plans else None,
         "observedRate": _round_significant(view.observed.rate),
         "bottleneck": _bottleneck(plans, ensemble),
         "devices": len(devices),
@@ -353,7 +354,7 @@ def _profiled_condition(decision: Decision) -> Condition:
         message = "; ".join(f"{_describe_profiling_pod(m)}: {m.problem}" for m in stuck)
         return Condition(kind, "False", _extract_reason(stuck[0].problem or ""), message)
     waits = ", ".join(f"{m.member} on {m.key[1]}" for m in decision.profiling.missing)
-    if not any(m.device or m.measuring for m in decision.profiling.missing):
+    if not any(m.can_start or m.measuring for m in decision.profiling.missing):
         return Condition(kind, "False", "NoDeviceToMeasureOn", f"no device is free to profile {waits}")
     if awaited := _describe_profiling_wait(decision):
         return Condition(kind, "False", "AwaitingNodes", awaited)
@@ -543,9 +544,15 @@ def _plan_hash(plans: Mapping[int, Plan]) -> str | None:
 def _bottleneck(plans: Mapping[int, Plan], ensemble: InferenceEnsemble | None) -> str | None:
     if not plans:
         return None
-    slowest = min((plan for _, plan in sorted(plans.items())), key=lambda plan: plan.rate)
-    limit = ensemble and describe_gateway_bottleneck(ensemble.spec, max(plan.rate for plan in plans.values()))
-    return f"{slowest.bottleneck}: {slowest.bottleneck_member}" + (f"; the gateway is {limit}" if limit else "")
+    by_replica = [plan for _, plan in sorted(plans.items())]
+    slowest = min(by_replica, key=lambda plan: plan.throughput)
+    fastest = max(by_replica, key=lambda plan: plan.throughput)
+    text = describe_transform_bottleneck(slowest) or f"{slowest.bottleneck}: {slowest.bottleneck_member}"
+    transform = slowest.transform
+    if transform is not None and transform.stage.seconds is None:
+        text += f"; transform {transform.stage.name} is not profiled, and `rate` counts {slowest.unit}"
+    limit = ensemble and describe_gateway_bottleneck(ensemble.spec, fastest)
+    return f"{text}; the gateway is {limit}" if limit else text
 
 
 def _count_ready_members(pods: Mapping[str, ManagedPod]) -> int:

@@ -9,9 +9,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from ensemble_operator.api.objective import Goal
+from ensemble_operator.inventory.cpu import GPU_MILLIS, MILLIS, count_cores
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.pools import get_pod_group
 from ensemble_operator.planner.model.problem import Problem
+from ensemble_operator.planner.model.transforms import TransformPlan, plan_transforms
+from ensemble_runtime.config import DeviceKind
+
+_MAX_UTILIZATION = 0.99
+"""Keeps the p99 of given cells finite, if their transforms cannot sustain the objective's rate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +32,7 @@ class Plan:
     work: tuple[tuple[float, ...], ...]
     """Devices x members: the fraction of the member's rows that the cell processes; each column sums to 1."""
     rate: float
-    """Rows per second that every member sustains."""
+    """Rows per second that every member sustains. With transforms, clients see `throughput`."""
     bound: float
     """Upper bound on the rate of any matrix."""
     baseline_rate: float
@@ -48,6 +54,51 @@ class Plan:
     def open_problem(self) -> Problem:
         """The problem without this plan's choices. Replanning starts from it, so that those are made again."""
         return dataclasses.replace(self.posed or self.problem, fixed=False)
+
+    @property
+    def transform(self) -> TransformPlan | None:
+        """The cores, the workers and the capacity of the ensemble's transforms, if it has any."""
+        stage = (self.posed or self.problem).transform
+        if stage is None:
+            return None
+        devices = self.devices
+        gpus = sum(device.kind is DeviceKind.GPU for device in devices)
+        return plan_transforms(stage, self.rate, sum(map(count_cores, devices)), gpus * GPU_MILLIS / MILLIS)
+
+    @property
+    def rows_per_item(self) -> float:
+        """The members' rows for each item of a request. Without transforms, an item is a row."""
+        stage = (self.posed or self.problem).transform
+        return 1.0 if stage is None or stage.rows is None else stage.rows
+
+    @property
+    def unit(self) -> str:
+        """What `throughput` counts: items, or rows if there are no transforms or their rows per item are unknown."""
+        stage = (self.posed or self.problem).transform
+        return "rows" if stage is None or stage.rows is None else "items"
+
+    @property
+    def throughput(self) -> float:
+        """The rate of the whole ensemble, in `unit` per second."""
+        transform = self.transform
+        return self.rate if transform is None else transform.rate
+
+    @property
+    def end_to_end_goodput(self) -> float | None:
+        """The `goodput` of the whole ensemble, in `unit` per second."""
+        transform = self.transform
+        if transform is None or self.goodput is None:
+            return self.goodput
+        return min(self.goodput / self.rows_per_item, transform.find_max_rate())
+
+    @property
+    def end_to_end_p99_seconds(self) -> float | None:
+        """The sum of `p99_seconds` and the p99 of the transforms."""
+        transform = self.transform
+        if transform is None or self.p99_seconds is None:
+            return self.p99_seconds
+        rate = self.end_to_end_goodput or (self.problem.objective.rate or 0.0) / self.rows_per_item
+        return self.p99_seconds + transform.predict_p99(min(rate, _MAX_UTILIZATION * transform.capacity))
 
     @property
     def gap(self) -> float:
@@ -134,24 +185,32 @@ class Plan:
                 cell.append(second.name)
             cells.append(cell)
         text = json.dumps(sorted(cells), separators=(",", ":"))
+        stage = (self.posed or self.problem).transform
+        if stage is not None:  # pods request these cores, and load these files
+            text += json.dumps([stage.cores, stage.files])
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
     def document(self) -> dict[str, Any]:
-        """Return the plan as plain data for `-o json` and the status, with rates in rows per second."""
+        """Return the plan as plain data for `-o json` and the status, with rates in `unit` per second."""
         figures = {
-            "rate": self.rate,
-            "bound": self.bound,
+            "rate": self.throughput,
+            "bound": self.bound / self.rows_per_item,
             "gap": self.gap,
-            "baselineRate": self.baseline_rate,
+            "baselineRate": self.baseline_rate / self.rows_per_item,
             "gain": self.gain,
-            "p99Seconds": self.p99_seconds,
-            "goodput": self.goodput,
+            "p99Seconds": self.end_to_end_p99_seconds,
+            "goodput": self.end_to_end_goodput,
             "fewestDevices": self.fewest_devices,
             "price": self.price or None,
         }
         document: dict[str, Any] = {"digest": self.digest}
         document |= {name: round_off_noise(value) for name, value in figures.items() if value is not None}
         document["bottleneck"] = {"device": self.bottleneck, "member": self.bottleneck_member}
+        transform = self.transform
+        if transform is not None:
+            document |= {"unit": self.unit, "transform": transform.document()}
+            if transform.is_bottleneck:
+                document["bottleneck"]["transform"] = transform.stage.name
         document["members"] = [member.name for member in self.problem.members]
         if self.problem.folded:
             document["folds"] = [list(group) for group in self.problem.folded]

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.planner.model.transforms import TransformStage
 from ensemble_operator.profiles.profile import Profile
 from ensemble_runtime.config import MAX_MEMBERS
 from ensemble_runtime.errors import ManifestError
@@ -78,6 +79,8 @@ class Problem:
     """Evaluate the running cells without searching for another plan."""
     is_offline: bool = False
     """Whether the plan is for batch inference, where fusion may slow single rows."""
+    transform: TransformStage | None = None
+    """The ensemble's transforms. The rest of the problem, including the objective, counts the members' rows."""
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.devices) <= MAX_DEVICES:

@@ -85,6 +85,11 @@ class TransformOptions(Schema):
         return parts
 
     @property
+    def max_item_bytes(self) -> int:
+        """The memory for the largest item that the transform's limits accept. A pod requests it for each worker."""
+        return 0
+
+    @property
     def is_batched(self) -> bool:
         """Whether the implementation is a `BatchTransform`."""
         return False

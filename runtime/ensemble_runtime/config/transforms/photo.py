@@ -81,6 +81,11 @@ class PhotoOptions(TransformOptions):
         DEFAULT_MAX_OUTPUT_ELEMENTS, ge=1, le=2**36, description="The limit on the values in the masks of one photo."
     )
 
+    @property
+    def max_item_bytes(self) -> int:
+        """See `TransformOptions.max_item_bytes`. Pillow stores a pixel in 4 bytes, and a conversion copies it."""
+        return 2 * 4 * self.max_pixels
+
     def get_resize(self, name: str) -> Resize:
         """Return the resizing for an input."""
         by_input = {resize.input: resize for resize in self.resize}

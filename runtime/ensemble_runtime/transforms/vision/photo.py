@@ -30,7 +30,6 @@ _FORMATS = ("JPEG", "PNG")
 _REDUCING_GAP = 2
 """A reduced JPEG is at least this many times as large as needed, so that the resize filter still shapes the result."""
 _STRIP_PIXELS = 2**20
-_EXAMPLE_SIZE = (1080, 1920)
 _EXAMPLE_QUALITY = 90
 _EXAMPLE_NOISE = 4
 """The standard deviation of the example's grain. Its JPEG then has about 2 bits per pixel, as photos do."""
@@ -38,6 +37,8 @@ _EXAMPLE_NOISE = 4
 
 class Photo(Transform[PhotoOptions]):
     """Turns a photo into one part, with an image for each input."""
+
+    default_example_shape = (1080, 1920)
 
     def __init__(self, options: PhotoOptions, context: TransformContext) -> None:
         super().__init__(options, context)
@@ -73,7 +74,9 @@ class Photo(Transform[PhotoOptions]):
 
     def make_example(self) -> Tensors:
         """Return a JPEG of the typical size, with smooth colors and some grain."""
-        height, width = _EXAMPLE_SIZE
+        shape = self.context.example_shape or self.default_example_shape
+        height = shape[0]
+        width = shape[1] if len(shape) > 1 else height
         random = np.random.default_rng(0)
         colors = Image.fromarray(random.integers(32, 224, (height // 32 + 1, width // 32 + 1, 3), np.uint8))
         smooth = np.asarray(colors.resize((width, height), Image.Resampling.BILINEAR))

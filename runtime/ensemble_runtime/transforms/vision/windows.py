@@ -65,11 +65,13 @@ class SlidingWindows(Transform[WindowOptions]):
         return _WindowSplit(self, image, grid, sources, wanted)
 
     def make_example(self) -> Tensors:
-        """Return random values that need a few windows along each axis."""
+        """Return random values of the stated size, or else so many that they need a few windows along each axis."""
         spec = self.context.items.inputs[0]
         shape = [max(size, 1) for size in spec.shape]
+        stated_sides = iter(self.context.example_shape or ())
         for axis, size in zip(self.get_item_axes(self.input_axes), self._grid_window, strict=True):
-            shape[axis] = size + (_EXAMPLE_WINDOWS_PER_SIDE - 1) * int(size * (1 - self.options.overlap))
+            default_side = size + (_EXAMPLE_WINDOWS_PER_SIDE - 1) * int(size * (1 - self.options.overlap))
+            shape[axis] = next(stated_sides, default_side)
         values = np.random.default_rng(0).random(shape, np.float32)
         return {spec.name: (values if spec.datatype.fractions else values * 256).astype(spec.numpy)}
 

@@ -1,0 +1,157 @@
+"""Decides how many cores a replica's transforms get, and finds out whether they lack a profile.
+
+The cores are chosen before the devices, so that the ledger can book them like the rest of a pod's overhead. A replica
+keeps them until its spec or the transforms' profile changes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Iterable, Sequence
+from dataclasses import replace
+from statistics import median_low
+
+from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.controller.decision import TRANSFORMS, ClusterIndex, MissingProfile
+from ensemble_operator.controller.rollout.adoption import AdoptedPod
+from ensemble_operator.controller.scheduler.demand import Demand, get_device_limit
+from ensemble_operator.inventory.constraints import explain_unschedulable
+from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, MILLIS
+from ensemble_operator.inventory.node import Node
+from ensemble_operator.manifests.transform_profiling import make_transform_pod_name
+from ensemble_operator.manifests.transforms import find_transform_profile, get_transform_key
+from ensemble_operator.planner import Problem, TransformStage
+from ensemble_operator.profiles.table import ProfileTable
+from ensemble_runtime.config import DeviceKind
+
+_TARGET_UTILIZATION = 0.7
+"""Of the cores for a stated rate, or for a latency target. The rest keeps queues short."""
+_SYSTEM_MILLIS = 1000
+"""The CPU of a node that is left to DaemonSets."""
+
+
+def find_missing_transform_profile(
+    spec: EnsembleSpec, table: ProfileTable, cluster: ClusterIndex, namespace: str
+) -> tuple[MissingProfile, ...]:
+    """Return the profile of an ensemble's transforms, if it has some and `table` lacks it."""
+    if not spec.transforms or find_transform_profile(spec, table) is not None:
+        return ()
+    name = make_transform_pod_name(spec)
+    pod = cluster.managed_pods.get(namespace, {}).get(name)
+    missing = MissingProfile(
+        key=get_transform_key(spec),
+        member=TRANSFORMS,
+        device=None,
+        last_error=cluster.profiling_failures.get(namespace, {}).get(name),
+        measuring=pod is not None,
+        problem=None if pod is None else pod.problem,
+        pod=name,
+    )
+    return (missing,)
+
+
+def assign_transform_cores(
+    demand: Demand, problem: Problem, max_devices: int | None, nodes: Iterable[Node], pods: Sequence[AdoptedPod]
+) -> Problem:
+    """Return the problem with the cores that its transforms get in each replica.
+
+    Args:
+        max_devices: Overrides the spec's limit of devices per replica.
+        nodes: All nodes, including planned ones.
+        pods: The ensemble's pods.
+    """
+    stage = problem.transform
+    if stage is None:
+        return problem
+    size = max_devices if demand.spec.autoscaling is not None else None
+    cores = _find_running_cores(demand, stage, size, pods)
+    if cores is None:
+        usable = [node for node in nodes if explain_unschedulable(node, demand.constraints) is None]
+        held = max((pod.transform.cores for pod in pods if pod.serving and pod.transform), default=0)
+        cores = _choose_cores(demand, problem, get_device_limit(demand.spec, problem, max_devices), usable, held)
+    return replace(problem, transform=replace(stage, cores=cores))
+
+
+def _find_running_cores(
+    demand: Demand, stage: TransformStage, max_devices: int | None, pods: Sequence[AdoptedPod]
+) -> int | None:
+    """Return the cores of a pod that was planned for this spec, profile and size, or None if there is none."""
+    for pod in sorted(pods, key=lambda pod: pod.created):
+        running = pod.transform
+        if running is None or not pod.serving:
+            continue
+        is_same_size = max_devices is None or running.devices == max_devices
+        if pod.spec_revision == demand.spec_revision and running.seconds == stage.seconds and is_same_size:
+            return running.cores
+    return None
+
+
+def _choose_cores(demand: Demand, problem: Problem, devices: int, nodes: Sequence[Node], held: int) -> int:
+    """Return the cores that keep up with the members, as far as a node has them.
+
+    Args:
+        devices: The most devices of a replica.
+        held: The cores of the ensemble's present pods, which become free when they are replaced.
+    """
+    stage = problem.transform
+    assert stage is not None
+    if stage.has_fixed_workers:
+        return stage.workers
+    if stage.seconds is None:
+        return 0
+    types = {name for member in problem.members for name in member.profiles}
+    kinds = {device.kind for device in problem.devices if device.type in types}
+    wanted = _count_needed_cores(problem, devices, on_cpus=kinds == {DeviceKind.CPU})
+    gpu_types = types if DeviceKind.GPU in kinds else set()
+    available = _count_available_cores(nodes, gpu_types, devices, held)
+    if DeviceKind.SIMULATED in kinds:  # no ledger places such a pod, and it has no core otherwise
+        available = max(1, available)
+    return min(wanted, available)
+
+
+def _count_needed_cores(problem: Problem, devices: int, *, on_cpus: bool) -> int:
+    stage = problem.transform
+    assert stage is not None and stage.seconds is not None
+    objective = problem.objective
+    needed = _estimate_row_rate(problem, devices) / (stage.rows or 1) * stage.seconds
+    if objective.rate is not None or objective.p99_ms is not None:
+        needed /= _TARGET_UTILIZATION
+    # Beside CPU members, a fraction of a core comes out of theirs.
+    can_share = on_cpus and objective.rate is None
+    return math.floor(needed) if can_share else math.ceil(needed)
+
+
+def _count_available_cores(nodes: Sequence[Node], gpu_types: Container[str], devices: int, held: int) -> int:
+    """Return a replica's share of the median node, or fewer cores if no node has so many free."""
+    gpu_nodes = [node for node in nodes if any(device.type in gpu_types for device in node.devices)]
+    if gpu_nodes:
+        shares = [_compute_gpu_share(node, devices) for node in gpu_nodes]
+    else:
+        shares = [_compute_cpu_share(node) for node in nodes]
+    free = [(node.cpu_free_millis - GPU_EXCLUSIVE_MILLIS) // MILLIS for node in gpu_nodes or nodes]
+    return min(median_low(shares or [0]), max([held, *free]))
+
+
+def _estimate_row_rate(problem: Problem, devices: int) -> float:
+    """Return the objective's rate, or else the rate of so many devices if each member runs where it is fastest."""
+    if problem.objective.rate is not None:
+        return problem.objective.rate
+    seconds = 0.0
+    for member in problem.members:
+        profiles = (*member.profiles.values(), *member.pairs.values())
+        points = (point for profile in profiles for point in profile.points)
+        seconds += member.load * min(point.device_seconds / point.batch_size for point in points)
+    return devices / seconds
+
+
+def _compute_gpu_share(node: Node, devices: int) -> int:
+    """Return the cores that come with so many GPUs of a node, so that its other GPUs remain usable."""
+    gpus = min(devices, len(node.devices))
+    all_gpus = len(node.devices) + node.foreign_gpus
+    millis = (node.cpu_millis - _SYSTEM_MILLIS) * gpus // all_gpus - GPU_EXCLUSIVE_MILLIS * gpus
+    return max(0, millis // MILLIS)
+
+
+def _compute_cpu_share(node: Node) -> int:
+    """Return half of a node's cores. The other half is for CPU devices."""
+    return max(0, (node.cpu_millis - _SYSTEM_MILLIS) // MILLIS // 2)

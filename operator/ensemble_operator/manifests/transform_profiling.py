@@ -1,0 +1,73 @@
+"""Builds the pod that profiles an ensemble's transforms."""
+
+from __future__ import annotations
+
+import json
+
+from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.manifests import labels, model_volumes
+from ensemble_operator.manifests.objects import (
+    Object,
+    Owner,
+    build_config_map,
+    dump_without_defaults,
+    hash_json,
+    make_profiling_name,
+)
+from ensemble_operator.manifests.pod import CONFIG_FOLDER, FILE_OPTIONS, build_pod_spec
+from ensemble_operator.manifests.profiling import DEADLINE_SECONDS, PINS_FILE, REQUEST_FILE
+from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, Resources
+from ensemble_operator.manifests.settings import PodSettings
+from ensemble_operator.manifests.transforms import build_profile_request, get_transform_key
+from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.config.transforms.spec import list_transform_files
+
+_RESOURCES = Resources(500, PROCESSES_BYTES, 64 * MIB, gpus=(), exclusive=False, memory_limited=False)
+"""The pod measures CPU time, so it needs no core of its own. Its memory need is what it finds out."""
+
+
+def make_transform_pod_name(spec: EnsembleSpec) -> str:
+    """Return the name of the profiling pod. Ensembles share it only if all that can make it fail is equal."""
+    digest, device_type, precision, _ = get_transform_key(spec)
+    terms = hash_json(dump_without_defaults(spec, include={"transforms", "inputs", "outputs", "placement"}), 8)
+    return make_profiling_name(digest, device_type, precision, "", None, terms)
+
+
+def build_transform_profiling_objects(ensemble: InferenceEnsemble, uid: str, settings: PodSettings) -> list[Object]:
+    """Build the ConfigMap with the request, and the pod. It holds no device, so kube-scheduler chooses its node."""
+    spec = ensemble.spec
+    owner = Owner.of(ensemble, uid)
+    name = make_transform_pod_name(spec)
+    sources = list_transform_files(spec.transforms).values()
+    # Without a Secret, the container downloads the files itself.
+    is_private = any(source.secret_name for source in sources)
+    files = model_volumes.list_transform_files_to_fetch(spec.transforms) if is_private else []
+    fetches = model_volumes.plan_fetch_steps(files, unpinned=True)
+    options = [*FILE_OPTIONS, *(["--pins", PINS_FILE] if fetches else [])]
+    any_cpu = [Device("", "", DeviceKind.CPU, "", 0)]
+    pod = build_pod_spec(
+        node=None,
+        devices=any_cpu,
+        resources=_RESOURCES,
+        image=settings.image(ensemble, any_cpu),
+        command=["profile-transforms", *options, f"{CONFIG_FOLDER}/{REQUEST_FILE}"],
+        config_map=name,
+        placement=spec.placement,
+        settings=settings,
+        claims=model_volumes.list_claims(sources),
+        fetches=fetches,
+        pins=PINS_FILE,
+    )
+    pod |= {"restartPolicy": "Never", "activeDeadlineSeconds": DEADLINE_SECONDS}
+
+    request = build_profile_request(spec, model_volumes.resolve_transforms_in_pod(spec.transforms))
+    data = {REQUEST_FILE: json.dumps(request)} | {fetch.file: fetch.request for fetch in fetches}
+    common_labels = labels.build_common_labels(owner.name, labels.PROFILER)
+    annotations = spec.placement.annotations | labels.annotate_devices([], [])
+    annotations[labels.ROW_BYTES] = str(spec.row_bytes)
+    metadata = owner.metadata(name, spec.placement.labels | common_labels, annotations)
+    return [
+        build_config_map(owner.metadata(name, common_labels), data),
+        {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod},
+    ]

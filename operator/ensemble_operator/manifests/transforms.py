@@ -1,0 +1,183 @@
+"""Connects an ensemble's transforms to their profile, the planner's problem and the runtime's configuration."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+
+from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.objective import Objective
+from ensemble_operator.manifests.objects import dump_without_defaults, hash_json
+from ensemble_operator.planner import Plan, Problem, TransformStage
+from ensemble_operator.planner.model.gateways import GATEWAY_BYTES
+from ensemble_operator.profiles.profile import Profile
+from ensemble_operator.profiles.table import MIB, ProfileKey, ProfileTable
+from ensemble_runtime.config import Precision, Serving
+from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE
+from ensemble_runtime.config.transforms.spec import (
+    TransformSpec,
+    count_transform_workers,
+    derive_row_signature,
+    format_file_key,
+    is_batched,
+    keeps_outputs,
+)
+from ensemble_runtime.errors import ManifestError
+
+_REQUEST_SECONDS = 0.0005
+"""The CPU time that the gateway and a worker spend on a request, besides the transforms and its bytes."""
+_WORKER_BYTES = 64 * MIB
+"""The memory of a worker before it loads the transforms."""
+_MEMORY_HEADROOM = 2
+"""A worker gets this multiple of the profiled memory, because it holds several items at a time."""
+_LATENCY_FACTOR = 4
+_MIN_LATENCY_SHARE = 0.1
+"""Of the objective's p99, the transforms get that multiple of their own time or this share, so that items can queue."""
+_MAX_REQUEST_ROWS = 65_536
+
+
+def get_transform_key(spec: EnsembleSpec) -> ProfileKey:
+    """Return the key of the profile of an ensemble's transforms. Its digest covers all that determines their cost."""
+    rows = derive_row_signature(spec)
+    content = {
+        "transforms": [
+            [each.type, each.options or {}, {role: x.sha256 or x.uri for role, x in (each.files or {}).items()}]
+            for each in spec.transforms or ()
+        ],
+        "rows": [[x.name, x.datatype.value, x.shape, x.kind] for x in (*rows.inputs, *rows.outputs)],
+        "itemShape": spec.objective.item_shape,
+    }
+    return hash_json(content, 64), TRANSFORM_DEVICE_TYPE, Precision.FP32.value, None
+
+
+def find_transform_profile(spec: EnsembleSpec, profiles: ProfileTable) -> Profile | None:
+    """Return the profile of an ensemble's transforms, or None if it has no transforms or they have no profile."""
+    profile = profiles.get(*get_transform_key(spec)) if spec.transforms else None
+    return profile if profile is not None and profile.transform is not None else None
+
+
+def format_transform_name(spec: EnsembleSpec) -> str:
+    """Return the name under which plans and conditions list an ensemble's transforms."""
+    return "+".join(transform.type for transform in spec.transforms or ())
+
+
+def build_profile_request(spec: EnsembleSpec, transforms: tuple[TransformSpec, ...] | None = None) -> dict[str, object]:
+    """Return the input of `ensemble-runtime profile-transforms`. `transforms` has the files where it finds them."""
+    fields = {"transforms", "inputs", "outputs", "combination"}
+    located = spec.model_copy(update={"transforms": transforms or spec.transforms})
+    members = [dump_without_defaults(member, include={"name", "model", "shadow"}) for member in spec.members]
+    request = {"digest": get_transform_key(spec)[0], "members": members, "itemShape": spec.objective.item_shape}
+    return dump_without_defaults(located, include=fields) | request
+
+
+def add_transform_stage(
+    problem: Problem, spec: EnsembleSpec, profiles: ProfileTable, local_cores: int | None
+) -> Problem:
+    """Return the problem with an ensemble's transforms, if it has any and they have a profile; see `build_problem`.
+
+    Raises:
+        ManifestError: The objective needs the rows per item, which are unknown, or its p99 is below their own time.
+    """
+    profile = find_transform_profile(spec, profiles)
+    if profile is None:
+        return problem
+    stage = _build_stage(spec, profile, local_cores)
+    return replace(problem, transform=stage, objective=_convert_objective_to_rows(spec.objective, stage))
+
+
+def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None) -> TransformStage:
+    transforms = spec.transforms or ()
+    facts = profile.transform
+    assert facts is not None
+    rows = facts.rows
+    if rows is None and (keeps_outputs(spec) or is_batched(transforms)):
+        rows = 1.0
+    objective = spec.objective
+    if rows is None and (objective.rate is not None or objective.p99_ms is not None):
+        raise ManifestError(
+            f"spec.objective: goal {objective.goal} needs a profile of the transforms, and {facts.item}; run "
+            "`ensemblectl profile --data ITEMS -o yaml`, and in a cluster apply the result"
+        )
+
+    seconds = None
+    request_seconds = 0.0
+    if facts.rows is not None:
+        overhead = _REQUEST_SECONDS / objective.request_rows + facts.item_bytes / GATEWAY_BYTES
+        seconds = min(point.seconds / point.batch_size for point in profile.points) + overhead
+        request_seconds = overhead * objective.request_rows + min(
+            point.seconds * math.ceil(objective.request_rows / point.batch_size) for point in profile.points
+        )
+    profiled_bytes = max(point.memory_bytes for point in profile.points)
+    largest_item_bytes = sum(transform.parse_options().max_item_bytes for transform in transforms)
+    return TransformStage(
+        name=format_transform_name(spec),
+        seconds=seconds,
+        rows=rows,
+        cores=local_cores or 0,
+        is_local=local_cores is not None,
+        request_items=objective.request_rows,
+        request_seconds=request_seconds,
+        latency_budget=_compute_latency_budget(objective, request_seconds),
+        workers=count_transform_workers(transforms, spec.serving),
+        has_fixed_workers=spec.serving.transform_workers is not None,
+        worker_bytes=_WORKER_BYTES + max(_MEMORY_HEADROOM * profiled_bytes, profiled_bytes + largest_item_bytes),
+        item=facts.item,
+        item_bytes=facts.item_bytes,
+        files=facts.files,
+    )
+
+
+def _compute_latency_budget(objective: Objective, request_seconds: float) -> float | None:
+    """Return the transforms' part of the p99. The members keep at least half of what the transforms' time leaves."""
+    if objective.p99_ms is None:
+        return None
+    target = objective.p99_ms / 1000
+    if request_seconds >= target:
+        raise ManifestError(
+            f"spec.objective.p99Ms: got {objective.p99_ms:g}, but the transforms alone take "
+            f"{request_seconds * 1000:,.3g} ms for a request; raise it"
+        )
+    wanted = max(_LATENCY_FACTOR * request_seconds, _MIN_LATENCY_SHARE * target)
+    return min(wanted, (target + request_seconds) / 2)
+
+
+def _convert_objective_to_rows(objective: Objective, stage: TransformStage) -> Objective:
+    """Return the members' objective. A manifest with transforms counts items, and its p99 includes their time."""
+    rows = stage.rows or 1
+    update: dict[str, float] = {"request_rows": min(math.ceil(objective.request_rows * rows), _MAX_REQUEST_ROWS)}
+    if objective.rate is not None:
+        update["rate"] = objective.rate * rows
+    if objective.p99_ms is not None:
+        update["p99_ms"] = objective.p99_ms - 1000 * (stage.latency_budget or 0.0)
+    return objective.model_copy(update=update)
+
+
+def pin_transform_files(
+    transforms: tuple[TransformSpec, ...] | None, digests: Mapping[str, str]
+) -> tuple[TransformSpec, ...] | None:
+    """Return the transforms with a digest for each file that has none. `digests` are by `format_file_key`."""
+    if transforms is None or not digests:
+        return transforms
+    pinned = []
+    for index, transform in enumerate(transforms):
+        files = {
+            role: file.model_copy(update={"sha256": file.sha256 or digests.get(format_file_key(index, role))})
+            for role, file in (transform.files or {}).items()
+        }
+        pinned.append(transform.model_copy(update={"files": files or None}))
+    return tuple(pinned)
+
+
+def get_planned_transforms(spec: EnsembleSpec, plan: Plan) -> tuple[TransformSpec, ...] | None:
+    """Return an ensemble's transforms, pinned to the files that were profiled."""
+    stage = plan.open_problem.transform if spec.transforms else None
+    return pin_transform_files(spec.transforms, dict(stage.files) if stage else {})
+
+
+def set_transform_workers(serving: Serving, plan: Plan) -> Serving:
+    """Return the serving settings with the plan's number of transform workers, if the default is too few."""
+    transform = plan.transform
+    if transform is None or transform.workers == transform.stage.workers:
+        return serving
+    return serving.model_copy(update={"transform_workers": transform.workers})

@@ -1,0 +1,207 @@
+"""Measures what an ensemble's transforms cost for one item: CPU time, rows and memory.
+
+Synthetic outputs stand in for the members. The time is CPU time, so it holds on a busy machine and counts all threads.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import cycle, islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.config import Precision
+from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE, TransformProfileRequest
+from ensemble_runtime.config.transforms.spec import list_transform_files
+from ensemble_runtime.devices.resources import trim_heap
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.storage.cache import fetch
+from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, take_row
+from ensemble_runtime.transforms.chain import Chain, count_rows
+from ensemble_runtime.transforms.examples import make_example_item, make_row_outputs
+from ensemble_runtime.transforms.registry import load_chain
+
+logger = logging.getLogger(__name__)
+
+_BATCH_SIZES = (1, 16, 128)
+"""The batch sizes of transforms that are all batched."""
+_MIN_SECONDS = 0.3
+_MAX_SECONDS = 3.0
+"""No further item is started after this time."""
+_SHORTEST_SECONDS = 1e-7
+"""A profile's time must be positive."""
+
+
+def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapping[str, str]) -> list[dict[str, Any]]:
+    """Return one record for each batch size, as `profiler.profile` does, with the facts about an item in `transform`.
+
+    If no valid item can be made up, the only record has the memory of the loaded transforms, and no `rowsPerItem`.
+
+    Args:
+        pins: Digests by URI, of files that were fetched with credentials which this process lacks.
+
+    Raises:
+        EnsembleError: A transform cannot be loaded, or fails on an item of `request.data`.
+    """
+    sources = list_transform_files(request.transforms)
+    files = {
+        key: fetch(source.model_copy(update={"sha256": source.sha256 or pins.get(source.uri)}), cache)
+        for key, source in sources.items()
+    }
+    given = None if request.data is None else _read_items(request.data)
+    before = _read_memory("VmRSS")
+    chain = load_chain(request, files, example_shape=request.item_shape)
+
+    if given is None:
+        measurement = _measure_example(chain, len(request.members))
+    else:
+        measurement = _measure_data(chain, given, len(request.members))
+
+    unpinned = {key: files[key].sha256 for key, source in sources.items() if source.sha256 is None}
+    facts = {"item": measurement.item, "itemBytes": measurement.item_bytes, "files": unpinned}
+    record = {
+        "digest": request.digest,
+        "deviceType": TRANSFORM_DEVICE_TYPE,
+        "precision": Precision.FP32.value,
+        "memoryBytes": max(0, _read_memory("VmHWM") - before),
+        "transform": facts | ({} if measurement.rows is None else {"rowsPerItem": measurement.rows}),
+    }
+    return [
+        record | {"batchSize": size, "seconds": max(seconds, _SHORTEST_SECONDS)}
+        for size, seconds in measurement.seconds.items()
+    ]
+
+
+@dataclass(frozen=True)
+class _Measurement:
+    item: str
+    """What was measured, or why nothing was."""
+    seconds: Mapping[int, float]
+    """CPU seconds by batch size."""
+    rows: float | None = None
+    item_bytes: int = 0
+
+
+def _measure_example(chain: Chain, members: int) -> _Measurement:
+    try:
+        item = make_example_item(chain)
+        if item is not None:
+            _reset_peak_memory()
+            return _measure(chain, [item], members, f"a synthetic item ({_describe_item(chain, item)})")
+        reason = "its input is a file"
+    except (InvalidItemError, TransformError) as error:  # real items and outputs may work all the same
+        logger.warning("the transforms are not profiled, because they fail on synthetic values: %s", error)
+        reason = "it fails on synthetic values"
+    return _Measurement(reason, {1: 0.0})
+
+
+def _measure_data(chain: Chain, items: Sequence[Tensors], members: int) -> _Measurement:
+    description = f"{len(items)} item{'s' if len(items) > 1 else ''} of --data"
+    try:
+        return _measure(chain, items, members, description)
+    except InvalidItemError as error:
+        raise DataError(f"data: the transforms reject an item: {error}") from error
+
+
+def _measure(chain: Chain, items: Sequence[Tensors], members: int, description: str) -> _Measurement:
+    item_bytes = sum(values.nbytes for item in items for values in item.values()) // len(items)
+    predictor = _SyntheticPredictor(chain, members)
+    has_one_shape = len({tuple(values.shape for values in item.values()) for item in items}) == 1
+    if chain.is_batched and has_one_shape:
+        seconds = {size: _time_batches(chain, items, size, predictor) for size in _BATCH_SIZES}
+        return _Measurement(description, seconds, 1.0, item_bytes)
+    calls = [partial(chain.run, item, predictor) for item in items]
+    mean_seconds, count = _time_calls(calls, predictor)
+    return _Measurement(description, {1: mean_seconds}, max(predictor.rows / count, 1 / members), item_bytes)
+
+
+class _SyntheticPredictor:
+    """Stands in for the members, and counts the rows. It reuses its outputs, so that they take no time."""
+
+    def __init__(self, chain: Chain, members: int) -> None:
+        self.rows = 0.0
+        self._chain = chain
+        self._members = members
+        self._outputs: dict[object, Tensors] = {}
+
+    def __call__(self, inputs: Tensors, member: str | None = None) -> Tensors:
+        rows = count_rows(inputs)
+        self.rows += rows if member is None else rows / self._members
+        shapes = tuple(values.shape[1:] for values in inputs.values())
+        if shapes not in self._outputs:
+            self._outputs[shapes] = make_row_outputs(self._chain, take_row(inputs, 0), np.random.default_rng(0))
+        return {name: np.broadcast_to(row, (rows, *row.shape)) for name, row in self._outputs[shapes].items()}
+
+
+def _time_batches(chain: Chain, items: Sequence[Tensors], size: int, predictor: _SyntheticPredictor) -> float:
+    def process(batch: Tensors) -> None:
+        chain.postprocess(predictor(chain.preprocess(batch)))
+
+    endless = cycle(items)
+    calls = []
+    for _ in range(math.ceil(len(items) / size)):
+        chosen = list(islice(endless, size))
+        calls.append(partial(process, {name: np.stack([item[name] for item in chosen]) for name in chosen[0]}))
+    return _time_calls(calls, predictor)[0]
+
+
+def _time_calls(calls: Sequence[Callable[[], object]], predictor: _SyntheticPredictor) -> tuple[float, int]:
+    """Return the mean CPU seconds of the calls, and the number of calls whose rows the predictor has counted."""
+    started = time.process_time()
+    calls[0]()  # lazy imports and caches
+    warm_up_seconds = time.process_time() - started
+    if warm_up_seconds > _MAX_SECONDS:
+        return warm_up_seconds, 1
+
+    predictor.rows = 0.0
+    started = time.process_time()
+    count = 0
+    while True:
+        calls[count % len(calls)]()
+        count += 1
+        seconds = time.process_time() - started
+        is_whole_pass = count % len(calls) == 0  # items differ in cost, so each counts equally often
+        if seconds > _MAX_SECONDS or (is_whole_pass and seconds > _MIN_SECONDS):
+            return seconds / count, count
+
+
+def _read_items(path: Path) -> list[Tensors]:
+    items: dict[str, dict[str, Any]] = defaultdict(dict)
+    with np.load(path, allow_pickle=False) as file:
+        for key in file.files:
+            index, _, name = key.partition("/")
+            items[index][name] = file[key]
+    return list(items.values())
+
+
+def _describe_item(chain: Chain, item: Tensors) -> str:
+    """Describe the size of the largest input."""
+    spec = max(chain.signature.inputs, key=lambda spec: item[spec.name].nbytes)
+    values = item[spec.name]
+    if spec.media_types and values.ndim == 1:
+        shape = chain.transforms[0].context.example_shape or chain.transforms[0].default_example_shape
+        extent = f"{' x '.join(map(str, shape))}, " if shape else ""
+        return f"{extent}a file of {math.ceil(values.nbytes / 1024):,} KiB"
+    return f"'{spec.name}' of shape {list(values.shape)}"
+
+
+def _reset_peak_memory() -> None:
+    """Forget the memory that making up an item took. Where the kernel does not allow that, it counts too."""
+    trim_heap()
+    with suppress(OSError):
+        Path("/proc/self/clear_refs").write_text("5")
+
+
+def _read_memory(field: str) -> int:
+    """Return a field of this process's status, in bytes."""
+    lines = Path("/proc/self/status").read_text().splitlines()
+    return next(int(line.split()[1]) * 1024 for line in lines if line.startswith(f"{field}:"))
