@@ -69,3 +69,14 @@ def test_only_the_commands_and_the_controller_print() -> None:
             printing.add(path.relative_to(package).parts[0])
     assert "cli" in printing
     assert printing <= {"cli", "controller", "entry_points.py"}
+
+
+def test_library_shows_only_warnings_and_imports_no_command() -> None:
+    script = (
+        "import sys, ensemble_operator.inference\n"
+        "from ensemble_operator.messages import note, warn\n"
+        "note('a note'); warn('a warning')\n"
+        "print({'typer', 'ensemble_operator.cli'} & set(sys.modules))"
+    )
+    run = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60)
+    assert (run.stdout, run.stderr) == ("set()\n", "a warning\n")

@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.client.connection import Connection, connect, run_concurrently
-from ensemble_operator.client.files import FileValue, holds_files, name_file, read_file, to_object_array
+from ensemble_operator.client.files import FileValue, holds_files, measure_file, name_file, read_file, to_object_array
 from ensemble_operator.client.server import (
     HEADER_LENGTH,
     RETRY_STATUSES,
@@ -48,6 +48,8 @@ ROW_ERROR_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARG
 """The statuses that one row can cause; a member may fail on a value such as an unknown token."""
 _ITEM_PREFIX = re.compile(r"(?<=^\d{3} )item 0: ")
 _PROGRESS_SECONDS = 1.0
+_JSON_HEADER_BYTES = 4096
+"""An allowance for the part of a request that precedes its files."""
 
 _CONNECTIONS = 4
 _MAX_ATTEMPTS = 100
@@ -366,16 +368,31 @@ class RequestSender:
         if request_id is not None:
             self._running[request_id] = 0.0
         try:
+            self._check_file_sizes(part)
             request = encode_request(self._server, self._inputs, part, self._parameters, self._outputs, request_id)
             return await _send_with_retries(connection, request, self._server.file_outputs)
         except DataError as error:
             raise _BadPartError(error) from error
         except ServerRefusedError as error:
-            if error.status in ROW_ERROR_STATUSES:
+            is_slow_item = self._are_single_items and error.status == HTTPStatus.GATEWAY_TIMEOUT
+            if error.status in ROW_ERROR_STATUSES or is_slow_item:
                 raise _BadPartError(error) from error
             raise
         finally:
             self._running.pop(request_id or "", None)
+
+    def _check_file_sizes(self, part: Rows) -> None:
+        """Reject files that the server would, since it closes the connection before such an upload has ended."""
+        limit = self._server.max_body_bytes
+        if limit is None:
+            return
+        rows = (self._inputs[tensor.name][part] for tensor in self._server.inputs if tensor.media_types)
+        size = sum(measure_file(file) for files in rows if holds_files(files) for file in files)
+        if size + _JSON_HEADER_BYTES > limit:
+            raise ServerRefusedError(
+                f"got {size:,} bytes, and a request may have {limit:,}; raise `serving.maxBodyMib`",
+                HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+            )
 
     def _name_item(self, error: EnsembleError, row: int) -> EnsembleError:
         """Return the error of a request that has one item, with the item's name instead of its number there."""

@@ -76,6 +76,8 @@ class ServedModel:
     """The types of the ensemble's transforms. With any, a row of a request is an item, such as a photo."""
     can_return_members: bool = True
     """False if a transform merges the outputs, so that those of single members are not available."""
+    max_body_bytes: int | None = None
+    """The limit on the size of a request, if reported."""
 
     @property
     def takes_files(self) -> bool:
@@ -166,6 +168,7 @@ def discover_model(url: str, model: str | None = None) -> ServedModel:
             outputs,
             transforms=_parse_transforms(parameters),
             can_return_members=parameters.get("return_members") != "false",
+            max_body_bytes=int(parameters.get("max_body_bytes") or 0) or None,
         )
     except (LookupError, TypeError, ValueError, AttributeError) as error:
         raise ServerRefusedError(f"{base}{path}: the response is not model metadata ({error!r})") from error

@@ -86,6 +86,7 @@ class _ConvertedImage:
     """An image in a format that the server does not decode, such as WebP or TIFF. It is sent as a PNG."""
 
     file: DataFile
+    max_bytes: int | None
 
     @property
     def name(self) -> str:
@@ -102,14 +103,16 @@ class _ConvertedImage:
             pixels = layout.convert(image, PixelRange.BYTES)
         content = BytesIO()
         import_pillow().fromarray(pixels).save(content, "PNG", compress_level=1)
+        if self.max_bytes is not None and content.tell() > self.max_bytes:
+            raise DataError(f"{self.name}: as a PNG it has {content.tell():,} bytes; raise `serving.maxBodyMib`")
         return content.getvalue()
 
 
-def _to_accepted_file(file: DataFile, media_types: Sequence[str]) -> ListedFile:
+def _to_accepted_file(file: DataFile, media_types: Sequence[str], max_bytes: int | None) -> ListedFile:
     if "image/png" not in media_types or "image/*" in media_types or not file.is_image:
         return file
     is_accepted = mimetypes.guess_type(file.name)[0] in media_types
-    return file if is_accepted else _ConvertedImage(file)
+    return file if is_accepted else _ConvertedImage(file, max_bytes)
 
 
 def to_file_inputs(items: Sequence[Item], server: ServedModel) -> dict[str, NDArray[Any]]:
@@ -117,7 +120,7 @@ def to_file_inputs(items: Sequence[Item], server: ServedModel) -> dict[str, NDAr
     inputs = {}
     for index, tensor in enumerate(server.inputs):
         inputs[tensor.name] = to_object_array(
-            _to_accepted_file(item.files[index], tensor.media_types) for item in items
+            _to_accepted_file(item.files[index], tensor.media_types, server.max_body_bytes) for item in items
         )
     return inputs
 

@@ -394,13 +394,14 @@ def read_held_out(
     else:
         inputs = schema.to_inputs(parsed)
     arrays, rows = validate_inputs(server, inputs)
-    if not server.has_varying_results:  # otherwise only the results show their size
+    follows_the_item = server.has_varying_results and not server.can_return_members
+    if not follows_the_item:  # otherwise only the results show their size
         _check_size(spec, arrays, rows)
     if found is None or isinstance(found, BoxLabels):
         return HeldOutSet(arrays, found, True, output)
     if not is_ragged(found):
         return keep_labelled_rows(spec, output, arrays, found)
-    if not server.has_varying_results:
+    if not follows_the_item:
         raise DataError(f"--labels: the masks in {labels} differ in size; resize them to the size of the output")
     if len(found) != rows:
         raise DataError(f"--labels: got {len(found):,} labels for {rows:,} rows")

@@ -14,6 +14,7 @@ import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.client.inference import is_ragged
 from ensemble_operator.data.formats import import_pyarrow
 from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.data.labels import (
@@ -167,10 +168,8 @@ def _evaluate_items(
     spec = manifest.ensemble.spec
     if not isinstance(options.data, Path):
         raise DataError("--log: a log has no results of single members if a transform merges them; use --data")
-    if options.agreement is not None:
-        raise DataError(
-            "--agreement: a cascade decides on rows; tune it on a copy of the manifest without `transforms`"
-        )
+    if options.agreement is not None or (options.write and _has_thresholds(spec.combination.cascade)):
+        raise DataError("cascade: it decides on rows; tune it on a copy of the manifest without `transforms`")
     if any(item.is_file and item.name == output.name for item in spec.request_signature.outputs):
         raise DataError(f"cannot evaluate output '{output.name}', which is a file; choose another with --target")
     held_out = read_held_out(manifest.ensemble, options.data, options.labels, options.reading, options.target)
@@ -297,6 +296,10 @@ def _predict_with_members(prepared: PlanningInput, plan: Plan, held_out: HeldOut
         result = predict_with_progress(server, held_out.arrays, _ROWS_PER_REQUEST, {"return_members": True})
     if missing := result.parameters.get("members_missing"):
         raise DataError(f"cannot evaluate partial responses; these members failed or timed out: {missing}")
+    if is_ragged(result.outputs[held_out.output.name]):
+        raise DataError(
+            f"data: the shape of output '{held_out.output.name}' differs between rows; evaluate each size separately"
+        )
     return result.outputs
 
 

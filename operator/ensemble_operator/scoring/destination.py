@@ -27,7 +27,15 @@ class ResultDestination:
         table: The file for the other outputs and for the paths of the large ones, if they are saved.
     """
 
-    def __init__(self, server: ServedModel, items: Sequence[Item], save: Path | None, included: Sequence[str]) -> None:
+    def __init__(
+        self,
+        server: ServedModel,
+        items: Sequence[Item],
+        save: Path | None,
+        included: Sequence[str],
+        *,
+        has_member_outputs: bool,
+    ) -> None:
         """Check the destination before any request is sent, and raise `DataError` if it does not suit the outputs."""
         requested = server.select_outputs(included) or server.default_outputs
         large = list_large_outputs(server, requested, are_items_files=bool(items[0].files))
@@ -45,7 +53,7 @@ class ResultDestination:
             note(f"{format_names(large)} is only summarized; pass --save FOLDER to write a file for each item")
             return
         has_file_name = bool(save.suffix) and not save.is_dir()
-        self._is_one_file = has_file_name and len(items) == 1 and len(requested) == 1
+        self._is_one_file = has_file_name and len(items) == 1 and len(requested) == 1 and not has_member_outputs
         if save.suffix.lower() in (*TABLE_SUFFIXES, ".npz") or (has_file_name and not self._is_one_file):
             raise DataError(
                 f"--save: got {save}, expected a folder, because each item has files for {format_names(large)}"

@@ -102,7 +102,8 @@ def predict_file(address: str, port: int, data: Path, options: PredictOptions) -
 
 def _predict_items(server: ServedModel, inputs: Arrays, items: Sequence[Item], options: PredictOptions) -> Predictions:
     """Send each item on its own. Large results are written or summarized as they arrive."""
-    destination = ResultDestination(server, items, options.save, options.include)
+    has_member_outputs = any(options.parameters.values())
+    destination = ResultDestination(server, items, options.save, options.include, has_member_outputs=has_member_outputs)
     results: dict[int, InferenceResult] = {}
     errors: dict[int, str] = {}
 

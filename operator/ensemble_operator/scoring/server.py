@@ -62,6 +62,7 @@ def to_offline_manifest(manifest: Manifest, *, cascade: bool = True) -> Manifest
         members=tuple(m.model_copy(update={"model": _pin(m.model, digests[m.name])}) for m in spec.members),
         combination=spec.combination.model_copy(update={"cascade": stages, "model": stacking}),
         serving=spec.serving.model_copy(update={"quorum": None}),
+        transforms=spec.transforms,
         objective=Objective(),
         autoscaling=None,
     )

@@ -81,7 +81,7 @@ net (uint8[N, 32, 32, 3] image) => (float[N, 3] scores) <float gain = {GAIN}>
 ARCHIVES = """
 import gzip
 import numpy as np
-from ensemble_runtime.plugins import InvalidItemError, OnePart, Transform
+from ensemble_runtime.transforms.base import InvalidItemError, OnePart, Transform
 
 
 class Reply(OnePart):
@@ -247,13 +247,17 @@ def test_up_predict_and_bench_carry_photos_and_boxes(detector: Path) -> None:
 
         for option in ("--members", "--resize", "--include=absent"):
             assert run("predict", url, "--data", "photos", option)[0] == BAD_DATA
-        assert run("predict", url, "--data", "mixed/broken.jpg")[0] == BAD_DATA
+        with Path("huge.png").open("wb") as huge:
+            huge.truncate(2**32)
+        code, _, messages = run("predict", url, "--data", "huge.png")
+        assert code == BAD_DATA and "maxBodyMib" in messages
 
         assert run_json("bench", url, "-c", 1, "-s", 0.5)["requests"] > 0
         assert run_json("bench", url, "-c", 1, "-s", 0.5, "--rows", 2, "--data", "photos")["requests"] > 0
 
 
-def test_score_writes_a_mask_for_each_photo_and_repairs_it(segmenter: Path) -> None:
+@pytest.mark.extended
+def test_score_writes_a_mask_for_each_photo_and_resumes(segmenter: Path) -> None:
     command = ("score", segmenter, "--data", "mixed", "--out", "masks")
 
     summary = run_json(*command, code=BAD_ROWS)
@@ -265,11 +269,6 @@ def test_score_writes_a_mask_for_each_photo_and_repairs_it(segmenter: Path) -> N
     for name, path in zip(table["file"], table["mask"], strict=True):
         assert (np.asarray(Image.open(f"masks/{path}")) == draw_mask(name)).mean() > 0.99
     assert run_json(*command, code=BAD_ROWS)["resumedRows"] == 4
-
-    content = Path("masks/b.png").read_bytes()
-    Path("masks/b.png").write_bytes(content[:-1])
-    assert run_json(*command, code=BAD_ROWS)["resumedRows"] == 0
-    assert Path("masks/b.png").read_bytes() == content
 
 
 @pytest.mark.extended
@@ -336,13 +335,15 @@ def test_evaluate_scores_masks_of_different_sizes(segmenter: Path) -> None:
 
     report = run_json("evaluate", segmenter, "--data", "photos", "--labels", "truth")
 
-    served = np.concatenate([mask.ravel() for mask in predicted.values()])
-    labels = np.concatenate([mask.ravel() for mask in truth.values()])
-    overlaps = [((served == c) & (labels == c)).sum() / ((served == c) | (labels == c)).sum() for c in (0, 2)]
-    assert report["ensemble"]["metrics"]["meanIoU"] == pytest.approx(np.mean(overlaps), abs=1e-6)
+    overlaps = []
+    for name in PHOTOS:
+        served = predicted[name] == 2  # class 0 is the background, which is not scored
+        true = truth[name] == 2
+        overlaps.append((served & true).sum() / (served | true).sum())
+    assert report["ensemble"]["metrics"]["iou"] == pytest.approx(np.mean(overlaps), abs=1e-6)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_python_api_takes_paths_bytes_and_arrays(segmenter: Path) -> None:
     with Ensemble.load(segmenter) as ensemble:
         files = ensemble.predict(["photos/a.png", Path("photos/b.jpg").read_bytes()], include=["probabilities"])
@@ -367,6 +368,10 @@ def test_files_return_files_and_watch_notices_the_code(archives: Path) -> None:
     assert (summary["rows"], summary["badRows"], summary["parts"]) == (2, 1, 3)
     assert [read_reply("scored/red.gz"), read_reply("scored/blue.gz")] == [b"0", b"2"]
 
+    Path("scored/red.gz").write_bytes(b"damaged")
+    summary = run_json("score", archives, "--data", "colours", "--out", "scored", "--format", "jsonl", code=BAD_ROWS)
+    assert (summary["resumedRows"], read_reply("scored/red.gz")) == (1, b"0")
+
     with serve(archives, "--watch") as (url, expect):
         assert run("predict", url, "--data", "colours/blue.gz", "--save", "one.gz")[0] == 0
         assert read_reply("one.gz") == b"2"
@@ -389,10 +394,10 @@ def test_files_return_files_and_watch_notices_the_code(archives: Path) -> None:
 
 @pytest.mark.slow
 def test_classifier_is_evaluated_profiled_and_optimized(classifier: Path, detector: Path) -> None:
-    classes = [index % 3 for index in range(60)]
+    classes = [index % 3 for index in range(90)]
     for index, label in enumerate(classes):
         save_image(Path(f"plain/{index}.png"), np.full((40 + index, 50, 3), np.eye(3)[label] * 200, np.uint8))
-    pd.DataFrame({"file": [f"{index}.png" for index in range(60)], "y": classes}).to_csv("classes.csv", index=False)
+    pd.DataFrame({"file": [f"{index}.png" for index in range(90)], "y": classes}).to_csv("classes.csv", index=False)
     labelled = ("--data", "plain", "--labels", "classes.csv")
 
     assert run_json("evaluate", classifier, *labelled)["ensemble"]["score"] == 1
