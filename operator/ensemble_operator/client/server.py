@@ -168,7 +168,7 @@ def discover_model(url: str, model: str | None = None) -> ServedModel:
             outputs,
             transforms=_parse_transforms(parameters),
             can_return_members=parameters.get("return_members") != "false",
-            max_body_bytes=int(parameters.get("max_body_bytes") or 0) or None,
+            max_body_bytes=_parse_limit(parameters.get("max_body_bytes")),
         )
     except (LookupError, TypeError, ValueError, AttributeError) as error:
         raise ServerRefusedError(f"{base}{path}: the response is not model metadata ({error!r})") from error
@@ -229,6 +229,10 @@ def _parse_output(text: str | None) -> TensorSpec | None:
         with suppress(ValueError):
             return spec_class.model_validate_json(text or "")
     return None  # a newer server may have further fields; the output is then printed as plain values
+
+
+def _parse_limit(text: str | None) -> int | None:
+    return int(text) if text else None
 
 
 def _parse_transforms(parameters: Mapping[str, str | None]) -> tuple[str, ...]:

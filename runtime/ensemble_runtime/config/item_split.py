@@ -9,6 +9,7 @@ from pydantic import Field
 from ensemble_runtime.config.base import Schema
 from ensemble_runtime.config.combination import Combination
 from ensemble_runtime.config.member import Member, TensorSpec
+from ensemble_runtime.config.serving import Serving
 from ensemble_runtime.config.transforms.spec import TransformSpec
 
 
@@ -28,6 +29,7 @@ class SplitRequest(Schema):
     outputs: tuple[TensorSpec, ...]
     members: tuple[Member, ...]
     combination: Combination
+    serving: Serving = Serving()
     batches: tuple[ItemBatch, ...]
     rows_per_item: int = Field(ge=1, description="At most so many rows are kept, from all over an item.")
     max_bytes: int = Field(ge=1, description="No further item is split once the rows have this size.")

@@ -81,7 +81,7 @@ net (uint8[N, 32, 32, 3] image) => (float[N, 3] scores) <float gain = {GAIN}>
 ARCHIVES = """
 import gzip
 import numpy as np
-from ensemble_runtime.transforms.base import InvalidItemError, OnePart, Transform
+from ensemble_runtime.plugins import InvalidItemError, OnePart, Transform
 
 
 class Reply(OnePart):
