@@ -48,7 +48,8 @@ def test_every_cell_verifies_itself_and_serves_the_libraries_results(
     manifest = write_verified_manifest(folder, tmp_path).replace("file://./", f"{base}/churn/")
     spec = yaml.safe_load(manifest)["spec"]
 
-    blend.apply(**{name: spec[name] for name in ("inputs", "outputs", "members", "combination", "verification")})
+    del blend.manifest["spec"]["combination"]
+    blend.apply(**spec)
     blend.wait(seconds=600)
 
     url = cluster.url(blend.space.namespace, blend.name)
