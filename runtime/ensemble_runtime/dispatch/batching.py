@@ -230,9 +230,9 @@ class Batcher:
         requests.row_count[slot] = rows
         has_deadline = options.deadline or pipeline.quorum_deadline < inf
         now = self._loop.time()
-        has_all_members = options.only is None or bool(options.computed)
-        if now >= self._next_sample and has_all_members and (self._all_local or options.individually):
-            lease.sampled, self._next_sample = len(pipeline.member_agreement) > 1, now + _SAMPLE_SECONDS
+        if now >= self._next_sample and self._can_sample(options):
+            lease.sampled = len(pipeline.member_agreement) > 1
+            self._next_sample = now + _SAMPLE_SECONDS
         combined = pipeline.combined
         needed = pipeline.needed if options.min_members is None else min(options.min_members, combined)
         requests.flags[slot] = (
@@ -264,6 +264,11 @@ class Batcher:
             self._subsets.add(lease, options)
         else:
             (self._priority if options.priority > 0 else self._pending).append(lease)
+
+    def _can_sample(self, options: RequestOptions) -> bool:
+        """Return whether the output of every member of a request will be in the arena, for the agreement metrics."""
+        has_all_members = options.only is None or bool(options.computed)
+        return has_all_members and (self._all_local or options.individually)
 
     def _needs_member_outputs(self, lease: RowLease, optional: int) -> bool:
         """Return whether per-member outputs are needed: the request is sampled, or a quorum may exclude a member.

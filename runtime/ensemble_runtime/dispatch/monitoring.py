@@ -54,15 +54,11 @@ class HealthReader:
         served = {cell.member for cell in cells if cell.state == STATE_NAMES[READY]}
         unserved = [self._names[m] for m in self._combined if self._names[m] not in served]
         processes = {name: arena.service_pids[i] for i, name in enumerate(arena.services) if arena.service_pids[i]}
-        reasons = []
-        if len(self._combined) - len(unserved) < self._needed:
-            reasons.append(f"no worker is ready for {', '.join(unserved)}{self._format_errors(unserved)}")
-        elif arena.starting[0] and all(arena.transforms.was_ready):
-            late = [*dict.fromkeys(cell.member for cell in cells if cell.state != STATE_NAMES[READY])]
-            reasons.append(f"still starting {', '.join(late)}{self._format_errors(late)}".rstrip())
+        reasons = self._explain_missing_members(cells, unserved)
         reasons += self._explain_missing_transform_workers()
         if "combiner" not in processes:
-            detail = f"; its last error: {text}" if (text := arena.combiner_error.get()) else ""
+            error = arena.combiner_error.get()
+            detail = f"; its last error: {error}" if error else ""
             reasons.append(f"the combiner is restarting{detail}")
         queued = {name: queued_rows(arena, m) for name, m in zip(self._names, arena.geometry.leaders, strict=True)}
         remotes = tuple(self._remote(i) for i in range(len(self._config.remotes)))
@@ -80,6 +76,15 @@ class HealthReader:
             unknown_categories=arena.gateway_tables.unknown_categories.read_totals(),
             transform_workers=tuple(map(self._read_transform_worker, range(arena.transforms.count))),
         )
+
+    def _explain_missing_members(self, cells: Sequence[CellStatus], unserved: Sequence[str]) -> list[str]:
+        """Return a reason if too few members are served, or if the server is still starting some."""
+        if len(self._combined) - len(unserved) < self._needed:
+            return [f"no worker is ready for {', '.join(unserved)}{self._format_errors(unserved)}"]
+        if self._arena.starting[0] and all(self._arena.transforms.was_ready):
+            late = [*dict.fromkeys(cell.member for cell in cells if cell.state != STATE_NAMES[READY])]
+            return [f"still starting {', '.join(late)}{self._format_errors(late)}".rstrip()]
+        return []
 
     def _explain_missing_transform_workers(self) -> list[str]:
         """Return a reason if some worker has never been ready, or if none is ready now."""
