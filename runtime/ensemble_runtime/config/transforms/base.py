@@ -7,7 +7,7 @@ derive the request signature. Its `transforms.base.Transform` runs in the worker
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, ClassVar, Self
+from typing import Annotated, ClassVar, Self, cast
 
 from pydantic import StringConstraints
 
@@ -31,7 +31,7 @@ class ItemSpec(TensorSpec):
     @classmethod
     def from_tensor(cls, spec: TensorSpec) -> Self:
         """Return the spec of an item that is one row of a tensor."""
-        return cls.model_construct(spec.model_fields_set, **dict(spec))
+        return cast(Self, cls.model_construct(spec.model_fields_set, **dict(spec)))
 
     @property
     def is_file(self) -> bool:
