@@ -113,6 +113,14 @@ def global_options(
     """Handle the options that all commands share."""
 
 
+def _check_image_options(image: str | None, normalize: Normalization | None, text: bool) -> None:
+    """Reject options of `init` that require --image or contradict it."""
+    if image is None and normalize is not None:
+        raise typer.BadParameter("required by --normalize", param_hint="--image")
+    if text and image is not None:
+        raise typer.BadParameter("cannot be combined with --image", param_hint="--text")
+
+
 @app.command()
 def init(
     files: Annotated[
@@ -239,10 +247,7 @@ def init(
     from ensemble_operator.authoring.generate import ImageOptions, generate_manifest, parse_rule, read_sample_table
     from ensemble_operator.data.items import is_item_data
 
-    if image is None and normalize is not None:
-        raise typer.BadParameter("required by --normalize", param_hint="--image")
-    if text and image is not None:
-        raise typer.BadParameter("cannot be combined with --image", param_hint="--text")
+    _check_image_options(image, normalize, text)
     images = None if image is None else ImageOptions(parse_image_size(image), normalize)
     if labels is not None and data is None:
         raise typer.BadParameter("requires --data", param_hint="--labels")

@@ -441,15 +441,20 @@ class OutputAccumulators:
         """The members whose rows are already part of an output, or of their group leader's partial sum."""
         self.fixed = all(spec.fixed for spec in config.outputs)
         """Whether all outputs have a fixed shape."""
-        self.streaming = self.fixed and self._row_rule is None and all(x.streaming for x in self._accumulators)
+        self.streaming = self._can_stream()
         """Whether rows are accumulated as they arrive."""
-        if is_stacked(config.inputs):  # the levels arrive in separate submissions, and only the last one is combined
-            self.streaming = False
         if self.fixed:
             outputs, members = range(len(config.outputs)), range(len(config.members))
             self._outputs = [arena.output_rows(o) for o in outputs]
             tables = [arena.partial_rows if m in partials else arena.member_rows for m in members]
             self._members = [[table(m, o) for o in outputs] for m, table in enumerate(tables)]
+
+    def _can_stream(self) -> bool:
+        if is_stacked(self._config.inputs):
+            return False  # the levels arrive in separate submissions, and only the last one is combined
+        if not self.fixed or self._row_rule is not None:
+            return False
+        return all(accumulator.streaming for accumulator in self._accumulators)
 
     def at(self, version: LiveVersion) -> OutputAccumulators:
         """Return the accumulators of another version. They share the rule's model, which no version changes."""

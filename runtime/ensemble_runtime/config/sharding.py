@@ -22,17 +22,21 @@ def expand_config(config: RuntimeConfig) -> RuntimeConfig:
     return _expand_head(config) if config.remotes else config
 
 
+def _can_sum_on_shards(config: RuntimeConfig) -> bool:
+    combination = config.combination
+    streams = rule_traits(combination.rule).can_stream(combination.predictions)
+    exact = all(spec.fixed and spec.datatype in (Datatype.FP32, Datatype.FP64) for spec in config.outputs)
+    own_rules = any(spec.rule or (spec.kind and not _sums_like_default(spec, combination)) for spec in config.outputs)
+    return streams and exact and not own_rules and not is_stacked(config.inputs)
+
+
 def shard_summed_members(config: RuntimeConfig) -> frozenset[int]:
     """Return the indices of the members for which a shard returns one partial sum in place of their own rows.
 
     These are combined members that run only on one remote, together with at least one other. The rule must stream, and
     the outputs must be FP32 or FP64, because sums in smaller types would lose precision.
     """
-    combination = config.combination
-    streams = rule_traits(combination.rule).can_stream(combination.predictions)
-    exact = all(spec.fixed and spec.datatype in (Datatype.FP32, Datatype.FP64) for spec in config.outputs)
-    own_rules = any(spec.rule or (spec.kind and not _sums_like_default(spec, combination)) for spec in config.outputs)
-    if not config.remotes or not streams or not exact or own_rules or is_stacked(config.inputs):
+    if not config.remotes or not _can_sum_on_shards(config):
         return frozenset()
     found: set[int] = set()
     for remote in config.remotes:
