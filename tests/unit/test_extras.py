@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.optional_dependencies import EXTRAS
 
 ROOT = Path(__file__).parents[2]
@@ -42,13 +43,13 @@ def test_a_command_names_the_extra_that_it_lacks(entry: str, module: str, extra:
     absent = f"import sys; sys.modules['{module}'] = None; sys.argv = ['x', 'status']"
     done = run(f"{absent}; from ensemble_operator.entry_points import {entry}; {entry}()")
     assert done.returncode == 1 and done.stderr.count("\n") == 1
-    assert f"{module} is not installed; pip install 'ensemblectl[{extra}]'" in done.stderr
+    assert f"{module} is not installed; {suggest_extras(extra)}" in done.stderr
 
 
 def test_runtime_names_missing_extra() -> None:
     absent = "import sys; sys.modules['uvloop'] = None; sys.argv = ['x', 'serve', '/dev/null']"
     done = run(f"{absent}; from ensemble_runtime.__main__ import main; sys.exit(main())")
-    assert done.returncode == 1 and "uvloop is not installed; pip install 'ensemblectl[runtime]'" in done.stderr
+    assert done.returncode == 1 and f"uvloop is not installed; {suggest_extras('runtime')}" in done.stderr
 
 
 def test_model_format_names_missing_extra(tmp_path: Path) -> None:
@@ -57,7 +58,7 @@ def test_model_format_names_missing_extra(tmp_path: Path) -> None:
     absent = "import sys; sys.modules['onnx'] = None; from pathlib import Path"
     read = f"read_signature(Path({str(file)!r}), ModelFormat.ONNX)"
     done = run(f"{absent}; from ensemble_runtime.backends.registry import *; {read}")
-    assert done.stderr.endswith("ONNX needs a package: onnx is not installed; pip install 'ensemblectl[runtime]'\n")
+    assert done.stderr.endswith(f"ONNX needs a package: onnx is not installed; {suggest_extras('runtime')}\n")
 
 
 def test_local_file_does_not_shadow_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -46,11 +46,12 @@ def test_kernels_are_those_of_the_locked_wheels(build: CudaBuild) -> None:
 @pytest.mark.parametrize(
     ("driver", "capability", "framework", "words"),
     [
-        ("580.82.07", "9.0", "onnx", "uninstall -y onnxruntime onnxruntime-gpu && pip install 'ensemblectl[gpu]'"),
-        ("", "", "torch", "'ensemblectl[gpu,torch]'"),
-        ("535.183.01", "8.9", "onnx", "'ensemblectl[gpu-cuda12]'"),
-        ("580.82.07", "10.0", "onnx", "'ensemblectl[gpu-cuda12]'"),
-        ("580.82.07", "12.1", "onnx", "'ensemblectl[gpu-cuda12]'"),
+        ("580.82.07", "9.0", "onnx", "onnxruntime onnxruntime-gpu && "),
+        ("580.82.07", "9.0", "onnx", "[gpu]'"),
+        ("", "", "torch", "[gpu,torch]'"),
+        ("535.183.01", "8.9", "onnx", "[gpu-cuda12]'"),
+        ("580.82.07", "10.0", "onnx", "[gpu-cuda12]'"),
+        ("580.82.07", "12.1", "onnx", "[gpu-cuda12]'"),
         ("580.82.07", "6.0", "torch", "no torch kernels for compute capability 6.0"),
         ("470.256.02", "7.5", "onnx", "needs driver 525"),
     ],

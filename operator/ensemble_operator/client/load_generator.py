@@ -23,6 +23,7 @@ from ensemble_operator.client.unknown_categories import UnknownCategories
 from ensemble_operator.errors import ServerRefusedError
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.synthetic_tables import make_synthetic_rows
 
 _WARM_UP_RATIO = 0.2
@@ -213,7 +214,7 @@ def _make_photo(tensor: TensorMetadata, random: np.random.Generator) -> bytes:
     try:
         from PIL import Image
     except ImportError as error:
-        raise DataError("generating photos requires Pillow: pip install 'ensemblectl[data]'") from error
+        raise DataError(f"generating photos requires Pillow: {suggest_extras('data')}") from error
     content = BytesIO()
     colours = Image.fromarray(random.integers(0, 256, (48, 64, 3), np.uint8))
     colours.resize(PHOTO_SIZE, Image.Resampling.BILINEAR).save(content, "JPEG", quality=90)

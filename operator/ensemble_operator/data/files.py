@@ -24,6 +24,7 @@ from ensemble_operator.data.sources import Source, read_all_columns, read_select
 from ensemble_operator.json_text import to_json
 from ensemble_operator.messages import note
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.table_schema import TableSchema
 from ensemble_runtime.util.tables import TextColumns, Warn, no_text_columns
 
@@ -96,7 +97,7 @@ def find_sources(file: Path) -> Sources:
         get_format(name)
         return [Source.from_bytes(read_bytes(file), name)]
     if find_spec("fsspec") is None:
-        raise DataError(f"{file}: reading a folder requires fsspec; pip install 'ensemblectl[data]'")
+        raise DataError(f"{file}: reading a folder requires fsspec; {suggest_extras('data')}")
     files = list_files([str(file)], note)
     if not files[0].is_image:
         # As in `score`, an empty file among others has no rows.

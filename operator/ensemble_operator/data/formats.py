@@ -9,6 +9,7 @@ from pathlib import PurePosixPath
 from typing import IO, Any
 
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.util.installation import suggest_extras
 
 FORMATS = {
     ".npy": "npy",
@@ -122,7 +123,7 @@ def import_pyarrow(purpose: str = "Parquet") -> tuple[Any, Any]:
         import pyarrow
         import pyarrow.parquet
     except ImportError as error:
-        raise DataError(f"{purpose} requires pyarrow; pip install 'ensemblectl[data]'") from error
+        raise DataError(f"{purpose} requires pyarrow; {suggest_extras('data')}") from error
     return pyarrow, pyarrow.parquet
 
 
@@ -131,5 +132,5 @@ def import_pillow() -> Any:
     try:
         from PIL import Image
     except ImportError as error:
-        raise DataError("reading images requires Pillow: pip install 'ensemblectl[data]'") from error
+        raise DataError(f"reading images requires Pillow: {suggest_extras('data')}") from error
     return Image

@@ -25,6 +25,7 @@ from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.image_files import open_image
 from ensemble_runtime.util.images import infer_layout
+from ensemble_runtime.util.installation import suggest_extras
 
 LAYOUTS: dict[str, FileLayout] = {}
 """The transforms that have conventions of their own, by type."""
@@ -62,7 +63,7 @@ def list_items(
     if accepts_tensors and "-" in patterns:
         return None
     if find_spec("fsspec") is None:
-        raise DataError("--data: listing files requires fsspec; pip install 'ensemblectl[data]'")
+        raise DataError(f"--data: listing files requires fsspec; {suggest_extras('data')}")
     layout = find_layout(server)
     messages: list[str] = []
     files = list_files(patterns, messages.append, exclude, layout.suffixes)

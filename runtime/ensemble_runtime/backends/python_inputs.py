@@ -21,6 +21,7 @@ from ensemble_runtime.config import ColumnType, Member, TensorSpec
 from ensemble_runtime.config.model_description import ColumnSignature, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.columns import find_columns
+from ensemble_runtime.util.installation import suggest_packages
 
 _MAX_LISTED = 8
 
@@ -133,7 +134,7 @@ class _FrameReader:
 
     def __init__(self, table: TensorSignature, member: Member, inputs: Sequence[TensorSpec]) -> None:
         if find_spec("pandas") is None:
-            raise ModelInvalidError("the class takes a DataFrame, which needs pandas; pip install pandas")
+            raise ModelInvalidError(f"the class takes a DataFrame, which needs pandas; {suggest_packages('pandas')}")
         if table.takes_any_columns:
             names = list(member.columns or (column.name for column in list_columns(inputs)))
             if not all(names):

@@ -14,6 +14,7 @@ from ensemble_runtime.config import ModelFormat, ModelSource
 from ensemble_runtime.config.formats import BACKENDS_GROUP, canonical_format, format_info
 from ensemble_runtime.config.model_description import Signature
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.model_files import identify_unsupported
 from ensemble_runtime.util.optional_dependencies import install_hint
 from ensemble_runtime.util.registry import PluginError, Registry
@@ -119,7 +120,7 @@ def _mark_pickled(signature: Signature, path: Path, model_format: str) -> Signat
 def describe_missing_package(model_format: str, error: ImportError) -> str:
     """Return a message that names the package a backend failed to import, and how to install it."""
     extra = format_info(model_format).extra
-    fallback = f"{error}; pip install 'ensemblectl[{extra}]'" if extra else error
+    fallback = f"{error}; {suggest_extras(extra)}" if extra else error
     return f"{model_format} needs a package: {install_hint(error) or fallback}"
 
 

@@ -15,6 +15,7 @@ from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config import Datatype, Device, Member, TensorSpec, Truncation
 from ensemble_runtime.config.model_description import Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.util.installation import suggest_extras
 
 logger = logging.getLogger(__name__)
 
@@ -83,7 +84,7 @@ class Tokenizer:
         try:
             import tokenizers
         except ImportError as error:
-            raise ModelInvalidError("a tokenizer needs a package: pip install 'ensemblectl[tokenizers]'") from error
+            raise ModelInvalidError(f"a tokenizer needs a package: {suggest_extras('tokenizers')}") from error
         try:
             self._tokenizer = tokenizers.Tokenizer.from_file(str(path))
         except Exception as error:  # the library raises plain Exception

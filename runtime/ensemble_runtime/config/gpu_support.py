@@ -10,6 +10,7 @@ from typing import Literal
 
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.member import Member
+from ensemble_runtime.util.installation import suggest_extras
 
 FRAMEWORKS = {"onnx": "ONNX Runtime", "torch": "torch"}
 """The libraries that compute on GPUs, by the prefix of their engines' names."""
@@ -99,8 +100,8 @@ def format_install_command(platform: GpuPlatform, framework: str) -> str:
         reason = BUILDS[-1].explain_mismatch(platform, [framework])
         return f"use a newer driver or GPU, because even the CUDA {BUILDS[-1].cuda} build {reason}"
     if framework == "torch":
-        return f"pip uninstall -y onnxruntime onnxruntime-gpu torch && pip install 'ensemblectl[{build.extra},torch]'"
-    return f"pip uninstall -y onnxruntime onnxruntime-gpu && pip install 'ensemblectl[{build.extra}]'"
+        return suggest_extras(build.extra, "torch", replacing=("onnxruntime", "onnxruntime-gpu", "torch"))
+    return suggest_extras(build.extra, replacing=("onnxruntime", "onnxruntime-gpu"))
 
 
 def get_framework(model_format: str) -> str | None:

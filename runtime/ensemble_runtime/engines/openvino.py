@@ -28,6 +28,7 @@ from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget, UnsupportedBatchError
 from ensemble_runtime.storage.external_data import external_data_files, has_bytes
 from ensemble_runtime.util.cpu_features import list_accelerated_precisions
+from ensemble_runtime.util.installation import suggest_extras
 
 if TYPE_CHECKING:
     from ensemble_runtime.backends.onnx.model import OnnxModel
@@ -73,7 +74,7 @@ def explain_fp32_fallback(precision: Precision) -> str:
     if precision.value not in list_accelerated_precisions():
         return f"this CPU has no {precision.value} instructions"
     if not is_installed():
-        return "that needs OpenVINO; pip install 'ensemblectl[openvino]'"
+        return f"that needs OpenVINO; {suggest_extras('openvino')}"
     return "OpenVINO is disabled, is slower, or cannot run this model correctly; `ensemblectl doctor` shows which"
 
 

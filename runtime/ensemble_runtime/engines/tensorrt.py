@@ -25,6 +25,7 @@ from ensemble_runtime.backends.onnx.model import OnnxModel, execution_providers,
 from ensemble_runtime.config import Precision
 from ensemble_runtime.engines.base import Engine, ModelTarget
 from ensemble_runtime.errors import DeviceUnavailableError
+from ensemble_runtime.util.installation import suggest_extras
 
 logger = logging.getLogger(__name__)
 
@@ -117,8 +118,8 @@ def _load_library() -> int:
         return int(ctypes.CDLL(LIBRARY).getInferLibVersion())
     except OSError as error:
         raise DeviceUnavailableError(
-            f"cannot load {LIBRARY}; install TensorRT 10, not a later release: pip install 'ensemblectl[tensorrt]', "
-            "or 'ensemblectl[tensorrt-cuda12]' for CUDA 12"
+            f"cannot load {LIBRARY}; install TensorRT 10, not a later release: {suggest_extras('tensorrt')}; "
+            "for CUDA 12, the extra is tensorrt-cuda12"
         ) from error
 
 

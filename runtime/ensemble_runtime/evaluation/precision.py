@@ -40,6 +40,7 @@ from ensemble_runtime.evaluation.metrics import Array
 from ensemble_runtime.evaluation.trials import Trial, TrialResult, join_rows, run_trials
 from ensemble_runtime.storage.cache import fetch, fetch_member, verified_path
 from ensemble_runtime.util.cpu_features import list_accelerated_precisions
+from ensemble_runtime.util.installation import suggest_extras
 
 _MIN_SAMPLE_ROWS, _MAX_SAMPLE_ROWS, _SAMPLE_DIVISOR = 32, 256, 16
 """Calibration and search each take a sixteenth of the rows, within these limits."""
@@ -251,7 +252,7 @@ class _Optimization:
         if precision.value not in list_accelerated_precisions():
             return "this CPU has no instructions for it"
         if format_info(member.model.format).has_fixed_precision and not is_installed():
-            return "needs OpenVINO; pip install 'ensemblectl[openvino]'"
+            return f"needs OpenVINO; {suggest_extras('openvino')}"
         return None
 
     def _measure_error(self, reference: _Choice, expected: Outputs, member: int, variant: _Variant) -> float:

@@ -14,6 +14,7 @@ import fsspec
 
 from ensemble_runtime.errors import EnsembleError, ManifestError
 from ensemble_runtime.util.filesystems import publish, resolve_filesystem, storage_errors
+from ensemble_runtime.util.installation import suggest_extras
 
 _POLL_SECONDS, _MAX_BACKOFF_SECONDS = 1.0, 60.0
 _STOP_SIGNALS = {signal.SIGTERM, signal.SIGINT}
@@ -34,7 +35,7 @@ def check_destination(uri: str) -> None:
     """
     field, scheme, location = "serving.predictionLog.uri", uri.partition("://")[0], to_location(uri)
     if find_spec("pyarrow") is None:
-        raise ManifestError("serving.predictionLog: Parquet requires pyarrow; pip install 'ensemblectl[data]'")
+        raise ManifestError(f"serving.predictionLog: Parquet requires pyarrow; {suggest_extras('data')}")
     if scheme == "pvc":
         raise ManifestError(f"{field}: pvc:// needs a cluster; use file://./NAME")
     try:

@@ -25,6 +25,7 @@ from ensemble_runtime.config.gpu_support import (
 )
 from ensemble_runtime.devices import binding, discovery, resources
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError
+from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.process import describe_exit
 
 if TYPE_CHECKING:
@@ -72,7 +73,7 @@ def _check_packages() -> Finding:
             found[name] = version(name)
     detail = ", ".join(f"{name} {number}" for name, number in found.items())
     if missing := [name for name in ("onnxruntime", "pynvml", "uvloop") if not find_spec(name)]:
-        remedy = "pip install 'ensemblectl[runtime]', or 'ensemblectl[gpu]' for an NVIDIA GPU"
+        remedy = f"{suggest_extras('runtime')}; for an NVIDIA GPU, the extra is gpu"
         return Finding("libraries", "error", f"{detail}; missing: {', '.join(missing)}", remedy)
     if {"onnxruntime", "onnxruntime-gpu"} <= found.keys():
         detail += "; the two ONNX Runtimes overwrite each other's files"

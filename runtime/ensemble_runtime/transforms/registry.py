@@ -19,6 +19,7 @@ from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.storage.cache import FetchedModel, fetch, verified_path
 from ensemble_runtime.transforms.base import BatchTransform, Transform, TransformContext
 from ensemble_runtime.transforms.chain import Chain
+from ensemble_runtime.util.installation import suggest_extras
 
 
 def fetch_transform_files(ensemble: Transformable, cache: Path) -> dict[str, FetchedModel]:
@@ -69,7 +70,7 @@ def _create_transform(place: str, options: TransformOptions, context: TransformC
         error.args = (f"{place}: {error}",)
         raise
     except ImportError as error:
-        remedy = f"install ensemblectl[{options.extra}]" if options.extra else "install the package"
+        remedy = suggest_extras(options.extra) if options.extra else "install the package"
         raise ModelInvalidError(f"{place}: {summarize_error(error)}; {remedy}") from error
     except Exception as error:
         raise ModelInvalidError(f"{place}: cannot be loaded: {summarize_error(error)}") from error

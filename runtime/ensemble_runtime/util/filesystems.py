@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.util.installation import suggest_extras
 
 _EXTRAS = {"s3": "s3", "gs": "gcs", "gcs": "gcs", "hf": "hf", "az": "azure", "abfs": "azure", "abfss": "azure"}
 
@@ -50,7 +51,7 @@ def resolve_filesystem(uri: str, expected: str = "a path", **options: bool) -> t
     try:
         filesystem, path = fsspec.core.url_to_fs(uri, **options)
     except ImportError as error:
-        hint = f"pip install 'ensemblectl[{_EXTRAS[scheme]}]'" if scheme in _EXTRAS else str(error)
+        hint = suggest_extras(_EXTRAS[scheme]) if scheme in _EXTRAS else str(error)
         raise StorageError(f"{redact_uri(uri)}: reading {scheme}:// needs an additional package: {hint}") from error
     except ValueError as error:
         if _EXTRAS.get(scheme) == "azure":  # its message may quote the connection string

@@ -8,6 +8,8 @@ import sys
 from collections.abc import Callable
 from importlib import import_module
 
+from ensemble_runtime.util.installation import suggest_extras
+
 EXTRAS = {
     "cli": ("kubernetes", "matplotlib", "rich", "ruamel", "scipy", "typer", "yaml"),
     "data": ("pyarrow",),
@@ -41,7 +43,7 @@ def install_hint(error: ImportError) -> str | None:
     """Return a line that names the missing package and its extra, or None if no extra provides it."""
     module = (error.name or "").partition(".")[0]
     extra = next((extra for extra, modules in EXTRAS.items() if module in modules), None)
-    return f"{module} is not installed; pip install 'ensemblectl[{extra}]'" if extra else None
+    return f"{module} is not installed; {suggest_extras(extra)}" if extra else None
 
 
 def reduce_garbage_collection() -> None:

@@ -369,7 +369,7 @@ def test_fetch_command_with_missing_skips_available_files(url, server, cache, tm
 )
 def test_a_missing_package_is_named_by_its_extra(cache, monkeypatch, uri, module, extra):
     monkeypatch.setitem(sys.modules, module, None)
-    with pytest.raises(ModelUnavailableError, match=rf"pip install 'ensemblectl\[{extra}\]'"):
+    with pytest.raises(ModelUnavailableError, match=rf"pip install .*\[{extra}\]"):
         fetch(source(uri), cache)
 
 

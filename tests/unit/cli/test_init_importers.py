@@ -84,9 +84,9 @@ def test_failed_import_leaves_no_files(arguments: list[str], settings: dict[str,
 
 
 def test_missing_library_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    importer = replace(IMPORTER, module="no_such_library", requirement="ensemblectl[runs]")
+    importer = replace(IMPORTER, module="no_such_library", extra="runs")
     monkeypatch.setattr(registry, "IMPORTERS", [importer])
-    with pytest.raises(EnsembleError, match=r"pip install 'ensemblectl\[runs\]'"):
+    with pytest.raises(EnsembleError, match=r"pip install .*\[runs\]"):
         init("runs/churn")
 
 

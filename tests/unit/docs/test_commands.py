@@ -21,6 +21,7 @@ NOT_RUN = {
 """Programs whose lines no test runs, and why."""
 
 COMMANDS = [*typed(), *typed("sh"), *mentioned()]
+SOURCES = [*ROOT.glob("operator/**/*.py"), *ROOT.glob("runtime/**/*.py")]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
@@ -80,13 +81,19 @@ def test_make_target_exists(command: Command) -> None:
     assert set(words[1:]) <= set(targets)
 
 
-def test_pip_install_names_our_package_and_extras() -> None:
-    """This includes error messages, because `ensembles` on PyPI is an unrelated package."""
-    files = [*PAGES, *ROOT.glob("operator/**/*.py"), *ROOT.glob("runtime/**/*.py")]
-    found = [(file, *one) for file in files for one in re.findall(r"pip install '(.+?)\[(.+?)\]'", file.read_text())]
-    assert len(found) > 5
-    for file, package, extras in found:
-        if package in ("tritonclient", "kserve"):
-            continue
-        assert package in (".", PROJECT["name"]), file
-        assert "{" in extras or set(extras.split(",")) <= PROJECT["optional-dependencies"].keys(), file
+def test_nothing_installs_the_project_by_its_name() -> None:
+    """The name is not ours on PyPI. Messages use `suggest_extras`, and pages install from the clone."""
+    by_name = re.compile(r"""ensemblectl\[[^\]]*\](?! @)|(pipx?|tool) install ['"]?ensemble(ctl|s)\b(?![-\[])""")
+    files = [*PAGES, *SOURCES, *ROOT.glob("examples/**/*.py")]
+    assert not [f"{file}: {match[0]}" for file in files for match in by_name.finditer(file.read_text())]
+
+
+def test_suggested_extras_exist() -> None:
+    extras = set()
+    for page in PAGES:
+        for names in re.findall(r"pip install '\.\[(.+?)\]'", page.read_text()):
+            extras.update(names.split(","))
+    for source in SOURCES:
+        extras.update(re.findall(r"""suggest_extras\(['"]([\w-]+)""", source.read_text()))
+    assert len(extras) > 5
+    assert extras <= PROJECT["optional-dependencies"].keys()

@@ -60,7 +60,7 @@ class Importer:
     needs_pickle: bool = False
     module: str | None = None
     """The top-level module of the library, if the import needs it."""
-    requirement: str | None = None
-    """What to install for `module`, such as `ensemblectl[autogluon]`."""
+    extra: str | None = None
+    """The project's extra that installs `module`, such as `autogluon`."""
     options: tuple[str, ...] | None = ()
     """The options that it applies, of those that override evidence, such as `--rule`. None allows all of them."""

@@ -174,5 +174,5 @@ IMPORTER = Importer(
     _convert,
     needs_pickle=True,
     module="nnunetv2",
-    requirement="ensemblectl[nnunet]",
+    extra="nnunet",
 )

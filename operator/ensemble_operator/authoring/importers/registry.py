@@ -10,6 +10,7 @@ from ensemble_operator.authoring.evidence import Hints
 from ensemble_operator.authoring.importers import autogluon, nnunet
 from ensemble_operator.authoring.importers.base import Importer
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
+from ensemble_runtime.util.installation import suggest_extras, suggest_packages
 
 IMPORTERS: Sequence[Importer] = (
     autogluon.IMPORTER,
@@ -49,5 +50,5 @@ def check_requirements(importer: Importer, path: Path, hints: Hints, options: Se
     if importer.needs_pickle and not hints.allow_pickle:
         raise ModelInvalidError(f"{subject}, whose pickles can run code; if you trust it, pass --allow-pickle")
     if importer.module is not None and find_spec(importer.module) is None:
-        requirement = importer.requirement or importer.module
-        raise ModelInvalidError(f"{subject}, but {importer.module} is not installed; pip install '{requirement}'")
+        remedy = suggest_extras(importer.extra) if importer.extra else suggest_packages(importer.module)
+        raise ModelInvalidError(f"{subject}, but {importer.module} is not installed; {remedy}")

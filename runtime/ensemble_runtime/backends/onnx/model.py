@@ -57,7 +57,6 @@ from ensemble_runtime.storage.external_data import attach_external_data
 logger = logging.getLogger(__name__)
 
 _CUDA_LIBRARIES = ("libcuda.so.1", "libcudart.so.{}", "libcublas.so.{}", "libcurand.so.10", "libcudnn.so.9")
-_INSTALL_REMEDY = f"{format_install_command(GpuPlatform(), 'onnx')}, or run `ensemblectl doctor`"
 _MAPS = "seq(map("
 _NUMPY_TYPES = {
     **{f"tensor({sign}int{bits})": f"{sign}int{bits}" for sign in ("u", "") for bits in (8, 16, 32, 64)},
@@ -296,6 +295,11 @@ def session_options(device: Device, *, spins: bool = False) -> Any:
     return chosen
 
 
+def _build_cuda_error(device: Device, cause: str) -> DeviceUnavailableError:
+    remedy = format_install_command(GpuPlatform(), "onnx")
+    return DeviceUnavailableError(f"{device.name}: {cause}; {remedy}, or run `ensemblectl doctor`")
+
+
 def execution_providers(
     device: Device, stream: int | None = None, *, tf32: bool = True, graphs: bool = False
 ) -> list[Any]:
@@ -309,9 +313,9 @@ def execution_providers(
     if device.kind is not DeviceKind.GPU:
         return ["CPUExecutionProvider"]
     if "CUDAExecutionProvider" not in onnxruntime.get_available_providers():
-        raise DeviceUnavailableError(f"{device.name}: this ONNX Runtime has no CUDA; {_INSTALL_REMEDY}")
+        raise _build_cuda_error(device, "this ONNX Runtime has no CUDA")
     if missing := _load_cuda_libraries():
-        raise DeviceUnavailableError(f"{device.name}: ONNX Runtime cannot load {', '.join(missing)}; {_INSTALL_REMEDY}")
+        raise _build_cuda_error(device, f"ONNX Runtime cannot load {', '.join(missing)}")
     # Suppress a harmless per-session warning that the CUDA plugin is missing.
     onnxruntime.set_default_logger_severity(3)
     cuda = {

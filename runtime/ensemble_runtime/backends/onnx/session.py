@@ -22,6 +22,7 @@ import onnxruntime
 
 from ensemble_runtime.backends.onnx.saturation import create_exact_session
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_parent
 
 logger = logging.getLogger(__name__)
@@ -64,9 +65,8 @@ def _extensions_library() -> str:
     """Return the path of the package's shared library without importing the package, which takes seconds."""
     found = find_spec("onnxruntime_extensions")
     if found is None or found.origin is None:
-        raise ModelInvalidError(
-            "has operators of onnxruntime-extensions, which is not installed; pip install 'ensemblectl[tokenizers]'"
-        )
+        remedy = suggest_extras("tokenizers")
+        raise ModelInvalidError(f"has operators of onnxruntime-extensions, which is not installed; {remedy}")
     return str(next(Path(found.origin).parent.glob("_extensions_pydll*.so")))
 
 

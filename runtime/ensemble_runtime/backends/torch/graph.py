@@ -23,6 +23,7 @@ from torch.export import ExportedProgram
 from torch.fx.graph import CodeGen
 
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.util.installation import suggest_packages
 
 _MAX_RELOAD_BYTES = 2**29
 """Modules with more bytes of weights are not reloaded; see `_reload`."""
@@ -69,7 +70,7 @@ def load_script(path: Path, device: torch.device | str, **options: Any) -> Any:
     if not has_torchscript():
         raise ModelInvalidError(
             f"torch {torch.__version__} cannot load TorchScript, which was removed in 2.16; save the model with "
-            "torch.export.save, or pip install 'torch<2.16'"
+            f"torch.export.save, or {suggest_packages('torch<2.16')}"
         )
     with suppress_warnings():
         return torch.jit.load(path, map_location=device, **options)
