@@ -197,6 +197,10 @@ class TensorSpec(Schema):
         min_length=1,
         max_length=65536,
     )
+    padding_of: TensorName | None = optional(
+        "For an INT32 input of shape [4], the image input whose padding it holds: left, top, right and bottom. Each "
+        "member's boxes and masks are then cropped to the photo before they are combined. `Letterbox` fills it."
+    )
     kind: OutputKind | None = optional(
         "For an output, its meaning. Without it, `combination.predictions` applies, with classes on the last axis."
     )

@@ -38,6 +38,7 @@ from ensemble_runtime.engines.registry import open_artifacts, optimize_model
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.detection import Detector
+from ensemble_runtime.members.padding import PaddingCropper
 from ensemble_runtime.members.postprocess import add_postprocessing, read_outputs
 from ensemble_runtime.members.preprocess import (
     ColumnSelection,
@@ -118,7 +119,8 @@ def load_member(
     np.random.seed()  # forked workers would otherwise share the state of numpy's global generator
     selection, detector = ColumnSelection(member, inputs), Detector.find(member, outputs)
     is_batched = detector is None or detector.is_batched
-    read = read_outputs(outputs) if detector is None else detector.model_outputs
+    cropper = PaddingCropper.find(member, inputs, outputs)
+    read = _list_model_outputs(outputs, detector, cropper)
     derived = {spec.name for spec in outputs if spec.is_derived}
     member = member.model_copy(update={"outputs": {k: v for k, v in member.outputs.items() if k not in derived}})
     load_file = partial(_load_file, cache=cache, optimize=member.model if is_batched else None, adapt=adapt)
@@ -134,7 +136,7 @@ def load_member(
         can_share = is_batched and not member.rows_interact
         if preprocessed is model and preprocessed is not None and shared is not None and can_share:
             preprocessed.use_cache(shared)
-        model = model if detector is None else detector.wrap(model)
+        model = _decode_outputs(model, detector, cropper)
         model = limit_length(member.name, model, inputs) if predictions else model
         return add_postprocessing(predictions, member, model, inputs, outputs)
     except (ModelInvalidError, OutOfMemoryError, DeviceUnavailableError) as error:
@@ -142,6 +144,18 @@ def load_member(
     except ImportError as error:
         message = describe_missing_package(member.model.format, error)
         raise ModelInvalidError(f"member '{member.name}': `model.format` {message}") from error
+
+
+def _list_model_outputs(outputs: Specs, detector: Detector | None, cropper: PaddingCropper | None) -> Specs:
+    """Return the tensors that are read from the model, before boxes are decoded and masks are cropped."""
+    read = read_outputs(outputs) if detector is None else detector.model_outputs
+    return read if cropper is None else cropper.allow_any_size(read)
+
+
+def _decode_outputs(model: Model, detector: Detector | None, cropper: PaddingCropper | None) -> Model:
+    """Wrap a model that returns the tensors of `_list_model_outputs`."""
+    decoding = model if detector is None else detector.wrap(model)
+    return decoding if cropper is None else cropper.wrap(decoding)
 
 
 def load_cpu_reference(member: Member, files: Files, inputs: Specs, outputs: Specs, predictions: Predictions) -> Model:

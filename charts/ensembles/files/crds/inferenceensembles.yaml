@@ -678,6 +678,13 @@ spec:
                         - Date
                         - Timestamp
                         type: string
+                    paddingOf:
+                      description: 'For an INT32 input of shape [4], the image input whose padding it holds: left, top, right
+                        and bottom. Each member''s boxes and masks are then cropped to the photo before they are combined.
+                        `Letterbox` fills it.'
+                      maxLength: 128
+                      pattern: ^[A-Za-z0-9_.:/-]+$
+                      type: string
                     kind:
                       description: For an output, its meaning. Without it, `combination.predictions` applies, with classes
                         on the last axis.
@@ -956,6 +963,13 @@ spec:
                         - Date
                         - Timestamp
                         type: string
+                    paddingOf:
+                      description: 'For an INT32 input of shape [4], the image input whose padding it holds: left, top, right
+                        and bottom. Each member''s boxes and masks are then cropped to the photo before they are combined.
+                        `Letterbox` fills it.'
+                      maxLength: 128
+                      pattern: ^[A-Za-z0-9_.:/-]+$
+                      type: string
                     kind:
                       description: For an output, its meaning. Without it, `combination.predictions` applies, with classes
                         on the last axis.

@@ -15,6 +15,7 @@ from ensemble_runtime.config.outputs import combined_spec
 from ensemble_runtime.config.serving import Serving
 from ensemble_runtime.config.stacking import request_inputs
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
+from ensemble_runtime.config.transforms.padding import check_padding
 from ensemble_runtime.config.transforms.registry import load_options_class
 from ensemble_runtime.util.registry import PluginError
 
@@ -162,6 +163,7 @@ def check_transforms(ensemble: Transformable) -> Iterator[FieldError]:
     if transforms and ensemble.serving.prediction_log is not None:
         message = "it records the rows of a request, which with `transforms` are not what the client sent; remove it"
         errors.append((("serving", "predictionLog"), message))
+    errors += check_padding(ensemble.inputs, ensemble.outputs, ensemble.members)
     if errors or not transforms:
         yield from errors
         return
@@ -171,6 +173,10 @@ def check_transforms(ensemble: Transformable) -> Iterator[FieldError]:
             signature = transform.parse_options().derive_signature(signature)
         except ValueError as error:
             yield ("transforms", index), f"{transform.type}: {error}"
+            return
+        if any(spec.padding_of for spec in signature.inputs):
+            message = f"got {transform.type}, expected Letterbox last, which fills the inputs with `paddingOf`"
+            yield ("transforms", index), message
             return
 
 
