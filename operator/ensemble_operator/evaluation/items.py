@@ -77,6 +77,11 @@ def _keep_member(manifest: Manifest, member: MemberSpec) -> Manifest:
     traits = rule_traits(combination.rule)
     if traits.needs_all_members or traits.needs_model:
         combination = combination.model_copy(update={"rule": Rule.MEAN, "model": None})
+    has_boxes = any(output.kind is OutputKind.DETECTION for output in spec.outputs)
+    has_one_row = all(transform.type in ("Photo", "Letterbox") for transform in spec.transforms or ())
+    if has_boxes and has_one_row:
+        # Fusion would merge the member's own overlapping boxes. Flips need it, to merge those of their rows.
+        combination = combination.model_copy(update={"iou_threshold": 1.0})
     changes = {
         "members": (member.model_copy(update={"weight": 1.0}),),
         "combination": combination,
