@@ -48,6 +48,7 @@ nav:
       - how-to/python-members.md
       - how-to/export.md
       - how-to/photos.md
+      - how-to/yolo.md
       - how-to/text.md
       - how-to/tree-models.md
       - how-to/verify.md

@@ -15,6 +15,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from ensemble_operator.api.ensemble import ServiceName
 from ensemble_operator.api.manifest import Manifest, load_manifest
+from ensemble_operator.authoring import yolo
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.discovery import ModelFile, find_model_files, find_redirected_stdout, report_skipped
 from ensemble_operator.authoring.evidence import Hints, InspectedModel, require_runnable
@@ -232,7 +233,12 @@ def _infer_manifest(
 
     graphs: tuple[ImageGraph, ...] = ()
     truncations: list[Truncation] = []
-    if images:
+    wants_photos = not text and not shapes
+    if wants_photos and images is None and yolo.are_classifiers(models):
+        images = ImageOptions(-1, None)
+    if wants_photos and yolo.can_letterbox(models, hints, images.normalize if images else None):
+        signature = yolo.infer_letterbox_signature(models, hints)
+    elif images:
         signature, graphs = infer_image_signature(models, images.size, images.normalize, hints)
     elif text:
         signature, truncations = limit_texts(infer_text_signature(models, shapes, hints), models)
@@ -242,6 +248,8 @@ def _infer_manifest(
     decisions = signature.decisions
     decisions.notes[:0] = imports.decisions.notes
     decisions.guesses += [*imports.decisions.guesses, *source_guesses]
+    if not shapes:
+        yolo.report_missing_letterbox(models, signature)
     _report_file_findings(files, models, hints, decisions, has_image_input=images is not None)
 
     members = _build_members(files, models, signature, graphs, truncations, folder)

@@ -165,13 +165,14 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
 
 def _combination_lines(signature: EnsembleSignature, rule: str) -> Iterator[str]:
     """Yield the `combination` section, unless all its fields have their defaults."""
-    if rule == DEFAULT_RULE and signature.predictions is Predictions.PROBABILITIES:
-        return
-    yield "  combination:"
+    fields = dict(signature.combination)
     if rule != DEFAULT_RULE:
-        yield f"    rule: {rule}"
+        fields["rule"] = rule
     if signature.predictions is not Predictions.PROBABILITIES:
-        yield f"    predictions: {signature.predictions.value}"
+        fields["predictions"] = signature.predictions.value
+    if fields:
+        yield "  combination:"
+        yield from _mapping_lines(fields, "    ")
 
 
 def _format_digest(digest: str) -> str:

@@ -46,6 +46,8 @@ class EnsembleSignature:
     decisions: Decisions = field(default_factory=Decisions)
     transforms: tuple[Mapping[str, object], ...] = ()
     """The entries of `spec.transforms`."""
+    combination: Mapping[str, object] = field(default_factory=dict)
+    """Fields of `spec.combination` that follow from the models."""
 
 
 def infer_signature(models: Sequence[InspectedModel], hints: Hints = NO_HINTS) -> EnsembleSignature:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Annotated, Literal
 
 from pydantic import Field
 
@@ -172,6 +173,7 @@ class Sample(Schema):
 
 
 ChannelValues = tuple[float, float, float]
+_Side = Annotated[int, Field(gt=0, le=2**14)]
 
 
 class ImagePreprocessing(Schema):
@@ -188,6 +190,17 @@ class ImagePreprocessing(Schema):
     cubic: bool = Field(False, description="Use bicubic instead of bilinear interpolation.")
     mean: ChannelValues = Field(description="Per channel, for pixel values in [0, 1].")
     deviation: ChannelValues
+
+
+class UltralyticsExport(Schema):
+    """The metadata of a detector or a classifier that Ultralytics has exported."""
+
+    task: Literal["detect", "classify"]
+    size: tuple[_Side, _Side] = Field(description="Height and width: its `imgsz`.")
+    stride: _Side
+    is_dynamic: bool = Field(False, description="Whether it takes any size that is a multiple of `stride`.")
+    selects_boxes: bool = Field(False, description="Whether it includes NMS, or has an end-to-end head.")
+    is_transformer: bool = Field(False, description="Whether it is an RT-DETR, which is not letterboxed.")
 
 
 class TokenizerInfo(Schema):
@@ -210,6 +223,7 @@ class DescribedModel(Schema):
     signature: Signature | None = None
     sample: Sample | None = None
     images: ImagePreprocessing | None = Field(None, description="From the metadata next to the file.")
+    ultralytics: UltralyticsExport | None = None
     tokenizer: TokenizerInfo | None = Field(None, description="The tokenizer next to a language model.")
     pairs: bool = Field(False, description="Whether the metadata indicates a text-pair model.")
     task: DeclaredTask | None = None

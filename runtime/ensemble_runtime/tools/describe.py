@@ -47,6 +47,7 @@ from ensemble_runtime.tools.hub_metadata import (
 from ensemble_runtime.tools.sample_rows import keep_first_rows, make_rows, with_sample_rows
 from ensemble_runtime.tools.sibling_files import SiblingFiles
 from ensemble_runtime.tools.tokenizer_files import find_tokenizer
+from ensemble_runtime.tools.ultralytics_metadata import fix_image_size
 from ensemble_runtime.util.synthetic_texts import synthetic_texts
 
 logger = logging.getLogger(__name__)
@@ -95,6 +96,7 @@ def _describe_files(request: DescriptionRequest, cache: Path) -> Iterator[Descri
             siblings = SiblingFiles(file if file in request.digests else path.as_uri(), cache)
             evidence = _read_evidence(path, signature.format)
             metadata = read_hub_metadata(siblings, resolved.metadata | evidence.metadata | _name_features(signature))
+            complete = fix_image_size(complete, metadata.ultralytics, is_stated=bool(request.shapes))
             complete, observed = _run_model(path, complete, request.table)
             observed = with_audio_length(observed, complete, metadata.sampling_rate)
             observed = _with_operators(observed, evidence)
@@ -108,6 +110,7 @@ def _describe_files(request: DescriptionRequest, cache: Path) -> Iterator[Descri
                 signature=complete,
                 sample=with_classes(observed, metadata.classes),
                 images=metadata.images,
+                ultralytics=metadata.ultralytics,
                 tokenizer=find_tokenizer(siblings, is_required=request.tokenizers) if wanted else None,
                 pairs=metadata.pairs,
                 task=metadata.task,

@@ -19,9 +19,16 @@ from typing import Any
 from pydantic import ValidationError
 
 from ensemble_runtime.config.base import Datatype
-from ensemble_runtime.config.model_description import DeclaredTask, ImagePreprocessing, Sample, Signature
+from ensemble_runtime.config.model_description import (
+    DeclaredTask,
+    ImagePreprocessing,
+    Sample,
+    Signature,
+    UltralyticsExport,
+)
 from ensemble_runtime.config.outputs import UNSUPPORTED_TASKS
 from ensemble_runtime.tools.sibling_files import SiblingFiles
+from ensemble_runtime.tools.ultralytics_metadata import describe_preprocessing, parse_export
 
 _MAX_CLASS_NAME = 256
 _MAX_SAMPLING_RATE = 192_000
@@ -67,6 +74,7 @@ class HubMetadata:
     """Whether the model was trained on text pairs."""
     task: DeclaredTask | None = None
     columns: tuple[str, ...] = ()
+    ultralytics: UltralyticsExport | None = None
 
 
 def read_hub_metadata(siblings: SiblingFiles, embedded: Mapping[str, str] | None = None) -> HubMetadata:
@@ -80,7 +88,10 @@ def read_hub_metadata(siblings: SiblingFiles, embedded: Mapping[str, str] | None
     classes = _class_names({"id2label": own.get("names")}) or _class_names(config)  # Ultralytics writes `names`
     task = _find_task(own, "the model's metadata") or _find_task(config, "config.json")
     columns = _feature_names(own) or _feature_names(config)
-    return HubMetadata(classes, images, rate, _is_pair_model(config, classes), task, columns)
+    export = parse_export(own)
+    if export is not None:
+        images = describe_preprocessing(export)
+    return HubMetadata(classes, images, rate, _is_pair_model(config, classes), task, columns, export)
 
 
 def _parse_literal(text: str) -> Any:

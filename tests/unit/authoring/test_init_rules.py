@@ -13,7 +13,14 @@ from ensemble_operator.authoring.samples import MatchedOutput
 from ensemble_operator.authoring.signature import infer_signature
 from ensemble_operator.authoring.tasks import parse_task_options
 from ensemble_runtime.config import Datatype, ModelFormat
-from ensemble_runtime.config.model_description import DeclaredTask, Sample, SampleOutput, Signature, TensorSignature
+from ensemble_runtime.config.model_description import (
+    DeclaredTask,
+    Sample,
+    SampleOutput,
+    Signature,
+    TensorSignature,
+    UltralyticsExport,
+)
 from ensemble_runtime.errors import ModelInvalidError
 
 UNIT_RANGE: dict[str, Any] = {"lowest": 0.1, "highest": 0.8}
@@ -66,8 +73,15 @@ KIND_CASES: dict[Callable[..., Any], tuple[InspectedModel, Hints, str, bool]] = 
     kinds.guess_regression: (model(output("forecast", 3)), Hints(), "Regression", True),
 }
 
+EXPORT_WITH_NMS = UltralyticsExport(task="detect", size=(8, 8), stride=8, selects_boxes=True)
+
 # The model; the expected layout; whether that is a guess.
 LAYOUT_CASES: dict[Callable[..., Any], tuple[InspectedModel, str, bool]] = {
+    layouts.match_ultralytics_head: (
+        model(output("output0", 300, 6)).model_copy(update={"ultralytics": EXPORT_WITH_NMS}),
+        "Boxes",
+        False,
+    ),
     layouts.match_torchvision_names: (
         model(output("boxes", 9, 4), output("labels", 9, **INTEGERS), output("scores", 9, **UNIT_RANGE)),
         "Torchvision",

@@ -20,6 +20,8 @@ from ensemble_runtime.config.outputs import BOX_COLUMNS
 _DEFAULT_NAME = "detections"
 _DEFAULT_MAX_BOXES = 300
 _MAX_CHANNELS = 4
+_ULTRALYTICS_SCORE_THRESHOLD = 0.25
+"""Its default for predictions. An end-to-end head returns its best candidates, however low their scores."""
 _RELATIVE_LAYOUTS = (DetectionLayout.DETR, DetectionLayout.DEFORMABLE_DETR)
 """Layouts whose coordinates are fractions of the image size. The others are in pixels."""
 
@@ -36,7 +38,7 @@ def build_detections(detectors: Sequence[Detector], evidence: Evidence, decision
     classes = align_classes(models, declared, [-1] * len(models), evidence.hints, decisions)
 
     layouts = [detector.task.layout for detector in detectors]
-    settings = _list_settings(layouts, evidence.input_shape)
+    settings = _list_settings(models, layouts, evidence.input_shape)
     common_settings = settings[layouts.index(most_common(layouts))]
     members = []
     for model, detector, own_classes, own_settings in zip(models, detectors, classes.by_member, settings, strict=True):
@@ -66,14 +68,18 @@ def _choose_name(detectors: Sequence[Detector], evidence: Evidence) -> str:
     return most_common(names)
 
 
-def _list_settings(layouts: Sequence[DetectionLayout | None], input_shape: tuple[int, ...]) -> list[dict[str, object]]:
+def _list_settings(
+    models: Sequence[InspectedModel], layouts: Sequence[DetectionLayout | None], input_shape: tuple[int, ...]
+) -> list[dict[str, object]]:
     """Return each member's `detection`. Relative boxes need the image size to be fused with boxes in pixels."""
     has_pixel_boxes = any(layout not in _RELATIVE_LAYOUTS for layout in layouts)
     image_size = _find_image_size(input_shape)
     settings: list[dict[str, object]] = []
-    for layout in layouts:
+    for model, layout in zip(models, layouts, strict=True):
         if layout in _RELATIVE_LAYOUTS and has_pixel_boxes and image_size:
             settings.append({"layout": layout, "imageSize": image_size})
+        elif layout is DetectionLayout.BOXES and model.ultralytics is not None:
+            settings.append({"layout": layout, "scoreThreshold": _ULTRALYTICS_SCORE_THRESHOLD})
         else:
             settings.append({"layout": layout})
     return settings

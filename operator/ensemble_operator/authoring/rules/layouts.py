@@ -127,6 +127,27 @@ def _unknown_layout_error(model: InspectedModel) -> ModelInvalidError:
     )
 
 
+def match_ultralytics_head(evidence: DetectorEvidence) -> Detector | None:
+    """The metadata of an Ultralytics export tells a raw head from the boxes of NMS or of an end-to-end head."""
+    model = evidence.model
+    export = model.ultralytics
+    if export is None or export.task != "detect" or len(evidence.samples) != 1:
+        return None
+    if export.is_transformer:
+        raise ModelInvalidError(
+            f"{model.file}: an RT-DETR of Ultralytics, whose relative boxes `init` does not decode; export a YOLO "
+            "model, or export it from transformers"
+        )
+    shape = row_shape(evidence.samples[0])
+    if export.selects_boxes and shape[1:] == (BOX_COLUMNS,):
+        layout = DetectionLayout.BOXES
+    elif len(shape) == 2 and shape[0] == _COORDINATES + len(model.classes):
+        layout = DetectionLayout.YOLO_V8
+    else:
+        return None
+    return _detect(layout, "the metadata of Ultralytics", {SINGLE_TENSOR: 0}, is_guess=False)
+
+
 def match_torchvision_names(evidence: DetectorEvidence) -> Detector | None:
     """Outputs named boxes, labels and scores are those of a torchvision detector."""
     indices = {}
@@ -219,6 +240,7 @@ def _detect(layout: DetectionLayout, reason: str, indices: Mapping[str, int], *,
 
 
 LAYOUT_RULES: Sequence[Callable[[DetectorEvidence], Detector | None]] = (
+    match_ultralytics_head,
     match_torchvision_names,
     match_separate_boxes,
     match_single_tensor,

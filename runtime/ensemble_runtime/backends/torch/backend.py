@@ -20,7 +20,6 @@ from ensemble_runtime.backends.torch.archive import (
 )
 from ensemble_runtime.config import Datatype, Device, Member, TensorSpec
 from ensemble_runtime.config.model_description import ModelEvidence, Signature, TensorSignature
-from ensemble_runtime.config.outputs import UNSUPPORTED_TASKS
 from ensemble_runtime.errors import ModelInvalidError
 
 MAX_GRAPH_BYTES = 2**30
@@ -137,9 +136,8 @@ class TorchScriptBackend(_TorchBackend):
         from ensemble_runtime.backends.torch.graph import load_script
 
         evidence = read_script_evidence(load_script(path, "cpu"))
-        # `init` recognizes a supported task by the outputs, but would take an unsupported one for detection.
-        task = str(read_script_config(path).get("task"))
-        metadata = {"task": task} if task in UNSUPPORTED_TASKS else {}
+        config = read_script_config(path)
+        metadata = {key: value if isinstance(value, str) else json.dumps(value) for key, value in config.items()}
         return evidence.model_copy(update={"metadata": metadata})
 
     def architecture_parts(self, path: Path) -> Iterable[bytes]:

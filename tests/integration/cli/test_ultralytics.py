@@ -1,0 +1,149 @@
+"""Real exports of Ultralytics, served with the manifest of `init --strict`, give Ultralytics' own results.
+
+The models are tiny, and briefly trained on synthetic shapes.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from ensemble_runtime.errors import ModelInvalidError
+from support.detections import fuse_with_reference
+from support.testbed.processes import free_ports
+from support.yolo.local import generate_spec, load_ensemble
+from support.yolo.models import provide_exports
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+ENSEMBLECTL = Path(sys.executable).with_name("ensemblectl")
+FOLDS = ["fold0.onnx", "fold1.onnx", "fold2.onnx"]
+LONGEST_SIDE = 1920
+
+
+@pytest.fixture(scope="module")
+def exports() -> Path:
+    return provide_exports()
+
+
+def read_expected(exports: Path, files: Sequence[str]) -> dict[Path, list[np.ndarray]]:
+    """Return Ultralytics' result of each file, by photo."""
+    results = json.loads((exports / "expected.json").read_text())
+    photos = sorted((exports / "photos").iterdir())
+    return {photo: [np.array(results[file][photo.name]) for file in files] for photo in photos}
+
+
+def combine_boxes(members: Sequence[np.ndarray]) -> np.ndarray:
+    """Return a single member's boxes, or their fusion by ensemble-boxes. Boxes in the padding have no area."""
+    lists = [boxes.reshape(-1, 6) for boxes in members]
+    visible = [boxes[(boxes[:, 2:4] > boxes[:, :2]).all(axis=1)] for boxes in lists]
+    return visible[0] if len(visible) == 1 else fuse_with_reference(visible, size=LONGEST_SIDE)
+
+
+def assert_within_one_pixel(padded: np.ndarray, expected: np.ndarray, score_tolerance: float = 1e-3) -> None:
+    found = padded[padded[:, 4] > 0]
+    assert len(found) == len(expected) > 0
+    distances = np.abs(found[:, None] - expected[None]) / [1, 1, 1, 1, score_tolerance, 0.5]
+    nearest = distances.max(axis=2)
+    assert nearest.min(axis=0).max() <= 1
+    assert nearest.min(axis=1).max() <= 1
+
+
+@contextmanager
+def serve(manifest: Path) -> Iterator[str]:
+    """Run `ensemblectl up`, and yield the URL for inference."""
+    (port,) = free_ports(1)
+    url = f"http://127.0.0.1:{port}/v2"
+    with subprocess.Popen([ENSEMBLECTL, "up", manifest, "--port", str(port)]) as server:
+        try:
+            while not is_ready(url):
+                assert server.poll() is None
+                time.sleep(0.2)
+            yield f"{url}/models/yolo/infer"
+        finally:
+            server.terminate()
+
+
+def is_ready(url: str) -> bool:
+    try:
+        urllib.request.urlopen(f"{url}/health/ready").close()
+    except OSError:
+        return False
+    return True
+
+
+@pytest.fixture(autouse=True)
+def empty_cache(exports: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+
+
+@pytest.mark.parametrize("files", [["fold1.onnx"], ["dynamic.onnx"], FOLDS], ids="+".join)
+def test_served_boxes_match(exports: Path, tmp_path: Path, files: list[str]) -> None:
+    generate_spec(tmp_path, *(exports / file for file in files))
+    with serve(tmp_path / "ensemble.yaml") as url:
+        for photo, members in read_expected(exports, files).items():
+            with urllib.request.urlopen(url, photo.read_bytes()) as response:
+                (output,) = json.load(response)["outputs"]
+            assert_within_one_pixel(np.reshape(output["data"], (-1, 6)), combine_boxes(members))
+
+
+def test_evaluate_compares_subsets_of_folds(exports: Path, tmp_path: Path) -> None:
+    generate_spec(tmp_path, *(exports / file for file in FOLDS))
+    data = ["--data", exports / "photos", "--labels", exports / "labels"]
+    command = [ENSEMBLECTL, "evaluate", tmp_path / "ensemble.yaml", *data]
+    report = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    assert "mAP" in report
+    assert "No subsets" not in report
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        ["wide.onnx"],
+        ["nms.onnx"],
+        ["nms-dynamic.onnx"],
+        ["end-to-end.onnx"],
+        ["half.onnx"],
+        ["script.torchscript"],
+        ["fold0.onnx", "large.onnx", "wide.onnx", "dynamic.onnx", "end-to-end.onnx"],
+    ],
+    ids="+".join,
+)
+def test_boxes_match(exports: Path, tmp_path: Path, files: list[str]) -> None:
+    predict = load_ensemble(generate_spec(tmp_path, *(exports / file for file in files)))
+    for photo, members in read_expected(exports, files).items():
+        (boxes,) = predict(np.fromfile(photo, np.uint8)).values()
+        assert_within_one_pixel(boxes, combine_boxes(members))
+
+
+@pytest.mark.parametrize(
+    "files",
+    [["classify0.onnx"], ["classify0.onnx", "classify1.onnx", "classify-dynamic.onnx", "classify-wide.onnx"]],
+    ids="+".join,
+)
+def test_probabilities_match(exports: Path, tmp_path: Path, files: list[str]) -> None:
+    spec = generate_spec(tmp_path, *(exports / file for file in files))
+    assert spec.outputs[0].classes == ("red box", "green disc", "blue box")
+    predict = load_ensemble(spec)
+    for photo, members in read_expected(exports, files).items():
+        found = predict(np.fromfile(photo, np.uint8))["output0"]
+        assert found.max() < 0.99
+        np.testing.assert_allclose(found, np.mean(members, axis=0), atol=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("file", "name"),
+    [("obb", "rotated boxes"), ("pose", "poses"), ("segment", "instance masks"), ("queries", "RT-DETR")],
+)
+def test_unsupported_export_is_rejected_by_name(exports: Path, tmp_path: Path, file: str, name: str) -> None:
+    with pytest.raises(ModelInvalidError, match=name):
+        generate_spec(tmp_path, exports / "fold0.onnx", exports / f"{file}.onnx", strict=False)

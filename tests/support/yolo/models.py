@@ -1,0 +1,37 @@
+"""Exports that Ultralytics really wrote, with its own predictions. It is AGPL, so it has an environment of its own."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+from support.environments import CACHE, provide_environment
+
+REQUIREMENT = "ultralytics==8.4.190"
+SCRIPT = Path(__file__).with_name("run_ultralytics.py")
+
+
+def provide_exports() -> Path:
+    """Return the folder that `run_ultralytics.py` fills. It is built once for each version of that script."""
+    key = hashlib.sha256(REQUIREMENT.encode() + SCRIPT.read_bytes()).hexdigest()[:10]
+    folder = CACHE.parent / "models" / f"ultralytics-{key}"
+    if folder.exists():
+        return folder
+    python = provide_environment(REQUIREMENT) / "python"
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=folder.parent) as scratch:
+        exports = Path(scratch, "exports")
+        exports.mkdir()
+        offline = {"YOLO_OFFLINE": "1", "YOLO_AUTOINSTALL": "0", "YOLO_VERBOSE": "0", "YOLO_CONFIG_DIR": scratch}
+        subprocess.run([python, "-P", SCRIPT, exports], env=os.environ | offline, cwd=scratch, check=True)
+        if not folder.exists():  # another test process may have been faster
+            shutil.move(exports, folder)
+    return folder
+
+
+if __name__ == "__main__":  # the slow tests have no network, so this must run before them
+    print(provide_exports())
