@@ -78,7 +78,7 @@ class _FlipSplit(Split):
 def _flip_array(values: Array, spatial_axes: Axes | None, flip: Flip) -> Array:
     if spatial_axes is None:
         return values
-    return np.flip(values, [spatial_axes[axis] for axis in flip])
+    return np.flip(values, tuple(spatial_axes[axis] for axis in flip))
 
 
 class _Mean:

@@ -156,5 +156,5 @@ def _copy_pixels(image: Image.Image) -> Array:
     pixels = np.empty(shape, np.uint8)
     for top in range(0, image.height, strip_height):
         bottom = min(top + strip_height, image.height)
-        pixels[top:bottom] = image.crop((0, top, image.width, bottom))
+        pixels[top:bottom] = np.asarray(image.crop((0, top, image.width, bottom)))
     return pixels

@@ -9,6 +9,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import reduce
+from types import EllipsisType
 
 import numpy as np
 
@@ -17,6 +18,7 @@ from ensemble_runtime.transforms.base import Array
 
 Shape = tuple[int, ...]
 Region = tuple[slice, ...]
+Index = tuple[slice | EllipsisType, ...]
 
 _SIGMA_SCALE = 1 / 8
 """The standard deviation of the Gaussian as a fraction of the window, in both MONAI and nnU-Net."""
@@ -46,7 +48,7 @@ class WindowGrid:
     def get_origin(self, index: int) -> Shape:
         """Return the position of a window's first element in the image."""
         cell = np.unravel_index(index, [len(positions) for positions in self.starts])
-        return tuple(positions[i] for positions, i in zip(self.starts, cell, strict=True))
+        return tuple(positions[int(i)] for positions, i in zip(self.starts, cell, strict=True))
 
     def get_regions(self, index: int) -> tuple[Region, Region]:
         """Return the area that a window shares with the image, as slices of the image and as slices of the window."""
@@ -62,13 +64,17 @@ class WindowGrid:
     def cut_window(self, values: Array, index: int) -> Array:
         """Return a window of an image: a view, or a copy that is padded with zeros."""
         in_image, in_window = self.get_regions(index)
-        visible = values[..., *in_image]
+        visible = values[_index_last_axes(in_image)]
         shape = (*values.shape[: -len(self.window)], *self.window)
         if visible.shape == shape:
             return visible
         padded = np.zeros(shape, values.dtype)
-        padded[..., *in_window] = visible
+        padded[_index_last_axes(in_window)] = visible
         return padded
+
+
+def _index_last_axes(region: Region) -> Index:
+    return (..., *region)
 
 
 def place_windows(image: Shape, window: Shape, overlap: float, convention: WindowConvention) -> WindowGrid:
@@ -126,7 +132,8 @@ class Blender:
             channels = values.shape[: -len(self._grid.window)]
             self._sums = np.zeros((*channels, *self._grid.image), np.float32)
         in_image, in_window = self._grid.get_regions(index)
-        self._sums[..., *in_image] += values[..., *in_window] * self._weights[in_window]
+        visible = values[_index_last_axes(in_window)]
+        self._sums[_index_last_axes(in_image)] += visible * self._weights[in_window]
 
     def finish(self) -> Array:
         """Return the result, (..., *image), once every window has been added."""
@@ -140,7 +147,7 @@ class Blender:
         for start in range(0, length, thickness):
             stop = min(start + thickness, length)
             slab = (slice(start, stop), *(slice(None) for _ in others))
-            blended[..., *slab] /= self._sum_weights(regions, start, stop)
+            blended[_index_last_axes(slab)] /= self._sum_weights(regions, start, stop)
         return blended
 
     def _sum_weights(self, regions: Sequence[tuple[Region, Region]], start: int, stop: int) -> Array:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 
@@ -81,7 +81,7 @@ class SlidingWindows(Transform[WindowOptions]):
             return part_axes
         return (part_axes[0], *(axis + 1 for axis in part_axes))
 
-    def _check_limits(self, grid: WindowGrid, sources: list[TensorSpec]) -> None:
+    def _check_limits(self, grid: WindowGrid, sources: Sequence[TensorSpec]) -> None:
         size = " x ".join(map(str, grid.image))
         if len(grid) > self.options.max_windows:
             raise ItemTooLargeError(
@@ -107,7 +107,7 @@ class _WindowSplit(Split):
         transform: SlidingWindows,
         image: Array,
         grid: WindowGrid,
-        sources: list[TensorSpec],
+        sources: Sequence[TensorSpec],
         wanted: frozenset[str],
     ) -> None:
         self.count = len(grid)
