@@ -104,6 +104,8 @@ class TaskQueue:
 
     def assign(self, workers: list[WorkerConnection]) -> Iterator[tuple[Task, WorkerConnection]]:
         """Remove and yield tasks with their workers. The caller starts each one before it takes the next."""
+        if not self._jobs and not self._retries:
+            return
         workers = [worker for worker in workers if not any(task.has_crashed for task in worker.tasks.values())]
         workers.sort(key=lambda worker: len(worker.tasks))
         while self._retries and workers:
