@@ -77,6 +77,7 @@ nav:
       - how-to/share-gpus.md
       - how-to/share-a-cluster.md
       - how-to/cluster-add-ons.md
+      - how-to/transforms.md
       - how-to/write-a-plugin.md
       - how-to/troubleshooting.md
   - Reference:
