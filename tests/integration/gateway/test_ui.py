@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from PIL import Image
+from PIL import ExifTags, Image
 
 from ensemble_runtime.dispatch.port import CascadeStatus
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters, RequestHistory
@@ -23,6 +23,8 @@ from support.browser import Browser
 Start = Callable[..., Any]
 HTML = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
 TABLE = "/v2/ensemble/table"
+GRAY = 128
+PHOTO = {"name": "image", "datatype": "UINT8", "shape": [-1, -1, 3], "mediaTypes": ["image/jpeg", "image/png"]}
 IRIS = [{"name": "x", "datatype": "FP32", "shape": [4], "columns": ["a", "b", "c", "d"]}]
 PLAIN_OUTPUT = [{"name": "y", "datatype": "FP32", "shape": [4]}]
 
@@ -265,6 +267,78 @@ def test_ui_shows_each_output_kind(
     browser.open(url(start(tensors=[tensor], members=["m"], **changes)))
     assert expected in predict(browser, values)
     assert browser.run("[...document.querySelectorAll('tbody tr:first-child mark')].map(x => x.textContent)") == marked
+
+
+def read_pixel(browser: Browser, x: float, y: float) -> list[int]:
+    """Return the color of the displayed photo at these fractions of its width and height."""
+    script = f"""(canvas => [...canvas.getContext('2d').getImageData({x} * canvas.width, {y} * canvas.height, 1, 1).data])(
+        document.querySelector('canvas.photo'))"""
+    return list(browser.run(script)[:3])
+
+
+def upload(browser: Browser, served: Any, file: Path, *expected: str) -> str:
+    browser.open(url(served))
+    browser.shows("✓ ready", "a file")
+    browser.choose("#input0", file)
+    return browser.shows(*expected, where="#answer")
+
+
+@pytest.mark.browser
+@pytest.mark.parametrize("suffix", ["jpg", "webp"])
+def test_ui_draws_boxes_on_the_photo(browser: Browser, start_items: Start, tmp_path: Path, suffix: str) -> None:
+    """The JPEG is stored sideways. The server cannot read WebP, so it must receive another format."""
+    file = tmp_path / f"photo.{suffix}"
+    if suffix == "jpg":
+        exif = Image.Exif()
+        exif[ExifTags.Base.Orientation] = 6
+        Image.new("L", (1000, 2000), GRAY).save(file, exif=exif)
+    else:
+        Image.new("L", (2000, 1000), GRAY).save(file, lossless=True)
+    received = []
+
+    def detect(item: dict[str, Any]) -> dict[str, Any]:
+        received.append(item["image"])
+        return {"boxes": np.array([[500, 250, 1500, 750, 0.875, 1], [0] * 6], np.float32)}
+
+    boxes = {"name": "boxes", "datatype": "FP32", "shape": [-1, 6], "kind": "Detection", "classes": ["cat", "dog"]}
+    upload(browser, start_items([PHOTO], [boxes], detect), file, "boxes: 1 box", "dog", "0.875")
+    assert received[0] == file.read_bytes() if suffix == "jpg" else received[0].startswith(b"\x89PNG")
+    assert browser.run("(canvas => [canvas.width, canvas.height])(document.querySelector('canvas'))") == [1024, 512]
+    for x, y in ((0.25, 0.5), (0.75, 0.5), (0.5, 0.25), (0.5, 0.75), (0.251, 0.24)):  # four edges, and the label
+        assert read_pixel(browser, x, y) != [GRAY] * 3
+    assert read_pixel(browser, 0.5, 0.5) == read_pixel(browser, 0.9, 0.9) == [GRAY] * 3
+
+
+@pytest.mark.browser
+@pytest.mark.parametrize("has_labels", [True, False])
+def test_ui_draws_a_mask_on_the_photo(browser: Browser, start_items: Start, tmp_path: Path, has_labels: bool) -> None:
+    Image.new("L", (1600, 1200), GRAY).save(tmp_path / "photo.png")
+    labels = np.zeros((1200, 1600), np.int64)
+    labels[:600, 800:] = 1
+    scores = {"name": "scores", "datatype": "FP32", "shape": [2, -1, -1], "kind": "Segmentation"}
+    scores |= {"predictions": "Probabilities", "classes": ["background", "road"], "onRequest": has_labels}
+    mask = {"name": "mask", "datatype": "INT64", "shape": [-1, -1], "kind": "Label", "of": "scores"}
+    result = {"mask": labels, "scores": np.stack([1 - labels, labels]).astype(np.float32)}
+    served = start_items([PHOTO], [scores, mask] if has_labels else [scores], lambda _: result)
+    upload(browser, served, tmp_path / "photo.png", "mask of 1200 × 1600", "road\t25%")
+    assert served.pipeline.seen[0].outputs == (int(has_labels),)
+    assert read_pixel(browser, 0.51, 0.49) != [GRAY] * 3
+    assert read_pixel(browser, 0.49, 0.49) == read_pixel(browser, 0.51, 0.51) == [GRAY] * 3
+
+
+@pytest.mark.browser
+def test_ui_shows_progress_and_offers_a_resulting_file(browser: Browser, start_items: Start, tmp_path: Path) -> None:
+    (tmp_path / "case.nii.gz").write_bytes(bytes(2048))
+    scan = {"name": "scan", "datatype": "BYTES", "shape": [], "mediaTypes": ["application/gzip"]}
+    served = start_items([scan], [scan | {"name": "mask"}], lambda item: {"mask": item["scan"] * 2})
+    upload(browser, served, tmp_path / "case.nii.gz", "Download (application/gzip, 4 KiB)")
+    assert browser.run("document.querySelector('#answer a').download") == "mask.nii.gz"
+    served.pipeline.delay = 60
+    browser.run("document.querySelector('button.main').click()")
+    browser.shows("Running … 0%", where="#answer")
+    served.pipeline.leases[-1].progress = 0.5
+    browser.shows("Running … 50%", where="#answer")
+    browser.open("about:blank")  # cancels the request
 
 
 def test_history_keeps_five_minutes_of_intervals() -> None:
