@@ -212,9 +212,10 @@ def _link(output: int, link: Link, batch: _Batch) -> Array:
 
 def _calibrate(spec: TensorSpec, output: int, batch: _Batch) -> Array:
     """Apply an output's `offsets`, or its `temperature` (Guo et al., 2017)."""
-    values = batch.combined(output).astype(np.float64)
+    values: Array = batch.combined(output).astype(np.float64)
     if spec.temperature is None:
-        return values + np.asarray(spec.offsets)
+        values += np.asarray(spec.offsets)
+        return values
     with np.errstate(divide="ignore", invalid="ignore"):  # a probability of 0 stays 0
         return softmax(np.log(values) / spec.temperature)
 

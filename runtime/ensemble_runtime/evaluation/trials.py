@@ -187,9 +187,9 @@ def _run_trial(
             model.predict(batch)
             times[index] = min(times[index], clock() - start)
         spent += clock() - began
-    outputs = [join_rows(own)[np.argsort(order)] for own in zip(*parts, strict=True)]
+    joined = [join_rows(own)[np.argsort(order)] for own in zip(*parts, strict=True)]
     memory = _read_resident_bytes() - before if gpu_meter is None else gpu_meter.peak_bytes()
-    return TrialResult(outputs, sum(times), max(0, memory), recorder.fit(), unknown_categories)
+    return TrialResult(joined, sum(times), max(0, memory), recorder.fit(), unknown_categories)
 
 
 def _count_unknown_rows(reports: Reports, rows: int) -> Counter[str]:

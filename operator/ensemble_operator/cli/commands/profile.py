@@ -50,9 +50,9 @@ def show_profiles(
 
 
 def _render_transforms(profile: Profile | None) -> Iterator[RenderableType]:
-    facts = profile and profile.transform
-    if profile is None or facts is None:
+    if profile is None or profile.transform is None:
         return
+    facts = profile.transform
     if facts.rows is None:
         yield f"The transforms are not profiled, as {facts.item}; pass --data."
         return

@@ -182,5 +182,6 @@ def _stack_results(name: str, results: Sequence[NDArray[Any]]) -> NDArray[Any]:
         raise bad_request(f"output '{name}': the items' results differ too much in shape; send them one at a time")
     stacked = np.zeros(shape, dtype)
     for item, result in enumerate(results):
-        stacked[(item, *map(slice, result.shape))] = result
+        corner = tuple(slice(size) for size in result.shape)
+        stacked[item, ...][corner] = result
     return stacked

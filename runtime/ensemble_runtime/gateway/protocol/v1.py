@@ -125,9 +125,9 @@ def _append_value(parts: list[bytes], value: Rows | Serialized) -> None:
     elif isinstance(value, Serialized):
         parts += value.parts
     else:
-        for position, row in enumerate(value):
-            parts.append(b"," if position else b"[")
-            _append_value(parts, row)
+        for row in range(len(value)):
+            parts.append(b"," if row else b"[")
+            _append_value(parts, value[row])
         parts.append(b"]")
 
 
