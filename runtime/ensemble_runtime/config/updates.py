@@ -197,6 +197,8 @@ def _check_settings(running: RuntimeConfig, desired: RuntimeConfig, *, has_new_s
     rule = desired.combination.rule
     if has_new_shadows and (rule_traits(rule).needs_model or running.combined_outputs != desired.combined_outputs):
         yield f"`shadow` cannot change in place, because rule {rule} depends on the number of members"
+    if has_new_shadows and any(transform.parse_options().names_members for transform in desired.transforms or ()):
+        yield "`shadow` cannot change in place, because a transform has been given the names of the combined members"
     has_new_samples = desired.verification not in (None, running.verification)
     if has_new_samples and desired.verification is not None and desired.verification.secret_name is not None:
         yield "`verification` is downloaded with a Secret, which the serving container does not have"

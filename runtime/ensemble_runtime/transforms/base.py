@@ -56,7 +56,7 @@ class TransformContext:
     combination: Combination = field(default_factory=Combination)
     """How the members' outputs for a row are combined."""
     members: tuple[str, ...] = ()
-    """The names of the members that are combined."""
+    """The names of the members that are combined, if `TransformOptions.names_members` is set."""
     threads: int = 1
     """The number of cores that it may use."""
     example_shape: tuple[int, ...] | None = None

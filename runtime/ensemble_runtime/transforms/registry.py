@@ -50,16 +50,17 @@ def load_chain(
     transforms = []
     for index, spec in enumerate(ensemble.transforms or ()):
         paths = {role: verified_path(files[format_file_key(index, role)]) for role in spec.files or ()}
+        options = spec.parse_options()
         context = TransformContext(
             items=signatures[index],
             parts=signatures[index + 1],
             files=paths,
             combination=ensemble.combination,
-            members=members,
+            members=members if options.names_members else (),
             threads=threads,
             example_shape=example_shape if index == 0 else None,
         )
-        transforms.append(_create_transform(f"transforms[{index}]", spec.parse_options(), context))
+        transforms.append(_create_transform(f"transforms[{index}]", options, context))
     return Chain(transforms)
 
 

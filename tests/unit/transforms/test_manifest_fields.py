@@ -88,6 +88,22 @@ def test_every_change_of_a_transform_is_a_new_version_and_needs_a_restart() -> N
     assert "transform" not in others[-1].model_dump_json()
 
 
+@pytest.mark.parametrize("is_batched", [False, True])
+def test_shadow_changes_in_place_unless_a_transform_knows_the_members(is_batched: bool) -> None:
+    def configure(*, shadow: bool) -> RuntimeConfig:
+        (first,) = SPEC["members"]
+        return RuntimeConfig(
+            **SPEC | {"members": [first | {"shadow": shadow}, first | {"name": "b"}]},
+            name="e",
+            devices=[{"name": "d", "kind": "Simulated", "type": "s", "memoryBytes": 1}],
+            cells=[{"device": "d", "member": name, "batchSize": 1} for name in "ab"],
+            transforms=load_spec(transforms=[declare(options={"className": "Step", "batched": is_batched})]).transforms,
+        )
+
+    reason = check_in_place(configure(shadow=False), configure(shadow=True)).reason
+    assert not reason if is_batched else "transform" in reason
+
+
 def test_a_server_imports_the_stage_only_if_it_has_transforms() -> None:
     script = "import sys, ensemble_runtime.gateway.server, ensemble_runtime.supervise.supervisor; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout.split()

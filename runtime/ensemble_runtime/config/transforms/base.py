@@ -94,6 +94,11 @@ class TransformOptions(Schema):
         """Whether the implementation is a `BatchTransform`."""
         return False
 
+    @property
+    def names_members(self) -> bool:
+        """Whether the implementation reads `context.members`. A change of `shadow` then restarts the server."""
+        return False
+
     def keeps_outputs(self, parts: ItemSignature) -> bool:
         """Return whether an item is always one part, and its result is that part's outputs, unchanged.
 

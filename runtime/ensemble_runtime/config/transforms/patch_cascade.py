@@ -25,6 +25,11 @@ class PatchCascadeOptions(TransformOptions):
         "Softmax", description="What turns the logits into probabilities: Sigmoid for overlapping regions."
     )
 
+    @property
+    def names_members(self) -> bool:
+        """See `TransformOptions.names_members`."""
+        return True
+
     def derive_signature(self, parts: ItemSignature) -> ItemSignature:
         """See `TransformOptions.derive_signature`."""
         if len(parts.outputs) != 1:

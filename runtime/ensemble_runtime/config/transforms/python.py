@@ -41,3 +41,8 @@ class PythonOptions(TransformOptions):
     def is_batched(self) -> bool:
         """See `TransformOptions.is_batched`."""
         return self.batched
+
+    @property
+    def names_members(self) -> bool:
+        """See `TransformOptions.names_members`."""
+        return not self.batched
