@@ -47,6 +47,7 @@ _MAX_REQUEST_BYTES = 2**24
 ROW_ERROR_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.INTERNAL_SERVER_ERROR)
 """The statuses that one row can cause; a member may fail on a value such as an unknown token."""
 _ITEM_PREFIX = re.compile(r"(?<=^\d{3} )item 0: ")
+_ITEM_NUMBER = re.compile(r"(?<=^\d{3} item )\d+(?=: )")
 _PROGRESS_SECONDS = 1.0
 _JSON_HEADER_BYTES = 4096
 """An allowance for the part of a request that precedes its files."""
@@ -351,7 +352,7 @@ class RequestSender:
                         on_result(index, await self._send_part(connection, part))
                     except _BadPartError as failure:
                         if on_bad_part is None:
-                            raise self._name_item(failure.error, index) from None
+                            raise self._name_item(failure.error, part) from None
                         on_bad_part(index, _ITEM_PREFIX.sub("", str(failure.error)))
                     self._done += part.stop - part.start if isinstance(part, slice) else len(part)
                     self._report_progress()
@@ -394,10 +395,15 @@ class RequestSender:
                 HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
             )
 
-    def _name_item(self, error: EnsembleError, row: int) -> EnsembleError:
-        """Return the error of a request that has one item, with the item's name instead of its number there."""
-        if not self._are_single_items or not isinstance(error, ServerRefusedError):
+    def _name_item(self, error: EnsembleError, part: Rows) -> EnsembleError:
+        """Return a request's error with the item's name, or its number in the data, in place of its number there."""
+        if not isinstance(error, ServerRefusedError):
             return error
+        rows = range(self._total)[part] if isinstance(part, slice) else part.tolist()
+        if not self._are_single_items:
+            message = _ITEM_NUMBER.sub(lambda number: str(rows[int(number[0])]), str(error))
+            return error if message == str(error) else ServerRefusedError(message, error.status)
+        row = rows[0]
         value = next(iter(self._inputs.values()))[row]
         name = name_file(value, row) if isinstance(value, FileValue) else f"item {row}"
         return ServerRefusedError(f"{name}: {_ITEM_PREFIX.sub('', str(error))}", error.status)

@@ -104,6 +104,8 @@ class Failed(NamedTuple):
 
     task: int
     error: EnsembleError
+    item: int | None = None
+    """In a task with several items, the index of one that causes the error."""
 
 
 class Dropped(NamedTuple):

@@ -303,6 +303,22 @@ async def serve_batches(client: Any, log: str) -> None:
         (outcome, _), *_ = await asyncio.gather(stage.request(make_item(1, action=action)), *others)
         assert (outcome.verdict, outcome.item) == (Verdict.BAD_ITEM, 0)
 
+    for bad_item in (0, 4, 10):
+        items = [make_item(value, action=Action.REJECT if value == bad_item else Action.NONE) for value in range(11)]
+        outcome, _ = await stage.request(*items)
+        assert (outcome.verdict, outcome.item) == (Verdict.BAD_ITEM, bad_item)
+
+    # A request that is cancelled while it waits for the worker is never preprocessed.
+    calls = len(read_batch_sizes())
+    slow = asyncio.create_task(stage.check(make_item(1, seconds=0.7), sign=-1))
+    await client.until(lambda: len(read_batch_sizes()) > calls)
+    lease, _ = stage.submit(make_item(1), make_item(2), make_item(3))
+    await asyncio.sleep(0)  # the scheduler sends it
+    stage.pipeline.cancel(lease)
+    await slow
+    await stage.check(make_item(3), sign=-1)
+    assert read_batch_sizes()[calls:] == [1, 1]
+
     for turns in range(40):  # cancel in every phase
         lease, _ = stage.submit(make_item(1))
         for _ in range(turns):

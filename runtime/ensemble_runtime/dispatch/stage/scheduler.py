@@ -163,9 +163,9 @@ class StageScheduler:
         elif len(job.lease.results) == len(job.tasks):
             self._end_job(job, job.outcome)
 
-    def _fail_task(self, task: Task, verdict: Verdict, message: str) -> None:
-        is_item_known = not self._is_batched or task.job.lease.rows == 1
-        self._end_job(task.job, Outcome(verdict, {}, message=message, item=task.first_item if is_item_known else None))
+    def _fail_task(self, task: Task, verdict: Verdict, message: str, item: int | None = None) -> None:
+        has_one_item = not self._is_batched or task.job.lease.rows == 1
+        self._end_job(task.job, Outcome(verdict, {}, message=message, item=task.first_item if has_one_item else item))
 
     def _abandon_task(self, task: Task) -> None:
         task.state = TaskState.ENDED
@@ -293,7 +293,8 @@ class StageScheduler:
             case Finished() if reply.result is not None:
                 self._finish_task(task, TaskResult(reply.result))
             case Failed():
-                self._fail_task(task, _VERDICTS.get(type(reply.error), Verdict.TRANSFORM_FAILED), str(reply.error))
+                verdict = _VERDICTS.get(type(reply.error), Verdict.TRANSFORM_FAILED)
+                self._fail_task(task, verdict, str(reply.error), reply.item)
 
     def _detach_task(self, task: Task) -> None:
         """Record that a task's worker will write no more rows for it."""

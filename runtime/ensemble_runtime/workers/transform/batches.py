@@ -11,6 +11,7 @@ from ensemble_runtime.shm.transform_channel import (
     Command,
     Drop,
     Dropped,
+    Failed,
     Fill,
     Filled,
     Finished,
@@ -21,7 +22,7 @@ from ensemble_runtime.shm.transform_channel import (
     Shapes,
     Start,
 )
-from ensemble_runtime.transforms.base import Tensors
+from ensemble_runtime.transforms.base import InvalidItemError, Tensors
 from ensemble_runtime.transforms.chain import Chain, count_rows
 from ensemble_runtime.workers.transform.session import WorkerSession
 
@@ -55,13 +56,20 @@ class BatchRunner:
             commands = self._waiting.get()
             while not self._waiting.empty():
                 commands += self._waiting.get()
-            starts = [command for command in commands if isinstance(command, Start)]
+            starts = self._apply_drops(commands)
             self._session.count_items(sum(count_rows(start.inputs) for start in starts))
             for batch in _form_batches(starts):
                 self._session.send(*self._preprocess(batch))
-            for command in commands:
-                if isinstance(command, Drop) and self._rows.pop(command.task, None) is not None:
-                    self._session.send(Dropped(command.task))
+
+    def _apply_drops(self, commands: Sequence[Start | Drop]) -> list[Start]:
+        """End the dropped tasks, and return those to start. Under overload, expired requests then cost nothing."""
+        starts = {command.task: command for command in commands if isinstance(command, Start)}
+        for task in [command.task for command in commands if isinstance(command, Drop)]:
+            if task in starts or task in self._rows:
+                starts.pop(task, None)
+                self._rows.pop(task, None)
+                self._session.send(Dropped(task))
+        return list(starts.values())
 
     def _preprocess(self, batch: Sequence[Start]) -> list[Reply]:
         try:
@@ -69,7 +77,7 @@ class BatchRunner:
             rows = self._chain.preprocess(inputs)
         except Exception as error:
             if len(batch) == 1:
-                return [self._session.report_failure(batch[0].task, error)]
+                return [self._report_bad_request(batch[0], error)]
             # Bisection finds one bad request among many with few calls.
             middle = len(batch) // 2
             return self._preprocess(batch[:middle]) + self._preprocess(batch[middle:])
@@ -81,6 +89,31 @@ class BatchRunner:
             offers.append(Offer(start.task, count, _list_shapes(rows)))
             first += count
         return offers
+
+    def _report_bad_request(self, start: Start, error: Exception) -> Failed:
+        """Return the reply for a request that failed. If one of its items is invalid by itself, the reply names it."""
+        first = 0
+        end = count_rows(start.inputs)
+        if end == 1 or not isinstance(error, InvalidItemError):
+            return self._session.report_failure(start.task, error)
+        while end - first > 1:
+            middle = (first + end) // 2
+            if self._find_error(start.inputs, first, middle) is None:
+                first = middle
+            else:
+                end = middle
+        item_error = self._find_error(start.inputs, first, end)
+        if not isinstance(item_error, InvalidItemError):
+            return self._session.report_failure(start.task, error)
+        return self._session.report_failure(start.task, item_error)._replace(item=first)
+
+    def _find_error(self, inputs: Tensors, first: int, end: int) -> Exception | None:
+        """Preprocess a range of items, and return the error if that fails."""
+        try:
+            self._chain.preprocess({name: values[first:end] for name, values in inputs.items()})
+        except Exception as error:
+            return error
+        return None
 
     def _move_rows(self, command: Fill | Merge) -> list[Reply]:
         task = command.task
