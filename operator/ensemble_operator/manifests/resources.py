@@ -20,6 +20,7 @@ from ensemble_operator.planner import Plan
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import DeviceKind, RuntimeConfig, core_count
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES, shared_memory_bound
+from ensemble_runtime.config.transforms.spec import BUDGET_BODIES
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +130,8 @@ def compute_resources(part: PodPlan, plan: Plan, config: RuntimeConfig, *, torch
     cells = sum(get_host_bytes(cell, plan) for cell in part.cells)
     connections = CONNECTION_BYTES * sum(remote.connections for remote in config.remotes)
     gateways = config.serving.gateway_count
-    bodies = gateways * _BUFFERED_BODIES * config.serving.max_body_mib * MIB
+    held_bodies = _BUFFERED_BODIES + (BUDGET_BODIES if config.transforms else 0)
+    bodies = gateways * held_bodies * config.serving.max_body_mib * MIB
     own = PROCESSES_BYTES + (TORCH_BYTES if torch else 0) + compute_writer_bytes(config.serving)
     transform_millis, transform_bytes = _compute_transform_requests(plan) if part.head else (0, 0)
     anonymous = Counter(get_resource_name(device) for device in gpus if device.driver is None)

@@ -20,6 +20,8 @@ from ensemble_runtime.config.transforms.registry import load_options_class
 from ensemble_runtime.util.registry import PluginError
 
 MAX_TRANSFORMS = 8
+BUDGET_BODIES = 4
+"""A gateway's memory for the items of all requests, as a multiple of `serving.maxBodyMib`."""
 FILE_FORMAT = "TransformFile"
 """The format under which a transform's file is fetched like a model. No backend loads it."""
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ensemble_runtime.config.transforms.spec import is_batched
+from ensemble_runtime.config.transforms.spec import BUDGET_BODIES, is_batched
 from ensemble_runtime.dispatch.port import (
     Health,
     Outcome,
@@ -20,8 +20,6 @@ from ensemble_runtime.dispatch.stage.scheduler import StageScheduler
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.transform_link import TransformLink
 
-_BUDGET_BODIES = 4
-"""The memory for the items of all requests, as a multiple of `serving.maxBodyMib`."""
 _SMALL_REQUEST_BYTES = 2**18
 """Such requests do not wait for the memory that large ones hold. `serving.queueRequests` bounds them."""
 _RETRY_AFTER = 1.0
@@ -43,7 +41,7 @@ class TransformStage:
         self._current: Pipeline[Any] | None = None
         self._is_batched = is_batched(config.transforms or ())
         self._max_requests = config.serving.queue_requests
-        self._budget = _BUDGET_BODIES * (config.serving.max_body_mib << 20)
+        self._budget = BUDGET_BODIES * (config.serving.max_body_mib << 20)
         self._held_bytes = 0
         self._published_requests = arena.transforms.requests
         self._gateway = gateway

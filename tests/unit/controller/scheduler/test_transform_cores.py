@@ -15,6 +15,7 @@ from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.scoring_job import JobOptions, build_scoring_job
 from ensemble_operator.manifests.transform_profiling import build_transform_profiling_objects
 from ensemble_operator.manifests.transforms import get_transform_key
+from ensemble_runtime.config import Serving
 from ensemble_runtime.errors import ManifestError
 from support.sample_objects import IMAGES, Body, cluster_state, ensemble, make_object, node, profile
 
@@ -88,7 +89,9 @@ def test_pod_requests_the_planned_cores_and_memory(seconds: float, cores: int, i
     _, plain_pod = render(ensemble(), decide(ensemble(), profile(), node("node")))
     assert get_requests(pod)["cpu"] == f"{cores}500m"
     extra_bytes = parse_quantity(get_requests(pod)["memory"]) - parse_quantity(get_requests(plain_pod)["memory"])
-    assert extra_bytes >= max(2, cores) * 200 * MIB
+    held_items = 4 * Serving().max_body_mib * MIB
+    assert extra_bytes >= max(2, cores) * transform.stage.worker_bytes + held_items
+    assert transform.stage.worker_bytes >= 200 * MIB
     assert json.loads(data["config.json"])["serving"].get("transformWorkers", 2) == max(2, cores)
 
 
