@@ -123,6 +123,32 @@ class BatchedRamp(BatchTransform):
         return {"y": -outputs["y"]}
 
 
+class Repeat(Transform):
+    """Predicts any item six times, and returns the mean. That is one row's output only if all had the same version."""
+
+    def split(self, item, wanted):
+        return RepeatSplit(item)
+
+
+class RepeatSplit(Split):
+    count = 6
+
+    def __init__(self, item):
+        self.item = item
+        self.total = 0
+
+    def parts(self):
+        for _ in range(self.count):
+            yield self.item
+            yield WAIT  # so that an update can fall between any two rows
+
+    def add(self, index, outputs):
+        self.total += outputs["y"].astype(np.float64)
+
+    def finish(self):
+        return {"y": self.total / self.count}
+
+
 class Reverse(Transform):
     """Returns a file with the bytes of the file ``data`` in reverse order."""
 

@@ -98,6 +98,18 @@ class Archives(Transform):
             raise InvalidItemError("not an archive") from None
         return Reply({"image": np.broadcast_to(colour, (32, 32, 3))})
 """
+BRIGHTNESS = """
+import numpy as np
+from ensemble_runtime.plugins import BatchTransform
+
+
+class Brightness(BatchTransform):
+    def preprocess(self, inputs):
+        colours = inputs["colour"]
+        if colours.max() > 1:
+            raise ValueError("colour: expected at most 1")
+        return {"image": np.broadcast_to((255 * colours).astype(np.uint8)[:, None, None], (len(colours), 32, 32, 3))}
+"""
 
 
 def run(*arguments: object) -> tuple[int, str, str]:
@@ -208,7 +220,7 @@ def archives() -> Path:
 
 
 @contextmanager
-def serve(manifest: Path, *options: str) -> Iterator[tuple[str, Callable[[str], None]]]:
+def serve(manifest: Path, *options: str, ready: str = "--data-binary @") -> Iterator[tuple[str, Callable[[str], None]]]:
     """Run `up`, and yield its URL and a function that waits for a text in its log."""
     port = str(find_free_port("127.0.0.1"))
     log = manifest.with_suffix(".log")
@@ -222,7 +234,7 @@ def serve(manifest: Path, *options: str) -> Iterator[tuple[str, Callable[[str], 
     command = [sys.executable, "-m", "ensemble_operator.cli.main", "up", str(manifest), "--port", port, *options]
     with log.open("w") as stream, subprocess.Popen(command, stdout=stream, stderr=stream) as process:
         try:
-            expect("--data-binary @")
+            expect(ready)
             yield f"http://127.0.0.1:{port}", expect
         finally:
             process.terminate()
@@ -390,6 +402,28 @@ def test_files_return_files_and_watch_notices_the_code(archives: Path) -> None:
     code, _, messages = run("score", archives, "--data", "colours", "--out", "scored", "--format", "jsonl")
     assert code == BAD_DATA and "different transforms" in messages
     assert "which is a file" in run("evaluate", archives, "--data", "colours")[2]
+
+
+@pytest.mark.extended
+def test_a_row_that_a_batched_transform_rejects_is_named_by_its_place_in_the_data() -> None:
+    Path("brightness.py").write_text(BRIGHTNESS)
+    colour = {"name": "colour", "datatype": "FP32", "shape": [3], "columns": ["r", "g", "b"]}
+    transform = {"type": "Python", "allowCode": True, "files": {"code": {"uri": "file://./brightness.py"}}}
+    transform["options"] = {"className": "Brightness", "batched": True, "inputs": [colour]}
+    manifest = write_ensemble("brightness", with_gains(CLASSIFIER, 0.02), [SCORES], transform)
+    table = pd.DataFrame(np.eye(3)[np.arange(60) % 3], columns=["r", "g", "b"])
+    table.loc[47, "r"] = 2
+    table.to_csv("colours.csv", index=False)
+
+    summary = run_json("score", manifest, "--data", "colours.csv", "--out", "bright", code=BAD_ROWS)
+
+    assert (summary["rows"], summary["badRows"]) == (59, 1)
+    assert json.loads(Path("bright/_errors.jsonl").read_text())["row"] == 47
+    scored = pd.read_parquet("bright/part-000000.parquet")
+    assert (np.stack(scored["scores"]).argmax(axis=1) == scored["row"] % 3).all()
+    with serve(manifest, ready="curl") as (url, _):
+        code, _, messages = run("predict", url, "--data", "colours.csv", "--rows", 20)
+    assert code != 0 and "item 47: colour" in messages
 
 
 @pytest.mark.slow

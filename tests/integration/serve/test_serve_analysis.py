@@ -18,6 +18,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, Verdict, judge
 from ensemble_runtime.config.updates import Update, UpdateState, Version
 from support.classifiers import MATRIX, ROWS, classify, infer, send_traffic, write_classifier
+from support.sample_transforms import declare
 
 ANALYSIS = Analysis(min_rows=400, min_agreement=0.9, max_slowdown=3)
 PERMUTED = np.roll(MATRIX, 1, axis=1)
@@ -112,6 +113,16 @@ def test_only_a_good_candidate_passes_and_clients_see_none(serve: Any, config: d
             assert verdict.reason == reason, (name, verdict)
     assert_only_first_version_served(responses)
     assert runtime.read_statistics()["inference_count"] == 32 * len(responses)
+
+
+@pytest.mark.slow
+def test_the_rows_of_a_transform_are_analyzed(serve: Any, config: dict[str, Any], tmp_path: Path) -> None:
+    config |= {"combination": {"rule": "WeightedMean"}, "transforms": [declare("Repeat")]}
+    runtime = Runtime(serve, config, tmp_path)
+    with send_traffic(runtime.url) as responses:
+        runtime.propose("permuted", "heavy", PERMUTED)
+        assert runtime.decide("permuted").reason == "LowAgreement"
+    assert_only_first_version_served(responses)
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import time
 import urllib.error
 import urllib.request
@@ -14,6 +15,9 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
+import tritonclient.grpc
+from tritonclient.utils import InferenceServerException
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.updates import Update, Version
@@ -34,10 +38,15 @@ def configure(config: dict[str, Any], **fields: Any) -> dict[str, Any]:
     }
 
 
-def send(address: str, item: np.ndarray) -> tuple[int, dict[str, Any]]:
-    body = json.dumps({"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 4], "data": item.tolist()}]})
+def encode(item: np.ndarray, **parameters: Any) -> bytes:
+    tensor = {"name": "x", "datatype": "FP32", "shape": [1, 4], "data": item.tolist()}
+    return json.dumps({"inputs": [tensor], "parameters": parameters}).encode()
+
+
+def send(address: str, item: np.ndarray, **parameters: Any) -> tuple[int, dict[str, Any]]:
+    body = encode(item, **parameters)
     try:
-        with urllib.request.urlopen(f"http://{address}/v2/models/ensemble/infer", body.encode(), 60) as response:
+        with urllib.request.urlopen(f"http://{address}/v2/models/ensemble/infer", body, 60) as response:
             return response.status, json.load(response)
     except urllib.error.HTTPError as error:
         with error:
@@ -104,6 +113,48 @@ def test_all_rows_of_an_item_use_one_version(serve: Callable[..., Any], config: 
         write_update("unequal", 3)
         server.until(lambda: check(address, make_item(2, 3)) == "unequal")
         assert [request.result() for request in in_flight] == ["equal", "equal"]
+    assert "process ended" not in server.log.read_text()
+
+
+def test_clients_reach_the_stage_and_can_abandon_their_items(serve: Callable[..., Any], config: dict[str, Any]) -> None:
+    (port,) = free_ports(1)
+    server = serve(configure(config, serving={"grpcPort": port, "timeoutMs": 600_000}))
+    address = server.address()
+    endless = make_item(1, 10_000_000)
+
+    def count_rows() -> float:
+        return sum(server.metric("ensemble_transform_rows_total").values())
+
+    def has_stopped() -> bool:
+        rows = count_rows()
+        time.sleep(0.2)
+        return count_rows() == rows and not sum(server.metric("ensemble_inference_pending_requests").values())
+
+    with tritonclient.grpc.InferenceServerClient(f"127.0.0.1:{port}") as client:
+
+        def infer(*items: np.ndarray, **options: Any) -> np.ndarray:
+            tensor = tritonclient.grpc.InferInput("x", [len(items), 4], "FP32").set_data_from_numpy(np.stack(items))
+            return client.infer("ensemble", [tensor], **options).as_numpy("y")
+
+        items = [make_item(1, 40), make_item(2)]
+        np.testing.assert_allclose(infer(*items), [compute_expected(item, 0.5) for item in items], rtol=1e-5)
+        with pytest.raises(InferenceServerException, match=r"INVALID_ARGUMENT.*item 1: x: got a bad item"):
+            infer(make_item(1), make_item(1, action=Action.REJECT))
+        with pytest.raises(InferenceServerException, match="DEADLINE_EXCEEDED"):
+            infer(endless, client_timeout=0.3)
+        server.until(has_stopped)
+
+    rows = count_rows()
+    body = encode(endless)
+    with socket.create_connection(("127.0.0.1", int(address.partition(":")[2]))) as connection:
+        head = f"POST /v2/models/ensemble/infer HTTP/1.1\r\nHost: {address}\r\nContent-Length: {len(body)}\r\n\r\n"
+        connection.sendall(head.encode() + body)
+        server.until(lambda: count_rows() > rows)
+    server.until(has_stopped)
+
+    status, response = send(address, endless, timeout=100_000)  # microseconds
+    assert status == 504, response
+    check(address, make_item(1, 3))
     assert "process ended" not in server.log.read_text()
 
 

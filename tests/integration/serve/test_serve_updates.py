@@ -28,6 +28,7 @@ from onnx import TensorProto, helper, numpy_helper
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.updates import Update, Version
 from support.gpu.stub_libraries import UUID, environment
+from support.sample_transforms import declare
 from support.testbed.processes import free_ports
 
 Document = dict[str, Any]
@@ -232,6 +233,18 @@ def test_settings_and_models_change_under_load(
     ensemble.start()
     with ensemble.load():
         for version in ("weights", "shadow", "leader", "group", "model", "models", "a"):
+            ensemble.switch(version)
+    ensemble.assert_no_restart()
+
+
+def test_weights_and_models_change_under_a_transform(ensemble: Ensemble) -> None:
+    ensemble.configure(transforms=[declare("Repeat")])
+    ensemble.define("weights", m0={"weight": 5}, m2={"weight": 0.5})
+    ensemble.define("model", m1={"model": ensemble.onnx(3), "weight": 3})
+    ensemble.define("models", m0={"model": ensemble.onnx(4)}, m2={"model": ensemble.onnx(3)})
+    ensemble.start()
+    with ensemble.load():
+        for version in ("weights", "model", "models"):
             ensemble.switch(version)
     ensemble.assert_no_restart()
 
