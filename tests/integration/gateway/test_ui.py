@@ -338,7 +338,8 @@ def test_ui_shows_progress_and_offers_a_resulting_file(browser: Browser, start_i
     browser.shows("Running … 0%", where="#answer")
     served.pipeline.leases[-1].progress = 0.5
     browser.shows("Running … 50%", where="#answer")
-    browser.open("about:blank")  # cancels the request
+    browser.open("about:blank")
+    assert served.idle(), "leaving the page cancels its request"
 
 
 def test_history_keeps_five_minutes_of_intervals() -> None:
