@@ -314,8 +314,10 @@ def outcome_error(outcome: Outcome) -> RequestError:
     if outcome.verdict is Verdict.TRANSFORM_FAILED:
         return RequestError(500, f"{item}a transform failed: {outcome.message}", FailureReason.INTERNAL)
     members = _describe_missing(outcome)
+    if outcome.verdict is Verdict.TIMED_OUT and members:
+        return RequestError(504, f"timed out; missing members: {members}", FailureReason.TIMED_OUT)
     if outcome.verdict is Verdict.TIMED_OUT:
-        cause = f"missing members: {members}" if members else outcome.message or "the transforms did not finish"
+        cause = outcome.message or "the transforms did not finish"
         return RequestError(504, f"timed out; {cause}", FailureReason.TIMED_OUT)
     return RequestError(500, f"members failed: {members}", FailureReason.MEMBER_FAILED)
 
