@@ -120,6 +120,7 @@ def test_clients_reach_the_stage_and_can_abandon_their_items(serve: Callable[...
     (port,) = free_ports(1)
     server = serve(configure(config, serving={"grpcPort": port, "timeoutMs": 600_000}))
     address = server.address()
+    check(address, make_item(1))  # gRPC starts before HTTP
     endless = make_item(1, 10_000_000)
 
     def count_rows() -> float:
