@@ -271,8 +271,8 @@ def test_ui_shows_each_output_kind(
 
 def read_pixel(browser: Browser, x: float, y: float) -> list[int]:
     """Return the color of the displayed photo at these fractions of its width and height."""
-    script = f"""(canvas => [...canvas.getContext('2d').getImageData({x} * canvas.width, {y} * canvas.height, 1, 1).data])(
-        document.querySelector('canvas.photo'))"""
+    read = f"canvas.getContext('2d').getImageData({x} * canvas.width, {y} * canvas.height, 1, 1)"
+    script = f"(canvas => [...{read}.data])(document.querySelector('canvas.photo'))"
     return list(browser.run(script)[:3])
 
 
