@@ -194,16 +194,21 @@ def _check_settings(running: RuntimeConfig, desired: RuntimeConfig, *, has_new_s
     old, new = (config.combination.cascade for config in (running, desired))
     if (old and old.stages) != (new and new.stages):
         yield "combination.cascade.stages cannot change in place"
-    rule = desired.combination.rule
-    if has_new_shadows and (rule_traits(rule).needs_model or running.combined_outputs != desired.combined_outputs):
-        yield f"`shadow` cannot change in place, because rule {rule} depends on the number of members"
-    if has_new_shadows and any(transform.parse_options().names_members for transform in desired.transforms or ()):
-        yield "`shadow` cannot change in place, because a transform has been given the names of the combined members"
+    if has_new_shadows:
+        yield from _check_new_shadows(running, desired)
     has_new_samples = desired.verification not in (None, running.verification)
     if has_new_samples and desired.verification is not None and desired.verification.secret_name is not None:
         yield "`verification` is downloaded with a Secret, which the serving container does not have"
     if shard_summed_members(running) != shard_summed_members(desired):
         yield "`shadow` cannot change in place for a member whose output a shard adds to those of others"
+
+
+def _check_new_shadows(running: RuntimeConfig, desired: RuntimeConfig) -> Iterator[str]:
+    rule = desired.combination.rule
+    if rule_traits(rule).needs_model or running.combined_outputs != desired.combined_outputs:
+        yield f"`shadow` cannot change in place, because rule {rule} depends on the number of members"
+    if any(transform.parse_options().names_members for transform in desired.transforms or ()):
+        yield "`shadow` cannot change in place, because a transform has been given the names of the combined members"
 
 
 def _check_replacement(config: RuntimeConfig, member: Member) -> Iterator[str]:
