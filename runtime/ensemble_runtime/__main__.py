@@ -426,8 +426,8 @@ def _nnunet(options: argparse.Namespace) -> int:
     from ensemble_runtime.verification.nnunet import compare_masks, predict_reference_masks
 
     if options.action == "predict":
-        for case in predict_reference_masks(_read_document(options.document, ReferenceRequest)):
-            _emit({"case": case})
+        for mask in predict_reference_masks(_read_document(options.document, ReferenceRequest)):
+            _emit({"mask": str(mask)})
     else:
         for comparison in compare_masks(_read_document(options.document, MaskComparisonRequest)):
             _emit(comparison.model_dump(by_alias=True))

@@ -20,6 +20,7 @@ from ensemble_operator.data.formats import import_pillow, is_table_name
 from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.data.listing import DataFile, list_files
+from ensemble_operator.data.scans import SCAN_LAYOUT
 from ensemble_operator.messages import note
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError
@@ -27,7 +28,7 @@ from ensemble_runtime.util.image_files import open_image
 from ensemble_runtime.util.images import infer_layout
 from ensemble_runtime.util.installation import suggest_extras
 
-LAYOUTS: dict[str, FileLayout] = {}
+LAYOUTS: dict[str, FileLayout] = {"NnUNet": SCAN_LAYOUT}
 """The transforms that have conventions of their own, by type."""
 
 

@@ -7,28 +7,33 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from contextlib import closing
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest
-from ensemble_operator.data.scans import Cases, find_masks, list_cases
+from ensemble_operator.client.server import describe_model
+from ensemble_operator.data.file_layout import Item
+from ensemble_operator.data.inputs import DataOptions
+from ensemble_operator.data.items import list_items
+from ensemble_operator.data.scans import find_labels
 from ensemble_operator.manifest_editor import set_transform, to_flow_yaml
 from ensemble_operator.manifest_file import edit_manifest
-from ensemble_operator.messages import note
+from ensemble_operator.messages import note, note_if_no_tty
 from ensemble_operator.reports.scans import MaskEvaluationReport, VariantScores, find_lowest_dice
 from ensemble_operator.scoring.scans import (
     Masks,
     compare_masks,
     fetch_plans,
-    remove_transform,
-    update_spec,
+    get_file_ending,
     write_masks,
 )
+from ensemble_operator.scoring.server import OfflineServer, to_offline_manifest
 from ensemble_runtime.config.nnunet import read_model
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.config.transforms.spec import TransformSpec
-from ensemble_runtime.errors import DataError
+from ensemble_runtime.errors import DataError, ManifestError
 
 _CASCADE = PatchCascadeOptions.type_name
 _WINDOWS = "SlidingWindows"
@@ -46,7 +51,7 @@ class _Run:
 class _Runner:
     """Serves one variant after the other, on the same cases."""
 
-    def __init__(self, cases: Cases, profiles: Sequence[Path], scratch: Path) -> None:
+    def __init__(self, cases: Sequence[Item], profiles: Sequence[Path], scratch: Path) -> None:
         self.runs: list[_Run] = []
         self._cases = cases
         self._profiles = profiles
@@ -55,7 +60,9 @@ class _Runner:
     def run(self, manifest: Manifest) -> Masks:
         spec = manifest.ensemble.spec
         folder = self._scratch / str(len(self.runs))
-        masks = write_masks(manifest, self._cases, folder, _describe_variant(spec), self._profiles)
+        note_if_no_tty(f"predicting {len(self._cases)} cases with {_describe_variant(spec)}")
+        with closing(OfflineServer(to_offline_manifest(manifest), self._profiles, quick=True)) as server:
+            masks = write_masks(server.model, self._cases, folder, get_file_ending(spec))
         self.runs.append(_Run(spec, masks))
         return masks
 
@@ -68,12 +75,15 @@ def evaluate_scans(
     Raises:
         EnsembleError: The manifest, a scan or a label file is invalid, or the ensemble does not start.
     """
+    if manifest.ensemble.spec.devices.simulated:
+        raise ManifestError("devices.simulated: simulated devices run no model; remove them to evaluate the ensemble")
     members = tuple(member for member in manifest.ensemble.spec.members if not member.shadow)
-    manifest = update_spec(manifest, members=members)
-    full = remove_transform(manifest, _CASCADE)
+    manifest = _update_spec(manifest, members=members)
+    full = _remove_transform(manifest, _CASCADE)
     plans = fetch_plans(full.ensemble.spec)
-    cases = list_cases(data, len(full.ensemble.spec.request_signature.inputs))
-    truth = None if labels is None else find_masks(labels, cases, "--labels")
+    cases = list_items([str(data)], describe_model(full.ensemble.metadata.name, full.ensemble.spec), DataOptions())
+    assert cases is not None
+    truth = None if labels is None else find_labels(labels, (case.name for case in cases))
 
     with tempfile.TemporaryDirectory(prefix="masks-") as scratch:
         runner = _Runner(cases, profiles, Path(scratch))
@@ -93,11 +103,11 @@ def _list_cheaper_variants(manifest: Manifest, full: Manifest) -> Iterator[Manif
         yield manifest
     folds = len(spec.members)
     for count in sorted({folds, (folds + 1) // 2, 1}, reverse=True):
-        fewer = update_spec(full, members=spec.members[:count])
+        fewer = _update_spec(full, members=spec.members[:count])
         if count < folds:
             yield fewer
         if _find_transform(spec, _FLIPS):
-            yield remove_transform(fewer, _FLIPS)
+            yield _remove_transform(fewer, _FLIPS)
 
 
 def _calibrate_cascade(runner: _Runner, full: Manifest, masks: Masks, plans: Path, agreement: float) -> float | None:
@@ -106,7 +116,7 @@ def _calibrate_cascade(runner: _Runner, full: Manifest, masks: Masks, plans: Pat
     position = _find_cascade_position(full.ensemble.spec)
     for threshold in _THRESHOLDS:
         cascade = _declare_cascade(plans, threshold)
-        variant = update_spec(full, transforms=(*transforms[:position], cascade, *transforms[position:]))
+        variant = _update_spec(full, transforms=(*transforms[:position], cascade, *transforms[position:]))
         (comparisons,) = compare_masks(plans, [(masks.files, runner.run(variant).files)])
         if find_lowest_dice(comparisons) >= agreement:
             return threshold
@@ -143,6 +153,16 @@ def _score_runs(runs: Sequence[_Run], plans: Path, truth: dict[str, Path] | None
         )
         for index, run in enumerate(runs)
     ]
+
+
+def _update_spec(manifest: Manifest, **changes: object) -> Manifest:
+    spec = manifest.ensemble.spec.model_copy(update=changes)
+    return replace(manifest, ensemble=manifest.ensemble.model_copy(update={"spec": spec}))
+
+
+def _remove_transform(manifest: Manifest, type_name: str) -> Manifest:
+    transforms = manifest.ensemble.spec.transforms or ()
+    return _update_spec(manifest, transforms=tuple(spec for spec in transforms if spec.type != type_name))
 
 
 def _find_transform(spec: EnsembleSpec, type_name: str) -> TransformSpec | None:

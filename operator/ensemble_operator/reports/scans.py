@@ -1,4 +1,4 @@
-"""The reports of `verify` and `evaluate` for the masks of an nnU-Net ensemble."""
+"""The report of `evaluate` for the masks of an nnU-Net ensemble."""
 
 from __future__ import annotations
 
@@ -15,48 +15,6 @@ from ensemble_runtime.config.nnunet import MaskComparison
 
 Comparisons = Mapping[str, MaskComparison]
 """By case."""
-
-
-@dataclass(frozen=True)
-class MaskVerificationReport:
-    """The served masks against those of a reference."""
-
-    reference: str
-    cases: Comparisons
-    tolerance: float
-    """The share of a case's voxels that may differ."""
-
-    @property
-    def is_mismatch(self) -> bool:
-        """Whether any mask differs by more than the tolerance, or in its geometry."""
-        return not all(map(self._is_match, self.cases.values()))
-
-    def to_document(self) -> dict[str, Any]:
-        """Return the report as plain values."""
-        cases = [
-            {"case": case, "result": "match" if self._is_match(found) else "mismatch"} | found.model_dump(by_alias=True)
-            for case, found in self.cases.items()
-        ]
-        result = "mismatch" if self.is_mismatch else "match"
-        return {"result": result, "reference": self.reference, "tolerance": self.tolerance, "cases": cases}
-
-    def render(self) -> RenderableType:
-        """Return a table with one line for each case."""
-        columns = ("case", "result", "geometry", "voxels that differ", "Dice")
-        rows = [
-            [
-                case,
-                "match" if self._is_match(found) else "MISMATCH",
-                "equal" if found.has_equal_geometry else "DIFFERENT",
-                f"{found.differing_voxels:,} of {found.voxels:,}",
-                f"{average_dice([found]):.4f}",
-            ]
-            for case, found in self.cases.items()
-        ]
-        return titled_table(f"Served masks against {self.reference}", columns, rows, left=3)
-
-    def _is_match(self, comparison: MaskComparison) -> bool:
-        return comparison.has_equal_geometry and comparison.differing_voxels <= self.tolerance * comparison.voxels
 
 
 def average_dice_by_label(comparisons: Iterable[MaskComparison]) -> dict[str, float]:

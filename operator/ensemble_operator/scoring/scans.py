@@ -1,29 +1,25 @@
-"""Serves variants of an nnU-Net ensemble on this machine, writes their masks, and compares them."""
+"""Writes the masks of a served nnU-Net ensemble, and compares masks."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
-import numpy as np
-
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.api.manifest import Manifest
-from ensemble_operator.client.inference import predict
+from ensemble_operator.client.inference import InferenceResult, RequestSender
 from ensemble_operator.client.server import ServedModel
-from ensemble_operator.data.scans import Cases
-from ensemble_operator.errors import ServerRefusedError
+from ensemble_operator.data.file_layout import Item
+from ensemble_operator.data.items import to_file_inputs
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.local.models import dump_config
-from ensemble_operator.messages import note_if_no_tty, progress
-from ensemble_operator.scoring.server import OfflineServer, to_offline_manifest
+from ensemble_operator.scoring.prediction import show_row_progress
 from ensemble_runtime.config import Member
 from ensemble_runtime.config.nnunet import MASK, MaskComparison, MaskComparisonRequest
 from ensemble_runtime.config.transforms.nnunet import PLANS, NnUNetOptions
-from ensemble_runtime.errors import DataError, ManifestError
+from ensemble_runtime.errors import DataError
 
 
 @dataclass(frozen=True)
@@ -49,54 +45,35 @@ def fetch_plans(spec: EnsembleSpec) -> Path:
     return Path(record["path"])
 
 
-def update_spec(manifest: Manifest, **changes: object) -> Manifest:
-    """Return the manifest with other values for some fields of its spec."""
-    spec = manifest.ensemble.spec.model_copy(update=changes)
-    return replace(manifest, ensemble=manifest.ensemble.model_copy(update={"spec": spec}))
-
-
-def remove_transform(manifest: Manifest, type_name: str) -> Manifest:
-    """Return the manifest without the transforms of one type."""
-    transforms = manifest.ensemble.spec.transforms or ()
-    return update_spec(manifest, transforms=tuple(spec for spec in transforms if spec.type != type_name))
-
-
-def write_masks(manifest: Manifest, cases: Cases, folder: Path, label: str, profiles: Sequence[Path] = ()) -> Masks:
-    """Serve an ensemble, and write each case's mask into a new folder. `label` names it in the progress bar.
-
-    Raises:
-        EnsembleError: The ensemble does not start, or rejects a case.
-    """
-    spec = manifest.ensemble.spec
-    if spec.devices.simulated:
-        raise ManifestError("devices.simulated: simulated devices run no model; remove them")
+def get_file_ending(spec: EnsembleSpec) -> str:
+    """Return the ending of the masks that an nnU-Net ensemble returns."""
     assert spec.transforms is not None
     options = spec.transforms[0].parse_options()
     assert isinstance(options, NnUNetOptions)
+    return options.file_ending
+
+
+def write_masks(server: ServedModel, cases: Sequence[Item], folder: Path, ending: str) -> Masks:
+    """Request one case's mask after the other, and write them into a new folder.
+
+    Raises:
+        EnsembleError: A case cannot be read, or the server rejects it.
+    """
     folder.mkdir()
-    files = {case: folder / f"{case}{options.file_ending}" for case in cases}
+    files = {case.name: folder / f"{index}{ending}" for index, case in enumerate(cases)}
 
-    with closing(OfflineServer(to_offline_manifest(manifest), profiles, quick=True)) as server, progress() as bar:
-        task = bar.add_task(label, total=len(cases), detail="")
-        note_if_no_tty(f"predicting {len(cases)} cases with {label}")
-        started = time.monotonic()
-        for done, (case, channels) in enumerate(cases.items()):
-            bar.update(task, completed=done, detail=case)
-            files[case].write_bytes(_request_mask(server.model, channels))
-        return Masks(files, (time.monotonic() - started) / len(cases))
+    def save_mask(case: Item, _: int, result: InferenceResult) -> None:
+        files[case.name].write_bytes(result.outputs[MASK][0])
 
+    def reject_case(case: Item, _: int, reason: str) -> None:
+        raise DataError(f"--data: {case.name}: {reason}")
 
-def _request_mask(server: ServedModel, channels: Sequence[Path]) -> bytes:
-    try:
-        contents = [np.array([path.read_bytes()], object) for path in channels]
-    except OSError as error:
-        raise DataError(f"--data: {error.filename}: {error.strerror}") from error
-    inputs = {tensor.name: content for tensor, content in zip(server.inputs, contents, strict=True)}
-    try:
-        result = predict(server, inputs, rows_per_request=1, parameters={})
-    except ServerRefusedError as error:
-        raise ServerRefusedError(f"{channels[0]}: {error}", error.status) from error
-    return bytes(result.outputs[MASK][0])
+    started = time.monotonic()
+    with show_row_progress() as on_progress:
+        sender = RequestSender(server, to_file_inputs(cases, server), {}, [MASK], on_progress)
+        for index, case in enumerate(cases):
+            sender.send([slice(index, index + 1)], partial(save_mask, case), partial(reject_case, case))
+    return Masks(files, (time.monotonic() - started) / len(cases))
 
 
 def compare_masks(

@@ -22,6 +22,7 @@ from ensemble_operator.scoring.runtime_log import LogForwarder
 from ensemble_runtime.config import Listen, Member, ModelSource, RuntimeConfig, Serving
 from ensemble_runtime.config.serving import MAX_DURATION_MS
 from ensemble_runtime.config.sizes import queue_rows, tensor_bytes
+from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.config.verification import VerificationState
 
 _HOST = "127.0.0.1"
@@ -57,6 +58,9 @@ def to_offline_manifest(manifest: Manifest, *, cascade: bool = True) -> Manifest
         stages = stages.model_copy(update={"under_load": None, "audit": 0.0})
     if stacking is not None and stacking.sha256 is None:
         stacking = _pin(stacking, fetch_digests([Member(name="stacking", model=stacking)])["stacking"])
+    if not cascade and spec.transforms:
+        others = tuple(transform for transform in spec.transforms if transform.type != PatchCascadeOptions.type_name)
+        spec = spec.model_copy(update={"transforms": others or None})
     return _update_spec(
         manifest,
         members=tuple(m.model_copy(update={"model": _pin(m.model, digests[m.name])}) for m in spec.members),

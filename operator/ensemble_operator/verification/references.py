@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.verification.scans import check_masks
 from ensemble_operator.verification.served_items import ServedItems
 from ensemble_runtime.config.library_check import MemberCheck
 
@@ -12,7 +13,9 @@ CheckEnsemble = Callable[[ServedItems], MemberCheck]
 """Requests the results of the items, and compares them with the library's own. It names its check `ENSEMBLE`."""
 
 
-REFERENCES: dict[str, CheckEnsemble] = {}
+REFERENCES: dict[str, CheckEnsemble] = {
+    "NnUNet": check_masks,
+}
 
 
 def find_reference(spec: EnsembleSpec) -> CheckEnsemble | None:

@@ -35,6 +35,7 @@ from ensemble_operator.verification.transforms import (
 )
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
+from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.errors import DataError, EnsembleError, VerificationError
 from ensemble_runtime.util.comparison import Comparison
 from ensemble_runtime.util.differences import summarize_differences
@@ -73,7 +74,9 @@ def verify_manifest(file: Path, options: VerifyOptions) -> Verification:
     """
     manifest = read_manifest(file)
     _require_files(options)
-    if manifest.ensemble.spec.combination.cascade is not None:
+    spec = manifest.ensemble.spec
+    has_patch_cascade = any(transform.type == PatchCascadeOptions.type_name for transform in spec.transforms or ())
+    if spec.combination.cascade is not None or has_patch_cascade:
         note("the cascade is switched off, so that every member runs on every row")
     return _verify(manifest, options)
 
@@ -99,7 +102,7 @@ def _verify_items(manifest: Manifest, options: VerifyOptions) -> Verification:
     reference = find_reference(spec)
     with start_server(manifest) as server:
         tolerance = find_loosest_tolerance(server) if options.tolerance is None else Tolerance(options.tolerance)
-        served = ServedItems(server.spec, server.model, options.source, rows, tolerance)
+        served = ServedItems(server.spec, server.model, options.source, rows, tolerance, options.tolerance)
         expected = _compare_items_with_expected(server.model, rows, tolerance, options)
         transforms = []
         if reference is not None:

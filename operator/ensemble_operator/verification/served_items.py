@@ -24,3 +24,5 @@ class ServedItems:
     rows: SelectedRows
     tolerance: Tolerance
     """That of `--tolerance`, or else the loosest of the members."""
+    requested_tolerance: float | None = None
+    """The value of `--tolerance`."""

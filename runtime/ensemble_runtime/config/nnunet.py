@@ -173,8 +173,8 @@ class ReferenceRequest(Schema):
     step_size: float
     use_mirroring: bool
     use_postprocessing: bool
-    cases: dict[str, tuple[Path, ...]] = Field(description="The files of each case, in the order of the channels.")
-    destination: Path
+    cases: tuple[tuple[Path, ...], ...] = Field(description="The files of each case, in the order of the channels.")
+    destination: Path = Field(description="An existing folder.")
 
 
 class MaskComparisonRequest(Schema):

@@ -38,6 +38,8 @@ from ensemble_runtime.util.nifti import InvalidNiftiError, check_nifti, format_s
 Properties = dict[str, Any]
 """nnU-Net's record of a scan: its geometry, and how it was cropped and resampled."""
 
+_MAX_FP16 = float(np.finfo(np.float16).max)
+
 
 class NnUNet(Transform[NnUNetOptions]):
     """An item has one NIfTI file for each channel. Its only part is the preprocessed volume."""
@@ -108,13 +110,8 @@ class NnUNet(Transform[NnUNetOptions]):
         if not (math.isfinite(voxels.min()) and math.isfinite(voxels.max())):
             raise InvalidItemError("the scan has NaN or infinite voxels; replace them, for example with 0")
 
-        axes = self._plans.transpose_forward
-        size = [voxels.shape[1 + axis] for axis in axes]
-        spacing = [properties["spacing"][axis] for axis in axes]
-        target = list(self._configuration.spacing)
-        if len(target) == 2:  # a 2-D model keeps the distance between slices
-            target.insert(0, spacing[0])
-        resampled = tuple(compute_new_shape(size, spacing, target).tolist())
+        size = [voxels.shape[1 + axis] for axis in self._plans.transpose_forward]
+        resampled = tuple(compute_new_shape(size, *self._get_spacings(properties)).tolist())
         if not 0 < math.prod(resampled) <= self.options.max_voxels:
             raise InvalidItemError(
                 f"at the model's spacing the scan has {format_size(resampled)} voxels, expected 1 to "
@@ -123,12 +120,7 @@ class NnUNet(Transform[NnUNetOptions]):
 
     def export(self, outputs: Tensors, properties: Properties, wanted: frozenset[str]) -> Tensors:
         """Return the wanted files for the blended logits of a scan."""
-        # nnU-Net resamples its logits in FP16 too, which halves the memory.
-        with np.errstate(over="ignore"):
-            logits = outputs[self._logits.name].astype(np.float16)
-        if not np.isfinite(logits).all():
-            raise TransformError("the members returned logits that are NaN or too large; check their precision")
-
+        logits = self._resample_logits(outputs[self._logits.name], properties)
         needs_probabilities = PROBABILITIES in wanted or UNCERTAINTY in wanted
         result = convert_predicted_logits_to_segmentation_with_correct_shape(
             logits,
@@ -139,17 +131,42 @@ class NnUNet(Transform[NnUNetOptions]):
             return_probabilities=needs_probabilities,
             num_threads_torch=self.context.threads,
         )
-        mask, probabilities = result if needs_probabilities else (result, None)
 
         files = {}
         if MASK in wanted:
+            mask = result[0] if needs_probabilities else result
             files[MASK] = self._write_nifti(self._postprocess(mask), properties)
         if PROBABILITIES in wanted:
-            files[PROBABILITIES] = _write_npz(probabilities)
+            files[PROBABILITIES] = _write_npz(result[1])
         if UNCERTAINTY in wanted:
-            uncertainty = compute_uncertainty(probabilities, has_regions=self._labels.has_regions)
+            uncertainty = compute_uncertainty(result[1], has_regions=self._labels.has_regions)
             files[UNCERTAINTY] = self._write_nifti(uncertainty, properties)
         return files
+
+    def _resample_logits(self, logits: Array, properties: Properties) -> Array:
+        """Return the logits at the scan's spacing, in FP16 as nnU-Net has them.
+
+        nnU-Net's resampler gets one label at a time, because it makes an FP64 copy of all that it gets.
+        """
+        size = properties["shape_after_cropping_and_before_resampling"]
+        scan_spacing, model_spacing = self._get_spacings(properties)
+        resample = self._configuration.resampling_fn_probabilities
+        resampled = np.empty((len(logits), *size), np.float16)
+        for index, channel in enumerate(logits):
+            fits_fp16 = channel.min() >= -_MAX_FP16 and channel.max() <= _MAX_FP16
+            if not fits_fp16:
+                raise TransformError("the members returned logits that are NaN or too large; check their precision")
+            rounded = channel[np.newaxis].astype(np.float16)
+            resampled[index] = resample(rounded, size, model_spacing, scan_spacing)[0]
+        return resampled
+
+    def _get_spacings(self, properties: Properties) -> tuple[list[float], list[float]]:
+        """Return the spacing of a scan and that of the model, in the order of the model's axes."""
+        scan_spacing = [properties["spacing"][axis] for axis in self._plans.transpose_forward]
+        model_spacing = list(self._configuration.spacing)
+        if len(model_spacing) == 2:  # a 2-D model keeps the distance between slices
+            model_spacing.insert(0, scan_spacing[0])
+        return scan_spacing, model_spacing
 
     def _postprocess(self, mask: Array) -> Array:
         if self.options.postprocessing:

@@ -34,8 +34,8 @@ _AFFINE_TOLERANCE = 1e-3
 """In millimetres. A header stores its affine in FP32."""
 
 
-def predict_reference_masks(request: ReferenceRequest) -> Iterator[str]:
-    """Write each case's mask from the original result folder, and yield its name. It loads that folder's pickles.
+def predict_reference_masks(request: ReferenceRequest) -> Iterator[Path]:
+    """Write each case's mask from the original result folder, and yield its path. It loads that folder's pickles.
 
     Raises:
         ModelUnavailableError: The result folder is no longer where it was exported from.
@@ -51,15 +51,15 @@ def predict_reference_masks(request: ReferenceRequest) -> Iterator[str]:
         predictor = _load_predictor(request, folder, model.checkpoint)
     reader = predictor.plans_manager.image_reader_writer_class()
 
-    for case, files in request.cases.items():
-        stem = str(request.destination / case)
+    for index, files in enumerate(request.cases):
+        stem = str(request.destination / str(index))
+        mask = stem + model.file_ending
         with redirect_stdout(sys.stderr):
             predictor.predict_from_files_sequential([list(map(str, files))], [stem])
             if request.use_postprocessing and model.postprocessing is not None:
                 functions, arguments = pickle.loads((folder / model.postprocessing).read_bytes())  # noqa: S301
-                mask = stem + model.file_ending
                 load_postprocess_save(mask, mask, reader, functions, arguments)
-        yield case
+        yield Path(mask)
 
 
 def _load_predictor(request: ReferenceRequest, folder: Path, checkpoint: str) -> Any:

@@ -37,7 +37,7 @@ def encode_volume(voxels: np.ndarray, spacing: float = 1.0) -> bytes:
 class Volume:
     voxels: np.ndarray
     """In the order z, y, x."""
-    geometry: bytes
+    geometry: tuple[float, ...]
     """The header's size, spacing, quaternion and affine."""
 
 
@@ -48,7 +48,9 @@ def decode_volume(content: bytes) -> Volume:
     (code,) = struct.unpack_from("<h", raw, 70)
     (offset,) = struct.unpack_from("<f", raw, 108)
     voxels = np.frombuffer(raw, _DATATYPES[code], offset=int(offset)).reshape(size[:rank][::-1])
-    return Volume(voxels, raw[40:56] + raw[76:92] + raw[252:328])
+    spacing = struct.unpack_from("<4f", raw, 76)
+    orientation = struct.unpack_from("<2h18f", raw, 252)
+    return Volume(voxels, (*size[:rank], *spacing, *orientation))
 
 
 def draw_scan(size: Sequence[int], radius: float, seed: int) -> np.ndarray:

@@ -81,6 +81,7 @@ def test_folds_become_members(exports: list[dict[str, Any]], found: str, used: s
     assert [member.name for member in spec.members] == [f"fold-{fold}" for fold in used.split()]
     assert [tensor.name for tensor in spec.request_signature.inputs] == ["image_0000", "image_0001"]
     assert spec.request_signature.default_outputs == {"mask"}
+    assert spec.serving.timeout_ms == 24 * 3600 * 1000
 
 
 def test_postprocessing_of_the_same_folds_is_applied(exports: list[dict[str, Any]]) -> None:

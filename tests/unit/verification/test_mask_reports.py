@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from ensemble_operator.reports.scans import MaskVerificationReport, average_dice, find_lowest_dice
+from ensemble_operator.reports.scans import average_dice, find_lowest_dice
+from ensemble_operator.verification.scans import summarize_masks
 from ensemble_runtime.config.nnunet import MaskComparison
 
 
@@ -13,12 +14,17 @@ def compare(differing: int = 0, *, has_equal_geometry: bool = True, **dice: floa
 
 
 @pytest.mark.parametrize(
-    ("comparison", "result"),
-    [(compare(2), "match"), (compare(3), "mismatch"), (compare(has_equal_geometry=False), "mismatch")],
+    ("comparison", "rows"), [(compare(2), ()), (compare(3), (7,)), (compare(has_equal_geometry=False), (7,))]
 )
-def test_one_bad_case_is_a_mismatch(comparison: MaskComparison, result: str) -> None:
-    report = MaskVerificationReport("nnUNetPredictor", {"a": compare(), "b": comparison}, 1e-4)
-    assert report.to_document()["result"] == result
+def test_one_bad_case_is_a_mismatch(comparison: MaskComparison, rows: tuple[int, ...]) -> None:
+    check = summarize_masks({"a": compare(), "b": comparison}, [4, 7], 1e-4)
+    assert check.is_mismatch == bool(rows)
+    assert check.comparisons[0].mismatched_rows == rows
+
+
+@pytest.mark.parametrize(("differing", "is_mismatch"), [(10, False), (11, True)])
+def test_small_scan_may_differ_in_a_few_voxels(differing: int, is_mismatch: bool) -> None:
+    assert summarize_masks({"a": compare(differing)}, [0], 1e-4, tolerated_voxels=10).is_mismatch == is_mismatch
 
 
 def test_label_counts_only_in_the_cases_that_have_it() -> None:

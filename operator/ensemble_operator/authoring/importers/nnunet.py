@@ -34,7 +34,7 @@ _UNLIMITED_WINDOWS = {"maxWindows": 2**20, "maxOutputElements": 2**36}
 _SIZE_MARGIN = 3
 _BYTES_PER_VOXEL = 16
 _BYTES_PER_CHANNEL = 16
-"""For each channel of the scan or of the logits. nnU-Net resamples them in FP64."""
+"""For each channel of the scan or of the logits, with the copies for resampling and for probabilities."""
 _MIN_QUEUE_ROWS = 8
 """Each row is work for every fold, so this many keep 16 GPUs busy with five folds."""
 
@@ -124,7 +124,7 @@ def _report_decisions(request: ImportRequest, model: NnUNetModel, exported: Expo
 def _declare_transforms(request: ImportRequest, model: NnUNetModel, exported: ExportedFolds) -> list[object]:
     scans = {
         "type": "NnUNet",
-        "options": _declare_scan_options(model, exported),
+        "options": _declare_scan_options(request, model, exported),
         "files": {PLANS: request.pin_file(request.export_folder / MODEL_FILE)},
         "allowPickle": True,  # lets `verify` load the checkpoints
     }
@@ -137,12 +137,17 @@ def _declare_transforms(request: ImportRequest, model: NnUNetModel, exported: Ex
     return transforms
 
 
-def _declare_scan_options(model: NnUNetModel, exported: ExportedFolds) -> dict[str, object]:
+def _declare_scan_options(request: ImportRequest, model: NnUNetModel, exported: ExportedFolds) -> dict[str, object]:
     """Return a limit that admits the scans of the training set with a margin, and the memory for such a scan."""
     median_voxels = math.prod(model.plans["original_median_shape_after_transp"])
     max_voxels = min(max(DEFAULT_MAX_VOXELS, math.ceil(_SIZE_MARGIN * median_voxels)), MAX_VOXELS)
     voxel_bytes = _BYTES_PER_VOXEL + _BYTES_PER_CHANNEL * (len(model.channel_names) + exported.heads)
-    options: dict[str, object] = {"maxVoxels": max_voxels, "scanMemoryMib": max_voxels * voxel_bytes // 2**20}
+    memory_mib = max_voxels * voxel_bytes // 2**20
+    request.decisions.add(
+        f"a scan may have {max_voxels:,} voxels, for which a pod requests {memory_mib:,} MiB for each transform "
+        "worker; for smaller scans, lower `maxVoxels` and `scanMemoryMib` by the same factor"
+    )
+    options: dict[str, object] = {"maxVoxels": max_voxels, "scanMemoryMib": memory_mib}
     if model.file_ending != ".nii.gz":
         options["fileEnding"] = model.file_ending
     return options
@@ -160,6 +165,7 @@ def _declare_serving(patch_shape: list[int], logits_shape: list[int], folds: int
     serving: dict[str, object] = {
         "timeoutMs": MAX_TIMEOUT_MS,
         "memberTimeoutMs": MAX_DURATION_MS // 6,
+        "startupTimeoutMs": MAX_DURATION_MS,  # autotuning predicts several patches with each engine
         "maxBodyMib": _MAX_BODY_MIB,
     }
     row_bytes = 4 * (math.prod(patch_shape) + (folds + 1) * math.prod(logits_shape))

@@ -5,13 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from ensemble_operator.cli.output import OutputFormat, emit
-from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.messages import note, warn
-from ensemble_operator.scoring.scans import is_nnunet
 from ensemble_operator.verification.run import VerifyOptions, verify_manifest, verify_server
 from ensemble_operator.verification.samples import store_samples
-from ensemble_operator.verification.scans import verify_scans
-from ensemble_runtime.errors import DataError, VerificationError
+from ensemble_runtime.errors import VerificationError
 
 
 def show_verification(address: str, options: VerifyOptions, output: OutputFormat) -> None:
@@ -22,9 +19,6 @@ def show_verification(address: str, options: VerifyOptions, output: OutputFormat
         EnsembleError: The manifest or the data is invalid, the ensemble does not start, or a request failed.
     """
     is_url = "://" in address
-    if not is_url and is_nnunet(read_manifest(Path(address)).ensemble.spec):
-        _show_mask_verification(Path(address), options, output)
-        return
     verification = verify_server(address, options) if is_url else verify_manifest(Path(address), options)
     report = verification.report
     emit(output, report.to_document(), report.render)
@@ -39,20 +33,3 @@ def show_verification(address: str, options: VerifyOptions, output: OutputFormat
     rows = sum(batch.rows for batch in verification.samples.batches)
     note(f"wrote {written}, and set `verification` in {address}; every replica now checks itself before it is ready")
     warn(f"the file contains {rows} rows of your data; protect it as you protect {options.source.path.name}")
-
-
-def _show_mask_verification(file: Path, options: VerifyOptions, output: OutputFormat) -> None:
-    if options.write:
-        raise DataError("--write: a scan takes too long for the self-check of a replica; remove it")
-    if options.expected is not None and "://" in options.expected:
-        raise DataError("--expected: got a URL, expected a folder with nnU-Net's masks")
-    report = verify_scans(
-        read_manifest(file),
-        options.source.path,
-        expected=None if options.expected is None else Path(options.expected),
-        tolerance=options.tolerance,
-        max_cases=options.source.max_rows,
-    )
-    emit(output, report.to_document(), report.render)
-    if report.is_mismatch:
-        raise VerificationError("the served masks differ from their reference")
