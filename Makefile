@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
-	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autoscale bench-plumbing bench-grpc bench-folds bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-images bench-partition bench-partition-gpu \
+	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autoscale bench-plumbing bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-images bench-partition bench-partition-gpu \
 	bench-gpu bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
 
 help: ## List these commands
@@ -165,6 +165,9 @@ bench-cascade: $(DEV_READY) ## Requests/s with and without a cascade (needs wrk)
 
 bench-folds: $(DEV_READY) ## Folds of one model as one, beside the same members apart (needs wrk)
 	$(BIN)/python benchmarks/folds.py
+
+bench-nnunet: $(DEV_READY) ## A served nnU-Net folder beside nnUNetv2_predict, on synthetic volumes (ARGS=--gpus or --memory)
+	$(BIN)/python benchmarks/nnunet.py $(ARGS)
 
 bench-simulated: $(DEV_READY) ## Throughput on simulated GPUs against the plan's promise
 	$(BIN)/python benchmarks/simulated.py
