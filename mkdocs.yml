@@ -31,6 +31,7 @@ nav:
       - tutorials/kubernetes.md
       - tutorials/hugging-face.md
       - tutorials/tabular-blend.md
+      - tutorials/nnunet.md
   - How-to guides:
       - how-to/generate-a-manifest.md
       - how-to/write-a-manifest.md
@@ -49,6 +50,7 @@ nav:
       - how-to/export.md
       - how-to/photos.md
       - how-to/yolo.md
+      - how-to/nnunet.md
       - how-to/text.md
       - how-to/tree-models.md
       - how-to/verify.md

@@ -25,9 +25,12 @@ CHECKED_IN = {
 }
 """The test file that runs or parses the console commands of each program."""
 
-FIRST_TUTORIAL, KIND_TUTORIAL, HUB_TUTORIAL, BLEND_TUTORIAL = TUTORIALS = tuple(
-    f"docs/tutorials/{name}.md" for name in ("first-ensemble", "kubernetes", "hugging-face", "tabular-blend")
-)
+FIRST_TUTORIAL = "docs/tutorials/first-ensemble.md"
+KIND_TUTORIAL = "docs/tutorials/kubernetes.md"
+HUB_TUTORIAL = "docs/tutorials/hugging-face.md"
+BLEND_TUTORIAL = "docs/tutorials/tabular-blend.md"
+NNUNET_TUTORIAL = "docs/tutorials/nnunet.md"
+TUTORIALS = (FIRST_TUTORIAL, KIND_TUTORIAL, HUB_TUTORIAL, BLEND_TUTORIAL, NNUNET_TUTORIAL)
 INSTALLATION = ("python3 -m venv ", "source .venv/", "pip install ")
 """Prefixes of the tutorial commands that install the project, which the tests' environment replaces."""
 

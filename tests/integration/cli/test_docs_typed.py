@@ -27,6 +27,7 @@ from support.doc_examples import (
     CHECKED_IN,
     FIRST_TUTORIAL,
     HUB_TUTORIAL,
+    NNUNET_TUTORIAL,
     ROOT,
     TUTORIALS,
     Command,
@@ -34,6 +35,8 @@ from support.doc_examples import (
     typed,
 )
 from support.language_models import write_repository
+from support.nnunet.folders import provide_nnunet
+from support.nnunet.volumes import decode_volume
 
 pytestmark = pytest.mark.timeout(900)
 TIMEOUT_SECONDS = 300.0
@@ -82,11 +85,11 @@ def write_classifier(path: Path, name: str, shape: tuple[int, ...], classes: int
 class Terminal:
     """A user's working folder, with a server running in the background."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, programs: Path = Path(sys.executable).parent) -> None:
         self.folder = folder
         self._environment = {
             **os.environ,
-            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "PATH": f"{programs}{os.pathsep}{os.environ['PATH']}",
             "XDG_CACHE_HOME": str(folder.parent / "cache"),
             "COLUMNS": "200",
             "HF_HOME": os.environ.get("HF_HOME", str(Path.home() / ".cache" / "huggingface")),
@@ -253,6 +256,23 @@ def test_hugging_face_tutorial(empty_terminal: Terminal) -> None:
     assert re.search(r"china\.jpg.*(palace|monastery|stupa).*flower\.jpg", find_output(printed, "--data photos/"), re.S)
     rows = [re.findall("POSITIVE|NEGATIVE", row) for row in find_output(printed, "--data reviews.csv").splitlines()]
     assert [row[0] for row in rows if row][-2:] == ["POSITIVE", "NEGATIVE"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_nnunet_tutorial(tmp_path: Path) -> None:
+    (tmp_path / "clone").mkdir()
+    opened = Terminal(tmp_path / "clone", provide_nnunet())
+    try:
+        printed = opened.follow(NNUNET_TUTORIAL)
+    finally:
+        opened.stop()
+    requested = decode_volume((opened.folder / "mask.nii.gz").read_bytes()).voxels
+    scored = decode_volume((opened.folder / "masks" / "scan_0.nii.gz").read_bytes()).voxels
+    assert set(np.unique(requested)) == {0, 1, 2}
+    assert np.mean(requested == scored) >= 0.9999
+    assert "nnUNetPredictor" in find_output(printed, "verify")
+    assert "Dice against labels" in find_output(printed, "--labels")
 
 
 def test_exempt_commands_appear_in_docs() -> None:
