@@ -35,7 +35,7 @@ from support.doc_examples import (
     typed,
 )
 from support.language_models import write_repository
-from support.nnunet.folders import provide_nnunet
+from support.nnunet.folders import ONE_THREAD, provide_nnunet
 from support.nnunet.volumes import decode_volume
 
 pytestmark = pytest.mark.timeout(900)
@@ -260,7 +260,9 @@ def test_hugging_face_tutorial(empty_terminal: Terminal) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_nnunet_tutorial(tmp_path: Path) -> None:
+def test_nnunet_tutorial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in ONE_THREAD.items():
+        monkeypatch.setenv(name, value)
     (tmp_path / "clone").mkdir()
     opened = Terminal(tmp_path / "clone", provide_nnunet())
     try:

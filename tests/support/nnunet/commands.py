@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import subprocess
 import time
@@ -12,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from support.nnunet.folders import provide_nnunet
+from support.nnunet.folders import ONE_THREAD, provide_nnunet
 
 NAME = "balls"
 _START_SECONDS = 400
@@ -21,7 +22,7 @@ _START_SECONDS = 400
 def run_ensemblectl(*arguments: object, cwd: Path | None = None, code: int = 0) -> subprocess.CompletedProcess[str]:
     """Run a command, and require this exit code."""
     command = [provide_nnunet() / "ensemblectl", *map(str, arguments)]
-    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True)
+    done = subprocess.run(command, cwd=cwd, env=os.environ | ONE_THREAD, capture_output=True, text=True)
     assert done.returncode == code, f"exit code {done.returncode}:\n{done.stdout}\n{done.stderr}"
     return done
 

@@ -15,6 +15,8 @@ from support.environments import CACHE, provide_environment
 
 NNUNET = "nnunetv2==2.8.1"
 TRAINING_SCRIPT = Path(__file__).parents[3] / "examples" / "nnunet" / "train.py"
+ONE_THREAD = {"nnUNet_def_n_proc": "1"}
+"""On a busy machine, the threads of nnU-Net's predictor spend minutes waiting for each other."""
 
 
 @dataclass(frozen=True)
@@ -58,7 +60,7 @@ def predict_with_nnunet(trained: Trained) -> Path:
     shutil.rmtree(unfinished, ignore_errors=True)
     trainer, plans, configuration = trained.folder.name.split("__")
     folds = sorted(path.name.removeprefix("fold_") for path in trained.folder.glob("fold_*"))
-    environment = os.environ | {"nnUNet_results": str(trained.folder.parents[1]), "nnUNet_def_n_proc": "1"}
+    environment = os.environ | ONE_THREAD | {"nnUNet_results": str(trained.folder.parents[1])}
 
     command = [provide_nnunet() / "nnUNetv2_predict", "-i", trained.images, "-o", unfinished, "-device", "cpu"]
     command += ["-d", trained.folder.parent.name, "-tr", trainer, "-p", plans, "-c", configuration, "-f", *folds]
