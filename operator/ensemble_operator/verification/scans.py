@@ -115,5 +115,5 @@ def _predict_references(request: ReferenceRequest) -> list[Path]:
         task = bar.add_task("nnUNetPredictor", total=len(request.cases), detail="")
         for record in run_runtime_command("nnunet", "predict", document=dump_config(request)):
             masks.append(Path(record["mask"]))
-            bar.advance(task)
+            bar.update(task, advance=1)
     return masks
