@@ -73,7 +73,7 @@ def time_request(url: str, scan: Path) -> tuple[float, np.ndarray]:
 
 def time_scans(manifest: Path, scans: Sequence[Path]) -> tuple[float, list[np.ndarray]]:
     """Serve a manifest, and return the seconds for the first scan, and the masks of all."""
-    with serve(manifest, "--wait-for-profiles") as server:
+    with serve(manifest) as server:
         results = [time_request(server.url, scan) for scan in scans]
     return results[0][0], [mask for _, mask in results]
 
@@ -131,7 +131,7 @@ def benchmark_time(_: Effort) -> Report:
         theirs = (masks / "case1.nii.gz").stat().st_mtime - (masks / "case0.nii.gz").stat().st_mtime
         progress(f"nnUNetv2_predict: {theirs:.1f} s")
         expected = read_mask(masks / "case1.nii.gz")
-        scans = [scan, *write_scans(Path(scratch, "others"), [SHORT_SIZE] * 2, first_seed=10)]
+        scans = [scan, *write_scans(Path(scratch, "others"), [SHORT_SIZE], first_seed=10)]
         ours, full = time_scans(manifest, scans)
         with_cascade, approximate = time_scans(cascade, scans)
 
@@ -145,7 +145,7 @@ def benchmark_time(_: Effort) -> Report:
         f"{np.mean(expected > 0):.1%} of the mask. nnU-Net's default planner chose the network (32 to 256 features, "
         "patches of 32 x 32 x 32): 15 patches, 8 mirrorings, 5 folds, in FP32. The folds were trained for a few steps, "
         f"four of them from the first one's weights. The cascade was calibrated for a Dice of {DICE} on two other "
-        "scans. Its Dice is the lowest of the timed scan and two more unseen ones of 32 x 32 x 80 voxels. Times are "
+        "scans. Its Dice is the lower of the timed scan and another unseen one of 32 x 32 x 80 voxels. Times are "
         "from the file to the mask, without start-up, from one run each.",
         ["Side", "Seconds", "Speedup", "Voxels equal to nnU-Net's", "Dice against the full result"],
         [
@@ -243,7 +243,7 @@ def benchmark_memory(_: Effort) -> Report:
         manifest.write_text(yaml.safe_dump(ensemble))
         (scan,) = write_scans(Path(scratch, "images"), [LARGE_SIZE], first_seed=0)
 
-        with serve(manifest, "--wait-for-profiles") as server, sample_memory(server.pid) as ours:
+        with serve(manifest) as server, sample_memory(server.pid) as ours:
             time_request(server.url, scan)
         progress(f"ensemblectl up: {ours[0]:,.0f} MiB at first, and at most {max(ours):,.0f}")
         theirs = measure_nnunet_memory(trained, scan)
