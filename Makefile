@@ -27,7 +27,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
 	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autoscale bench-plumbing bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-images bench-partition bench-partition-gpu \
-	bench-gpu bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
+	bench-gpu bench-photos bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
 
 help: ## List these commands
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -128,6 +128,9 @@ bench-score: $(DEV_READY) ## Batch scoring beside its plan, a PyTorch DataLoader
 
 bench-logging: $(DEV_READY) ## The throughput that logging 1% of the requests costs (needs wrk)
 	$(BIN)/python benchmarks/prediction_log.py $(ARGS)
+
+bench-photos: $(DEV_READY) ## 1080p JPEGs per CPU core beside the plan, and small photos beside a tiled one (needs wrk)
+	$(BIN)/python benchmarks/photos.py $(ARGS)
 
 bench-trees: $(DEV_READY) ## Only the LightGBM and XGBoost folds (needs wrk)
 	$(BIN)/python benchmarks/trees.py $(ARGS)

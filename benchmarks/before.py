@@ -6,13 +6,9 @@ names of the ensembles to compare, e.g. "planned". STARTS says how often both si
 
 from __future__ import annotations
 
-import io
 import math
 import os
-import subprocess
-import tarfile
 import tempfile
-import tomllib
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -28,6 +24,7 @@ from configurations import ON_CORES, dealt_out, everywhere
 from load import FailedRequestsError, infer, wrk
 from models import IMAGE_INPUT, TINY_INPUT, convolutional, tiny_torch
 from planned import fresh_profiles, planned
+from servers import export_commit
 from serving import runtime
 
 from ensemble_runtime.config import RuntimeConfig
@@ -61,7 +58,7 @@ class Case:
 def before(effort: Effort) -> Report:
     """Compare throughput, and at one connection the p50 and p99 latency."""
     with fresh_profiles(), tempfile.TemporaryDirectory() as folder:
-        tree = _export_base(Path(folder) / "before")
+        tree = export_commit(BASE, Path(folder) / "before")
         cases = [case for case in _list_cases(Path(folder), tree) if ONLY in case.name]
         rows = [row for case in cases for row in _compare(case, tree, effort)]
     return Report(
@@ -134,24 +131,6 @@ def _summarize(starts: Sequence[Results], metric: str) -> list[str]:
     speeds = [ratio(start[numerator][metric], start[denominator][metric]) for start in starts]
     error = stdev(speeds) / math.sqrt(len(speeds))
     return [format_median(BASE), format_median(OURS), f"{mean(speeds):.3f} ± {error:.3f}"]
-
-
-def _export_base(folder: Path) -> Path:
-    """Export the source of the other commit, with the metadata that holds its entry points."""
-    command = ["git", "-C", HERE, "archive", BASE, "runtime", "operator", "pyproject.toml"]
-    done = subprocess.run(command, capture_output=True)
-    if done.returncode:
-        raise RuntimeError(done.stderr.decode().strip())
-    with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
-        archive.extractall(folder, filter="data")
-    groups = tomllib.loads((folder / "pyproject.toml").read_text())["project"].get("entry-points", {})
-    metadata = folder / "runtime" / "ensemblectl-0.dist-info"  # first on the path, so it hides the installed one
-    metadata.mkdir()
-    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: ensemblectl\nVersion: 0\n")
-    (metadata / "entry_points.txt").write_text(
-        "".join(f"[{group}]\n" + "".join(f"{k} = {v}\n" for k, v in names.items()) for group, names in groups.items())
-    )
-    return folder
 
 
 if __name__ == "__main__":

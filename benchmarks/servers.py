@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import io
 import json
 import math
 import os
@@ -11,15 +12,19 @@ import signal
 import socket
 import subprocess
 import sys
+import tarfile
 import tempfile
 import time
+import tomllib
 import urllib.error
 import urllib.request
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import IO
 
 from load import Target
 
+_ROOT = Path(__file__).parents[1]
 STOPPING = 10.0
 """Seconds that a server gets for a graceful shutdown."""
 
@@ -117,6 +122,24 @@ def _message(line: str) -> str:
     with contextlib.suppress(ValueError, KeyError, TypeError):
         return str(json.loads(line)["message"])
     return line
+
+
+def export_commit(commit: str, folder: Path) -> Path:
+    """Export the source of another commit, with the metadata that holds its entry points."""
+    command = ["git", "-C", _ROOT, "archive", commit, "runtime", "operator", "pyproject.toml"]
+    done = subprocess.run(command, capture_output=True)
+    if done.returncode:
+        raise RuntimeError(done.stderr.decode().strip())
+    with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
+        archive.extractall(folder, filter="data")
+    groups = tomllib.loads((folder / "pyproject.toml").read_text())["project"].get("entry-points", {})
+    metadata = folder / "runtime" / "ensemblectl-0.dist-info"  # first on the path, so it hides the installed one
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: ensemblectl\nVersion: 0\n")
+    (metadata / "entry_points.txt").write_text(
+        "".join(f"[{group}]\n" + "".join(f"{k} = {v}\n" for k, v in names.items()) for group, names in groups.items())
+    )
+    return folder
 
 
 def free_port() -> int:
