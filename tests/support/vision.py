@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import struct
+import zlib
 from collections.abc import Mapping, Sequence
 from io import BytesIO
 from typing import Any
@@ -56,6 +58,13 @@ def encode_photo(image: Image.Image, file_format: str = "PNG", **options: Any) -
     file = BytesIO()
     image.save(file, file_format, **options)
     return np.frombuffer(file.getvalue(), np.uint8)
+
+
+def declare_png_size(width: int, height: int) -> np.ndarray:
+    """Return a PNG file whose header states a size, with the pixels of a 1 x 1 image."""
+    content = encode_photo(Image.new("RGB", (1, 1))).tobytes()
+    header = b"IHDR" + struct.pack(">II", width, height) + content[24:29]
+    return np.frombuffer(content[:12] + header + struct.pack(">I", zlib.crc32(header)) + content[33:], np.uint8)
 
 
 def detect_colors(rows: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:

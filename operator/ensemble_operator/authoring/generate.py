@@ -23,6 +23,7 @@ from ensemble_operator.authoring.image_graph import ImageGraph, graph_digest, wr
 from ensemble_operator.authoring.images import infer_image_signature
 from ensemble_operator.authoring.imports import Imports, import_ensembles
 from ensemble_operator.authoring.manifest import MemberEntry, render_manifest, render_spec
+from ensemble_operator.authoring.photos import enable_reduced_decoding, shrinks_photos
 from ensemble_operator.authoring.sample_table import describe_column
 from ensemble_operator.authoring.signature import EnsembleSignature, infer_signature
 from ensemble_operator.authoring.tasks import parse_task
@@ -148,6 +149,7 @@ def generate_manifest(
     text: bool = False,
     strict: bool = False,
     verify: Callable[[Manifest], None] = lambda manifest: None,
+    can_reduce_decoding: Callable[[Manifest], bool] = lambda manifest: False,
 ) -> str:
     """Return the text of a manifest for an ensemble of the given model files, and log every decision.
 
@@ -161,6 +163,7 @@ def generate_manifest(
         text: Whether the ensemble accepts text, which each model's own tokenizer encodes.
         strict: Whether a guess is an error.
         verify: Checks the manifest before it is returned, and may raise.
+        can_reduce_decoding: Checks whether the members tolerate JPEGs that are decoded at a reduced size.
 
     Raises:
         EnsembleError: A file is not a model, the models are incompatible, or `strict` forbids a guess.
@@ -184,6 +187,8 @@ def generate_manifest(
         loaded = load_manifest(draft.text, folder=str(folder), source="the manifest")  # the rule may not fit
         write_graphs(draft.graphs, folder)
         verify(loaded)
+        if shrinks_photos(loaded.ensemble.spec) and can_reduce_decoding(loaded):
+            return enable_reduced_decoding(draft.text, loaded.ensemble.spec)
     return draft.text
 
 

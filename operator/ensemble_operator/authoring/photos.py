@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.image_graph import ImageGraph
 from ensemble_operator.authoring.outputs.labels import derive_output
@@ -14,6 +15,7 @@ from ensemble_operator.authoring.signature import EnsembleSignature
 from ensemble_operator.authoring.tasks import Task
 from ensemble_operator.authoring.tensors import EnsembleTensor
 from ensemble_operator.choices import Normalization
+from ensemble_operator.manifest_editor import set_transform
 from ensemble_runtime.config import Datatype, OutputKind
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
 from ensemble_runtime.config.transforms.photo import (
@@ -23,7 +25,9 @@ from ensemble_runtime.config.transforms.photo import (
     PhotoOptions,
     Resize,
     find_photo_maps,
+    set_reduced_decoding,
 )
+from ensemble_runtime.config.transforms.spec import derive_signatures
 
 _MASK = "mask"
 
@@ -70,9 +74,25 @@ def add_photo_transform(
     overrides = signature.overrides
     if len(names) > 1:
         overrides = tuple(replace(own, columns=(names[view],)) for own, view in zip(overrides, views, strict=True))
-    transform = {"type": PhotoOptions.type_name, "options": options}
+    transform: dict[str, object] = {"type": PhotoOptions.type_name}
+    if options:
+        transform["options"] = options
     with_photos = replace(signature, inputs=inputs, outputs=outputs, overrides=overrides, transforms=(transform,))
     return with_photos, tuple(replace(graph, resizes=False) for graph in graphs)
+
+
+def shrinks_photos(spec: EnsembleSpec) -> bool:
+    """Return whether the transform Photo resizes for all inputs, so that reduced decoding would save time."""
+    if not spec.transforms or spec.transforms[0].type != PhotoOptions.type_name:
+        return False
+    return all(image.fixed for image in derive_signatures(spec)[1].inputs)
+
+
+def enable_reduced_decoding(text: str, spec: EnsembleSpec) -> str:
+    """Return the text of a manifest that `shrinks_photos`, with reduced decoding turned on."""
+    photo, *_ = set_reduced_decoding(spec.transforms or (), is_enabled=True)
+    entry = {"type": photo.type, "options": photo.options}
+    return set_transform(text, entry, after=photo.type, comment="verified on --data")
 
 
 def _find_view(graph: ImageGraph) -> _View:
@@ -120,9 +140,7 @@ def _declare_options(names: Mapping[_View, str]) -> dict[str, object]:
         entry = view.resize.model_dump(mode="json", by_alias=True, exclude_defaults=True)
         if entry:
             entries.append({"input": name, **entry} if len(names) > 1 else entry)
-    # Reduced decoding changes the pixels, and nothing shows yet that these members tolerate it.
-    options: dict[str, object] = {"reducedDecoding": False}
-    return {"resize": tuple(entries), **options} if entries else options
+    return {"resize": tuple(entries)} if entries else {}
 
 
 def _to_item_spec(tensor: EnsembleTensor) -> ItemSpec:

@@ -271,8 +271,24 @@ def init(
 
         verify_new_manifest(manifest, data, text_format, labels, strict=strict)
 
+    def can_reduce_decoding(manifest: Manifest) -> bool:
+        if data is None or no_verify:
+            note("JPEGs are decoded in full; --data PHOTOS checks whether they can be decoded at a reduced size")
+            return False
+        from ensemble_operator.verification.run import verify_new_decoding
+
+        return verify_new_decoding(manifest, data)
+
     manifest = generate_manifest(
-        files, name=name, hints=hints, shapes=shapes, images=images, text=text, strict=strict, verify=verify
+        files,
+        name=name,
+        hints=hints,
+        shapes=shapes,
+        images=images,
+        text=text,
+        strict=strict,
+        verify=verify,
+        can_reduce_decoding=can_reduce_decoding,
     )
     sys.stdout.write(manifest)
 

@@ -19,6 +19,7 @@ from ensemble_runtime.config.transforms.spec import (
     TransformSpec,
     count_transform_workers,
     derive_row_signature,
+    derive_signatures,
     format_file_key,
     is_batched,
     keeps_outputs,
@@ -109,7 +110,8 @@ def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None) 
             point.seconds * math.ceil(objective.request_rows / point.batch_size) for point in profile.points
         )
     profiled_bytes = max(point.memory_bytes for point in profile.points)
-    largest_item_bytes = sum(transform.parse_options().max_item_bytes for transform in transforms)
+    steps = zip(transforms, derive_signatures(spec)[1:], strict=True)
+    largest_item_bytes = sum(transform.parse_options().estimate_item_bytes(parts) for transform, parts in steps)
     return TransformStage(
         name=format_transform_name(spec),
         seconds=seconds,

@@ -24,13 +24,13 @@ from ensemble_operator.verification.members import (
     serve_rows,
     start_server,
 )
+from ensemble_operator.verification.reduced_decoding import check_reduced_decoding, try_reduced_decoding
 from ensemble_operator.verification.references import find_reference
 from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, select_rows, take_rows
 from ensemble_operator.verification.samples import record_samples
 from ensemble_operator.verification.served_items import ServedItems
 from ensemble_operator.verification.transforms import (
     check_members_on_rows,
-    check_reduced_decoding,
     report_unverified_transforms,
 )
 from ensemble_runtime.config import Precision
@@ -43,6 +43,7 @@ from ensemble_runtime.util.samples import Samples
 
 _INIT_ROWS = 200
 _INIT_FILES = 8
+_INIT_DECODING_FILES = 32
 
 
 @dataclass(frozen=True)
@@ -109,7 +110,7 @@ def _verify_items(manifest: Manifest, options: VerifyOptions) -> Verification:
             transforms.append(reference(served))
         elif not expected:
             transforms.append(report_unverified_transforms(served))
-        approximations = check_reduced_decoding(manifest, served, options.tolerance)
+        approximations = check_reduced_decoding(manifest, server.model, rows, options.tolerance)
     report = VerificationReport(len(rows.indices), rows.total, (), expected, transforms, approximations)
 
     # A library's result for the whole ensemble covers the members too.
@@ -211,6 +212,11 @@ def verify_new_manifest(
         raise VerificationError("\n".join(f"--strict forbids wrong predictions: {line}" for line in mismatches))
     for line in mismatches:
         note(f"\nWARNING: WRONG PREDICTIONS: {line}\n")
+
+
+def verify_new_decoding(manifest: Manifest, data: Path) -> bool:
+    """Return whether the manifest that `init` has generated tolerates reduced decoding, and log the reason."""
+    return try_reduced_decoding(manifest, RowSource(data, DataOptions(), _INIT_DECODING_FILES))
 
 
 def _count_init_rows(manifest: Manifest) -> int:

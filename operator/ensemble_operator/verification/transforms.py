@@ -1,8 +1,7 @@
-"""The checks that an ensemble with transforms needs: of their approximations, and of the members on their rows."""
+"""The checks that an ensemble with transforms needs: that items get results, and of the members on their rows."""
 
 from __future__ import annotations
 
-import mimetypes
 import tempfile
 from collections import Counter
 from dataclasses import replace
@@ -15,24 +14,17 @@ from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.client.inference import RequestSender, is_ragged, split_rows
 from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.data.item_rows import ItemRows, split_items
-from ensemble_operator.messages import format_names, note_if_no_tty
+from ensemble_operator.messages import format_names
 from ensemble_operator.scoring.prediction import show_row_progress
-from ensemble_operator.verification.item_results import compare_servers
-from ensemble_operator.verification.members import check_members, find_loosest_tolerance, serve_rows, start_server
-from ensemble_operator.verification.rows import RowSource, select_rows, take_rows
+from ensemble_operator.verification.members import check_members, serve_rows, start_server
+from ensemble_operator.verification.rows import RowSource
 from ensemble_operator.verification.samples import record_samples
 from ensemble_operator.verification.served_items import ServedItems
-from ensemble_runtime.config import Precision
 from ensemble_runtime.config.library_check import MemberCheck
-from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
-from ensemble_runtime.config.transforms.photo import without_approximations
-from ensemble_runtime.util.comparison import Comparison
 from ensemble_runtime.util.samples import Samples
 
 _MAX_ROW_BYTES = 2**27
 _ROWS_PER_REQUEST = 256
-_DECODING = "(JPEG decoding)"
-_DECODING_CAUSE = "large JPEGs are decoded at a reduced size; set `reducedDecoding: false` in the options of Photo"
 
 
 def report_unverified_transforms(served: ServedItems) -> MemberCheck:
@@ -49,40 +41,6 @@ def report_unverified_transforms(served: ServedItems) -> MemberCheck:
     return MemberCheck(member="(transforms)", cause=f"only the server can run {names}; use --expected")
 
 
-def check_reduced_decoding(manifest: Manifest, served: ServedItems, tolerance: float | None) -> list[MemberCheck]:
-    """Compare the results for JPEGs with those of full decoding, unless the ensemble always decodes them fully."""
-    transforms = manifest.ensemble.spec.transforms or ()
-    exact = without_approximations(transforms)
-    if [x.parse_options() for x in exact] == [x.parse_options() for x in transforms]:
-        return []
-    is_jpeg = [mimetypes.guess_type(item.name)[0] == "image/jpeg" for item in served.rows.items]
-    positions = np.flatnonzero(is_jpeg)
-    if not len(positions):
-        return [MemberCheck(member=_DECODING, cause="--data has no JPEG file; add some of the largest that you expect")]
-    note_if_no_tty(f"comparing {len(positions):,} JPEG files with their full decoding")
-    # Decoding at a reduced size changes the pixels about as much as 16 bits change the activations.
-    allowed = get_tolerance(Precision.FP16) if tolerance is None else Tolerance(tolerance)
-    inputs = take_rows(served.rows.inputs, positions)
-    with start_server(_update_spec(manifest, transforms=exact)) as reference:
-        comparisons = compare_servers(served.server, reference.model, inputs, served.rows.indices[positions], allowed)
-    cause = _DECODING_CAUSE if any(comparison.is_mismatch for comparison in comparisons) else None
-    return [MemberCheck(member=_DECODING, library="full decoding", comparisons=comparisons, cause=cause)]
-
-
-def compare_approximations(manifest: Manifest, source: RowSource) -> list[Comparison]:
-    """Serve a manifest, and return the comparisons of `check_reduced_decoding`; none if there is nothing to compare.
-
-    Raises:
-        EnsembleError: The ensemble does not start, or the data is invalid.
-    """
-    with start_server(manifest) as server:
-        rows = select_rows(source, server.model)
-        served = ServedItems(server.spec, server.model, source, rows, find_loosest_tolerance(server))
-        return [
-            comparison for check in check_reduced_decoding(manifest, served, None) for comparison in check.comparisons
-        ]
-
-
 def check_members_on_rows(
     manifest: Manifest, served: ServedItems, tolerance: float | None, *, compare: bool, record: bool
 ) -> tuple[list[MemberCheck], Samples | None]:
@@ -95,7 +53,7 @@ def check_members_on_rows(
     """
     rows = _keep_commonest_shape(split_items(served.spec, served.rows.inputs, max_bytes=_MAX_ROW_BYTES))
     serving = manifest.ensemble.spec.serving.model_copy(update={"transform_workers": None})
-    manifest = _update_spec(manifest, transforms=None, serving=serving)
+    manifest = update_spec(manifest, transforms=None, serving=serving)
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder, start_server(manifest) as server:
         source = RowSource(Path(folder, "rows.npz"), DataOptions(), len(rows.items))
         np.savez(source.path, allow_pickle=False, **rows.inputs)
@@ -107,7 +65,8 @@ def check_members_on_rows(
     return [_renumber_rows(check, numbers) for check in checks], samples
 
 
-def _update_spec(manifest: Manifest, **changes: object) -> Manifest:
+def update_spec(manifest: Manifest, **changes: object) -> Manifest:
+    """Return a manifest with other values for some fields of its spec."""
     spec: EnsembleSpec = manifest.ensemble.spec.model_copy(update=changes)
     return replace(manifest, ensemble=manifest.ensemble.model_copy(update={"spec": spec}))
 

@@ -62,6 +62,11 @@ class ImageFile:
     _orientation: int
     size: Size
 
+    @property
+    def is_jpeg(self) -> bool:
+        """Whether it is a JPEG file, which can be decoded at a reduced size."""
+        return self._image.format in ("JPEG", "MPO")
+
     def decode_reduced(self, minimum: Size) -> tuple[Any, Box]:
         """Decode a JPEG at 1/2, 1/4 or 1/8 of its size, but at least `minimum`. Other formats keep their size.
 

@@ -77,11 +77,13 @@ class ImageLayout:
 
         values: NDArray[Any] = np.asarray(image)
         if pixels != "0-255":
-            values = values.astype(np.float32) / 255
+            values = values.astype(np.float32)
+            values /= 255  # in place, since a photo may have many megapixels
         if pixels == "imagenet":
             if self.mode != "RGB":
                 raise DataError("pixels: imagenet requires an input with 3 colour channels")
-            values = (values - np.array(_IMAGENET_MEAN, np.float32)) / np.array(_IMAGENET_STD, np.float32)
+            values -= np.array(_IMAGENET_MEAN, np.float32)
+            values /= np.array(_IMAGENET_STD, np.float32)
         return self.arrange(values)
 
 

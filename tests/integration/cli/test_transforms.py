@@ -197,7 +197,7 @@ def segmenter() -> Path:
 
 @pytest.fixture(scope="module")
 def classifier() -> Path:
-    photo = {"type": "Photo", "options": {"resize": [{"interpolation": "Nearest"}]}}
+    photo = {"type": "Photo", "options": {"resize": [{"interpolation": "Nearest"}], "reducedDecoding": True}}
     return write_ensemble("classifier", with_gains(CLASSIFIER, 0.02, 0.03), [SCORES], photo)
 
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import struct
 import subprocess
 import sys
-import zlib
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -16,16 +14,18 @@ import torch
 from PIL import Image, ImageOps
 from torchvision import transforms
 
-from ensemble_runtime.config.transforms.photo import PhotoOptions, without_approximations
+from ensemble_runtime.config.transforms.photo import PhotoOptions, set_reduced_decoding
 from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.transforms.base import InvalidItemError, ItemTooLargeError
 from ensemble_runtime.transforms.vision import photo, photo_outputs
+from ensemble_runtime.util.image_files import open_image
 from support.vision import (
     BOXES,
     SCORES,
     build_chain,
     declare_image,
     declare_mask,
+    declare_png_size,
     detect_colors,
     encode_photo,
     make_photo,
@@ -82,6 +82,27 @@ def test_narrow_and_large_photos_differ_from_torchvision_only_by_rounding(size: 
     assert np.abs(prepare_row(encode_photo(image), resize=[{"size": [27]}]) - expected).max() <= 1
 
 
+@pytest.mark.parametrize(
+    ("mode", "file_format", "options"),
+    [
+        ("CMYK", "JPEG", {}),
+        ("L", "JPEG", {}),
+        ("RGB", "JPEG", {"progressive": True}),
+        ("RGB", "MPO", {"save_all": True, "append_images": [Image.new("RGB", (8, 8))]}),
+        ("RGBA", "PNG", {}),
+        ("LA", "PNG", {}),
+        ("P", "PNG", {"transparency": 0}),
+        ("1", "PNG", {}),
+    ],
+)
+def test_files_of_phones_and_editors_equal_torchvision(mode: str, file_format: str, options: Any) -> None:
+    file = encode_photo(make_photo(300, 200).convert(mode), file_format, **options)
+    expected = np.asarray(transforms.Resize((24, 24))(Image.open(BytesIO(file.tobytes())).convert("RGB")), int)
+    with_trailer = np.append(file, np.frombuffer(b"the video of a motion photo", np.uint8))
+    np.testing.assert_array_equal(prepare_row(with_trailer), expected)
+    assert np.abs(prepare_row(with_trailer, reducedDecoding=True) - expected).mean() < 2
+
+
 def test_each_input_gets_its_own_preprocessing() -> None:
     image = make_noise((61, 40))
     inputs = [declare_image(8, 8, 3, name="small"), declare_image(1, 12, 16, name="gray")]
@@ -93,20 +114,37 @@ def test_each_input_gets_its_own_preprocessing() -> None:
 
 
 @pytest.mark.parametrize("orientation", range(1, 9))
-def test_reduced_decoding_changes_pixels_slightly_and_can_be_turned_off(orientation: int) -> None:
+def test_reduced_decoding_changes_pixels_slightly_and_only_on_request(orientation: int) -> None:
     exif = Image.Exif()
     exif[274] = orientation
     file = encode_photo(make_photo(649, 457), "JPEG", quality=95, subsampling=0, exif=exif)  # 8 divides neither side
     upright = ImageOps.exif_transpose(Image.open(BytesIO(file.tobytes())))
     expected = np.asarray(transforms.CenterCrop(24)(transforms.Resize(24)(upright)), int)
-    np.testing.assert_array_equal(prepare_row(file, resize=[{"size": [24]}], reducedDecoding=False), expected)
-    differences = np.abs(prepare_row(file, resize=[{"size": [24]}]) - expected)
+    np.testing.assert_array_equal(prepare_row(file, resize=[{"size": [24]}]), expected)
+    differences = np.abs(prepare_row(file, resize=[{"size": [24]}], reducedDecoding=True) - expected)
     assert 0 < differences.mean() < 1
 
 
+@pytest.mark.parametrize("seed", range(30))
+def test_verify_knows_which_files_are_decoded_at_a_reduced_size(seed: int) -> None:
+    random = np.random.default_rng(seed)
+    exif = Image.Exif()
+    exif[274] = int(random.integers(1, 9))
+    file = encode_photo(make_noise(tuple(random.integers(60, 300, 2))), "JPEG" if seed % 5 else "PNG", exif=exif)
+    resize = [{"size": [[27], [24, 24], [29, 41]][seed % 3]}]
+    chain = build_chain({"Photo": {"resize": resize, "reducedDecoding": True}}, [declare_image(24, 24, 3)], [SCORES])
+    with open_image(BytesIO(file.tobytes()), "photo") as image:
+        minimum = chain.transforms[0].options.find_reduced_size(image, chain.row_signature)
+    is_changed = (prepare_row(file, resize=resize, reducedDecoding=True) != prepare_row(file, resize=resize)).any()
+    assert is_changed == (minimum is not None)
+
+
 def test_reference_of_verify_decodes_in_full() -> None:
-    served = [TransformSpec(type="Photo", options={"maxPixels": 9}), TransformSpec(type="Flips")]
-    reference, flips = without_approximations(served)
+    served = [
+        TransformSpec(type="Photo", options={"maxPixels": 9, "reducedDecoding": True}),
+        TransformSpec(type="Flips"),
+    ]
+    reference, flips = set_reduced_decoding(served, is_enabled=False)
     assert reference.parse_options() == PhotoOptions(max_pixels=9, reduced_decoding=False)
     assert flips == served[1]
 
@@ -173,10 +211,7 @@ def test_corrupt_file_is_an_invalid_item(content: bytes) -> None:
 
 
 def write_png_header(path: Path, width: int, height: int) -> Path:
-    """Write a PNG file that declares a size, and has the pixels of a 1 x 1 image."""
-    content = encode_photo(Image.new("RGB", (1, 1))).tobytes()
-    header = b"IHDR" + struct.pack(">II", width, height) + content[24:29]
-    path.write_bytes(content[:12] + header + struct.pack(">I", zlib.crc32(header)) + content[33:])
+    declare_png_size(width, height).tofile(path)
     return path
 
 
@@ -186,7 +221,8 @@ from pathlib import Path
 import numpy as np
 from support.vision import SCORES, build_chain, declare_image, declare_mask
 
-classifier = build_chain({"Photo": {"resize": [{"size": [256]}]}}, [declare_image(224, 224, 3)], [SCORES])
+options = {"resize": [{"size": [256]}], "reducedDecoding": True}
+classifier = build_chain({"Photo": options}, [declare_image(224, 224, 3)], [SCORES])
 segmenter = build_chain({"Photo": {}}, [declare_image(8, 8, 3)], declare_mask(21, 8, 8))
 mapped = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
 resource.setrlimit(resource.RLIMIT_AS, (mapped + 2**26, mapped + 2**26))
@@ -217,6 +253,46 @@ def test_limits_hold_within_64_mib(tmp_path: Path) -> None:
     command = [sys.executable, "-c", RUN_UNDER_MEMORY_CAP, *accepted, *rejected]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["accepted"] * 3 + ["ItemTooLargeError"] * 5
+
+
+MEASURE_LARGEST_ITEMS = """
+import re, sys
+from pathlib import Path
+import numpy as np
+from ensemble_runtime.devices.resources import trim_heap
+from support.vision import BOXES, build_chain, declare_image, declare_mask
+
+def read_memory(field):
+    return 1024 * int(re.search(field + r":\\s*(\\d+)", Path("/proc/self/status").read_text())[1])
+
+photo = {"maxPixels": 2000 * 2000, "maxOutputElements": 8 * 2000 * 2000}
+windows = {"maxOutputElements": 8 * 2000 * 2000}
+floats = [declare_image(3, 256, 256, datatype="FP32")]
+masks = declare_mask(8, 256, 256)[:1]
+for steps, outputs in [
+    ({"Photo": photo | {"pixels": "imagenet"}}, masks),
+    ({"Photo": photo | {"pixels": "imagenet"}, "SlidingWindows": windows}, masks),
+    ({"Photo": photo | {"pixels": "imagenet"}, "SlidingWindows": windows}, [BOXES]),
+]:
+    chain = build_chain(steps, floats, outputs)
+    result = {outputs[0]["name"]: np.zeros((1, *outputs[0]["shape"]), np.float32)}
+    item = {"image": np.fromfile(sys.argv[1], np.uint8)}
+    trim_heap()
+    Path("/proc/self/clear_refs").write_text("5")
+    before = read_memory("VmRSS")
+    chain.run(item, lambda rows: result, batch_size=1)
+    estimate = sum(step.options.estimate_item_bytes(step.context.parts) for step in chain.transforms)
+    print((read_memory("VmHWM") - before) / estimate)
+"""
+
+
+def test_pods_request_about_the_memory_of_the_largest_item(tmp_path: Path) -> None:
+    Image.new("RGB", (2000, 2000)).save(tmp_path / "largest.jpg")
+    command = [sys.executable, "-c", MEASURE_LARGEST_ITEMS, tmp_path / "largest.jpg"]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=True)
+    ratios = list(map(float, done.stdout.split()))
+    assert len(ratios) == 3
+    assert all(0.6 < ratio < 1.4 for ratio in ratios), ratios  # the pod also requests the profiled memory
 
 
 @pytest.mark.parametrize(

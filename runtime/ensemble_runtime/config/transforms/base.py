@@ -84,9 +84,8 @@ class TransformOptions(Schema):
         """
         return parts
 
-    @property
-    def max_item_bytes(self) -> int:
-        """The memory for the largest item that the transform's limits accept. A pod requests it for each worker."""
+    def estimate_item_bytes(self, parts: ItemSignature) -> int:
+        """Return the memory for the largest item that the limits accept. A pod requests it for each worker."""
         return 0
 
     @property

@@ -12,6 +12,7 @@ from ensemble_runtime.config.transforms.padding import find_image_axes, find_map
 from ensemble_runtime.config.transforms.photo import PHOTO_INPUT
 from ensemble_runtime.config.transforms.spatial import (
     DEFAULT_MAX_OUTPUT_ELEMENTS,
+    MAP_ELEMENT_BYTES,
     MAX_SIDE,
     with_pixel_boxes,
     with_variable_size,
@@ -94,6 +95,10 @@ class LetterboxOptions(TransformOptions):
             else:
                 outputs.append(with_variable_size(spec, maps[spec.name]) if spec.name in maps else spec)
         return ItemSignature((image,), tuple(outputs))
+
+    def estimate_item_bytes(self, parts: ItemSignature) -> int:
+        """See `TransformOptions.estimate_item_bytes`."""
+        return MAP_ELEMENT_BYTES * self.max_output_elements if find_maps(parts.inputs, parts.outputs) else 0
 
     def keeps_outputs(self, parts: ItemSignature) -> bool:
         """See `TransformOptions.keeps_outputs`."""

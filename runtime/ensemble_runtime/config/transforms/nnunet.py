@@ -36,9 +36,8 @@ class NnUNetOptions(TransformOptions):
         8192, ge=1, le=2**24, description="The memory that a pod requests for each scan in progress."
     )
 
-    @property
-    def max_item_bytes(self) -> int:
-        """See `TransformOptions.max_item_bytes`."""
+    def estimate_item_bytes(self, parts: ItemSignature) -> int:
+        """See `TransformOptions.estimate_item_bytes`."""
         return self.scan_memory_mib * 2**20
 
     def derive_signature(self, parts: ItemSignature) -> ItemSignature:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Annotated, Literal
 
 from pydantic import Field
@@ -11,6 +12,7 @@ from ensemble_runtime.config.base import Choice, Datatype, OutputKind, Schema, T
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
 from ensemble_runtime.config.transforms.spatial import (
     DEFAULT_MAX_OUTPUT_ELEMENTS,
+    MAP_ELEMENT_BYTES,
     MAX_SIDE,
     Axes,
     find_map_axes,
@@ -19,11 +21,18 @@ from ensemble_runtime.config.transforms.spatial import (
     with_variable_size,
 )
 from ensemble_runtime.config.transforms.spec import TransformSpec
+from ensemble_runtime.util.image_files import ImageFile, Size
 from ensemble_runtime.util.images import ImageLayout, infer_layout
 
 PHOTO_INPUT = "image"
 """The name of a request's input, if the members have several."""
 MEDIA_TYPES = ("image/jpeg", "image/png")
+
+_REDUCING_GAP = 2
+"""A reduced JPEG is at least this many times as large as needed, so that the resize filter still shapes the result."""
+_DECODING_BYTES_PER_PIXEL = 8
+"""Pillow stores a pixel in 4 bytes, and a rotation or a conversion copies it."""
+_FLOAT_BYTES_PER_PIXEL = 12
 
 _Side = Annotated[int, Field(ge=1, le=8192)]
 
@@ -59,6 +68,16 @@ class Resize(Schema):
     interpolation: Interpolation = Interpolation.BILINEAR
     crop_rounding: CropRounding = CropRounding.HALF_TO_EVEN
 
+    def find_size(self, photo: Size, layout: ImageLayout) -> Size:
+        """Return the size to which a photo is resized for an input, before the crop."""
+        if self.size is None:
+            return layout.fit_size(photo)
+        if len(self.size) == 1:
+            width, height = (side * self.size[0] // min(photo) for side in photo)
+        else:
+            height, width = self.size
+        return width, height
+
     def crops(self, layout: ImageLayout) -> bool:
         """Return whether a part of some photos is cut off."""
         return self.size not in (None, (layout.height, layout.width))
@@ -75,21 +94,42 @@ class PhotoOptions(TransformOptions):
         None, description="For an input of variable size, larger photos are shrunk to this. By default none are."
     )
     pixels: Literal["0-255", "0-1", "imagenet"] | None = Field(None, description="The value range of float inputs.")
-    reduced_decoding: bool = Field(True, description="Decode a JPEG at a reduced size if it is shrunk anyway.")
+    reduced_decoding: bool = Field(
+        False, description="Decode large JPEGs at a reduced size. `verify` checks the effect."
+    )
     max_pixels: int = Field(64_000_000, ge=1, le=2**27, description="The limit on a photo's width times its height.")
     max_output_elements: int = Field(
         DEFAULT_MAX_OUTPUT_ELEMENTS, ge=1, le=2**36, description="The limit on the values in the masks of one photo."
     )
 
-    @property
-    def max_item_bytes(self) -> int:
-        """See `TransformOptions.max_item_bytes`. Pillow stores a pixel in 4 bytes, and a conversion copies it."""
-        return 2 * 4 * self.max_pixels
+    def estimate_item_bytes(self, parts: ItemSignature) -> int:
+        """See `TransformOptions.estimate_item_bytes`."""
+        decoding_bytes = _DECODING_BYTES_PER_PIXEL * self.max_pixels
+        is_resized = parts.inputs[0].fixed or self.longest_side is not None
+        if not is_resized:
+            float_inputs = sum(spec.datatype.fractions for spec in parts.inputs)
+            return decoding_bytes + float_inputs * _FLOAT_BYTES_PER_PIXEL * self.max_pixels
+        map_bytes = MAP_ELEMENT_BYTES * self.max_output_elements if find_photo_maps(parts) else 0
+        return decoding_bytes + map_bytes
 
     def get_resize(self, name: str) -> Resize:
         """Return the resizing for an input."""
         by_input = {resize.input: resize for resize in self.resize}
         return by_input.get(name) or by_input.get(None) or Resize()
+
+    def get_layout(self, spec: ItemSpec) -> ImageLayout:
+        """Return the layout of an input, limited to `longest_side`."""
+        return replace(get_photo_layout(spec), max_side=self.longest_side)
+
+    def find_reduced_size(self, file: ImageFile, parts: ItemSignature) -> Size | None:
+        """Return the least size at which a file may be decoded, or None if it is decoded in full."""
+        if not self.reduced_decoding or not file.is_jpeg:
+            return None
+        sizes = [self.get_resize(spec.name).find_size(file.size, self.get_layout(spec)) for spec in parts.inputs]
+        width = _REDUCING_GAP * max(width for width, _ in sizes)
+        height = _REDUCING_GAP * max(height for _, height in sizes)
+        can_halve = 2 * width <= file.size[0] and 2 * height <= file.size[1]
+        return (width, height) if can_halve else None
 
     def derive_signature(self, parts: ItemSignature) -> ItemSignature:
         """See `TransformOptions.derive_signature`."""
@@ -182,13 +222,13 @@ def find_photo_maps(parts: ItemSignature) -> dict[str, Axes]:
     return maps
 
 
-def without_approximations(transforms: Sequence[TransformSpec]) -> tuple[TransformSpec, ...]:
-    """Return the transforms with reduced decoding turned off, as the reference for `verify`."""
-    exact = []
+def set_reduced_decoding(transforms: Sequence[TransformSpec], *, is_enabled: bool) -> tuple[TransformSpec, ...]:
+    """Return the transforms with reduced decoding turned on or off."""
+    changed = []
     for transform in transforms:
         if transform.type != PhotoOptions.type_name:
-            exact.append(transform)
+            changed.append(transform)
             continue
         options = {key: value for key, value in (transform.options or {}).items() if key != "reduced_decoding"}
-        exact.append(transform.model_copy(update={"options": {**options, "reducedDecoding": False}}))
-    return tuple(exact)
+        changed.append(transform.model_copy(update={"options": {**options, "reducedDecoding": is_enabled}}))
+    return tuple(changed)

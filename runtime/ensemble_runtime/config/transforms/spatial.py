@@ -15,6 +15,8 @@ Axes = tuple[int, ...]
 MAX_SIDE = 65535
 """The longest side of an image or a volume, which is also JPEG's limit."""
 DEFAULT_MAX_OUTPUT_ELEMENTS = 2**28
+MAP_ELEMENT_BYTES = 4
+"""Maps are resized and blended in FP32."""
 
 _MAX_COLOR_CHANNELS = 4
 _PLAIN_KINDS = (None, OutputKind.REGRESSION, OutputKind.VARIANCE)

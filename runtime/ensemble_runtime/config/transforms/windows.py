@@ -11,6 +11,7 @@ from ensemble_runtime.config.outputs import BOX_COLUMNS
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
 from ensemble_runtime.config.transforms.spatial import (
     DEFAULT_MAX_OUTPUT_ELEMENTS,
+    MAP_ELEMENT_BYTES,
     Axes,
     Channels,
     check_averageable,
@@ -86,6 +87,11 @@ class WindowOptions(TransformOptions):
         image = parts.inputs[0]
         item = self._derive_map(image, find_input_axes(image, self.channels))
         return ItemSignature((item,), tuple(self._derive_output(spec, parts, window) for spec in parts.outputs))
+
+    def estimate_item_bytes(self, parts: ItemSignature) -> int:
+        """See `TransformOptions.estimate_item_bytes`."""
+        has_maps = any(spec.kind is not OutputKind.DETECTION for spec in parts.outputs)
+        return MAP_ELEMENT_BYTES * self.max_output_elements if has_maps else 0
 
     def _derive_output(self, spec: ItemSpec, parts: ItemSignature, window: tuple[int, ...]) -> ItemSpec:
         check_averageable(spec)

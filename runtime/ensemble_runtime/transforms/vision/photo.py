@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from io import BytesIO
 
 import numpy as np
 from PIL import Image
 
-from ensemble_runtime.config.transforms.photo import PhotoOptions, get_photo_layout
+from ensemble_runtime.config.transforms.photo import PhotoOptions
 from ensemble_runtime.config.transforms.spatial import MAX_SIDE
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.transforms.base import (
@@ -27,8 +26,6 @@ from ensemble_runtime.transforms.vision.photo_outputs import PhotoOutputs
 from ensemble_runtime.util.image_files import Box, ImageFile, Size, open_image
 
 _FORMATS = ("JPEG", "PNG")
-_REDUCING_GAP = 2
-"""A reduced JPEG is at least this many times as large as needed, so that the resize filter still shapes the result."""
 _STRIP_PIXELS = 2**20
 _EXAMPLE_QUALITY = 90
 _EXAMPLE_NOISE = 4
@@ -43,9 +40,7 @@ class Photo(Transform[PhotoOptions]):
     def __init__(self, options: PhotoOptions, context: TransformContext) -> None:
         super().__init__(options, context)
         self._name = context.items.inputs[0].name
-        self._layouts = {
-            spec.name: replace(get_photo_layout(spec), max_side=options.longest_side) for spec in context.parts.inputs
-        }
+        self._layouts = {spec.name: options.get_layout(spec) for spec in context.parts.inputs}
         self._resizes = {name: options.get_resize(name) for name in self._layouts}
         self._outputs = PhotoOutputs(context)
 
@@ -59,13 +54,13 @@ class Photo(Transform[PhotoOptions]):
         if content.ndim > 1:
             height, width, _ = content.shape
             placements = self._place_inputs((width, height), wanted)
-            part = self._fill_inputs(Image.fromarray(content), (0, 0, width, height), placements)
+            part = self._fill_inputs(Image.fromarray(content), None, placements)
             return _PhotoSplit(part, self._outputs, (width, height), placements, wanted)
         try:
             with open_image(BytesIO(content.tobytes()), self._name, _FORMATS) as file:
                 placements = self._place_inputs(file.size, wanted)
-                image, area = self._decode(file, placements)
-                part = self._fill_inputs(image, area, placements)
+                image, reduced_area = self._decode(file)
+                part = self._fill_inputs(image, reduced_area, placements)
                 return _PhotoSplit(part, self._outputs, file.size, placements, wanted)
         except DataError as error:
             if isinstance(error.__cause__, Image.DecompressionBombError):
@@ -110,20 +105,21 @@ class Photo(Transform[PhotoOptions]):
         limit = self.options.max_pixels
         return f"{self._name}: got {got} pixels, expected at most {limit}; resize it, or raise `maxPixels`"
 
-    def _decode(self, file: ImageFile, placements: Mapping[str, Placement]) -> tuple[Image.Image, Box]:
-        if not self.options.reduced_decoding:
-            return file.decode(), (0, 0, *file.size)
-        width = max(placement.resized[0] for placement in placements.values())
-        height = max(placement.resized[1] for placement in placements.values())
-        return file.decode_reduced((_REDUCING_GAP * width, _REDUCING_GAP * height))
+    def _decode(self, file: ImageFile) -> tuple[Image.Image, Box | None]:
+        minimum = self.options.find_reduced_size(file, self.context.parts)
+        if minimum is None:
+            return file.decode(), None
+        return file.decode_reduced(minimum)
 
-    def _fill_inputs(self, image: Image.Image, area: Box, placements: Mapping[str, Placement]) -> Tensors:
+    def _fill_inputs(
+        self, image: Image.Image, reduced_area: Box | None, placements: Mapping[str, Placement]
+    ) -> Tensors:
         part = {}
         for name, placement in placements.items():
             layout = self._layouts[name]
             pixels = image if image.mode == layout.mode else image.convert(layout.mode)
             if not placement.size == placement.resized == pixels.size:
-                pixels = resize_and_crop(pixels, area, placement, self._resizes[name])
+                pixels = resize_and_crop(pixels, reduced_area, placement, self._resizes[name])
             part[name] = layout.to_row(_copy_pixels(pixels), self.options.pixels or "0-255")
         return part
 

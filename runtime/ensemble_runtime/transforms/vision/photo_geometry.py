@@ -40,27 +40,28 @@ class Placement:
 def place_input(photo: Size, layout: ImageLayout, resize: Resize) -> Placement:
     """Return the place of an input in a photo of this size."""
     size = layout.fit_size(photo)
-    if resize.size is None:
-        return Placement(size, 0, 0, size)
-    if len(resize.size) == 1:
-        width, height = (side * resize.size[0] // min(photo) for side in photo)
-    else:
-        height, width = resize.size
+    width, height = resize.find_size(photo, layout)
     round_offset = round if resize.crop_rounding is CropRounding.HALF_TO_EVEN else int
     return Placement((width, height), round_offset((width - size[0]) / 2), round_offset((height - size[1]) / 2), size)
 
 
-def resize_and_crop(image: Image.Image, area: Box, placement: Placement, resize: Resize) -> Image.Image:
-    """Return an input's pixels. `area` is the part of `image` that the photo covers; see `decode_reduced`."""
+def resize_and_crop(image: Image.Image, reduced_area: Box | None, placement: Placement, resize: Resize) -> Image.Image:
+    """Return an input's pixels. `reduced_area` is that of `ImageFile.decode_reduced`, or None for a full image."""
     resampling = Image.Resampling[resize.interpolation.name]
     width, height = placement.resized
     is_small = max(width * height, image.width * image.height) <= _MAX_WHOLE_PIXELS
-    if is_small or placement.size == placement.resized:  # the libraries' own calls, which give their pixels exactly
-        return image.resize(placement.resized, resampling, area).crop(placement.crop)
+    is_whole_resized = is_small or placement.size == placement.resized
+    if reduced_area is None and is_whole_resized:  # the libraries' own calls, which give their pixels exactly
+        return image.resize(placement.resized, resampling).crop(placement.crop)
     # Computing only the crop changes the rounding of a few pixels. It halves the work for a 16:9 photo, and a line of
     # 1024 x 1 pixels would otherwise grow to 262,144 x 256.
-    scale_x = (area[2] - area[0]) / width
-    scale_y = (area[3] - area[1]) / height
+    area_left, area_top, area_right, area_bottom = reduced_area or (0, 0, *image.size)
     left, top, right, bottom = placement.crop
-    box = (area[0] + left * scale_x, area[1] + top * scale_y, area[0] + right * scale_x, area[1] + bottom * scale_y)
+    # Multiplying before dividing keeps the box within the image, where Pillow requires it.
+    box = (
+        area_left + left * (area_right - area_left) / width,
+        area_top + top * (area_bottom - area_top) / height,
+        area_left + right * (area_right - area_left) / width,
+        area_top + bottom * (area_bottom - area_top) / height,
+    )
     return image.resize(placement.size, resampling, box)
