@@ -115,6 +115,7 @@ def test_released_manifest_gets_boolean_and_fractional_categories_right(tmp_path
 
 
 def test_released_manifest_that_rounds_categories_is_reported(tmp_path, caplog):
+    caplog.handler.setLevel("WARNING")
     frame = FRAME[["debt"]].assign(shop=pd.Categorical(40_000_000 + FRAME["rooms"]))
     model = fit_booster("XGBoost", frame)
     served = init_table(save(model, tmp_path))

@@ -99,7 +99,8 @@ def test_new_fields_have_no_crd_default() -> None:
         if "default" in node
     }
     # An older operator does not know these optional objects anyway, and nothing is written into one that is absent.
-    found = {path for path in found if not {"autoscaling", "analysis", "predictionLog"} & {*path.split(".")[:-1]}}
+    optional_objects = {"autoscaling", "analysis", "predictionLog", "transform"}
+    found = {path for path in found if not optional_objects & {*path.split(".")[:-1]}}
     assert found <= set((Path(__file__).parent / "released_defaults.txt").read_text().split())
 
 

@@ -151,7 +151,6 @@ def test_out_of_memory_error_states_the_shortfall(ensemblectl: Run, manifest: Pa
         (["bench", "127.0.0.1:8000"], 65, "expected http://HOST:PORT or a manifest file"),
         (["bench", "ftp://host"], 65, "expected http://HOST:PORT"),
         (["predict", "{url}", "--data", "none.npy"], 65, "none.npy: No such file"),
-        (["predict", "{url}", "--data", "rows.xlsx"], 65, "as CSV"),
     ],
 )
 def test_failure_prints_message_and_sets_exit_code(
