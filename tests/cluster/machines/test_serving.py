@@ -16,7 +16,6 @@ import pytest
 from support.testbed.binaries import provide
 from support.testbed.certificates import certificate
 from support.testbed.chart import Chart
-from support.testbed.client import Manifest
 from support.testbed.cluster import Cluster
 from support.testbed.machines import Machines
 from support.testbed.models import CLASSIFIERS, COLUMNS, member
@@ -93,25 +92,11 @@ def test_fused_members_run_in_one_process(machines: Machines, served: Callable[.
 
 
 def test_members_come_from_a_volume(machines: Machines, served: Callable[..., Served]) -> None:
-    digits, admin = served("digits", 2), machines.plane.admin
-    namespace = digits.space.namespace
-    size, modes = {"storage": "1Gi"}, ["ReadOnlyMany"]
-    volume: Manifest = {
-        "capacity": size,
-        "accessModes": modes,
-        "storageClassName": "",
-        "hostPath": {"path": str(machines.models.folder)},
-        "claimRef": {"namespace": namespace, "name": "models"},
-    }
-    claim = {"accessModes": modes, "storageClassName": "", "volumeName": namespace, "resources": {"requests": size}}
-    admin.create({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": namespace}, "spec": volume})
-    meta = {"name": "models", "namespace": namespace}
-    admin.create({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": meta, "spec": claim})
-    digits.apply(members=[member("pvc://models", one) for one in CLASSIFIERS[:2]])
-    digits.wait()
-    assert digits.right(ROWS, digits.predict(ROWS))
-    digits.delete()
-    admin.delete(f"/api/v1/persistentvolumes/{namespace}")
+    digits = served("digits", 2)
+    with digits.claim_models(machines):
+        digits.apply(members=[member("pvc://models", one) for one in CLASSIFIERS[:2]])
+        digits.wait()
+        assert digits.right(ROWS, digits.predict(ROWS))
 
 
 def test_the_operator_is_upgraded_while_an_ensemble_serves(cluster: Cluster, serving: Served) -> None:

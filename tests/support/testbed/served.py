@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -11,6 +13,7 @@ import tritonclient.http
 
 from support.testbed.cluster import Cluster
 from support.testbed.load import Load, Rows
+from support.testbed.machines import Machines
 from support.testbed.models import CLASSIFIERS, LARGE, combined, ensemble, profile
 from support.testbed.operating import Space
 from support.testbed.processes import wait_for
@@ -93,6 +96,22 @@ class Served:
     def load(self, **options: Any) -> Load:
         """A steady load through the Service."""
         return Load(f"{self._url()}/v2/models/{self.name}/infer", self.right, **options)
+
+    @contextmanager
+    def claim_models(self, machines: Machines) -> Iterator[None]:
+        """Provide the models' folder as `pvc://models`, and delete the ensemble and the volume afterwards."""
+        admin = machines.plane.admin
+        namespace = self.space.namespace
+        size = {"storage": "1Gi"}
+        common = {"accessModes": ["ReadOnlyMany"], "storageClassName": ""}
+        metadata = {"name": "models", "namespace": namespace}
+        volume = common | {"capacity": size, "hostPath": {"path": str(machines.models.folder)}, "claimRef": metadata}
+        claim = common | {"volumeName": namespace, "resources": {"requests": size}}
+        admin.create({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": namespace}, "spec": volume})
+        admin.create({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": claim})
+        yield
+        self.delete()
+        admin.delete(f"/api/v1/persistentvolumes/{namespace}")
 
     def delete(self) -> None:
         """Delete it and wait until its pods are gone: others need the devices."""
