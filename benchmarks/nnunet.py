@@ -231,24 +231,31 @@ def measure_nnunet_memory(trained: Trained, scan: Path, *options: str) -> float:
     return max(samples)
 
 
-def benchmark_memory(_: Effort) -> Report:
-    trained = provide_trained("plain")
+def measure_served_memory(trained: Trained, scan: Path) -> float:
+    """Like `measure_nnunet_memory`, for `ensemblectl up`."""
     with tempfile.TemporaryDirectory() as scratch:
         manifest = import_folder(trained.folder, Path(scratch))
         ensemble = yaml.safe_load(manifest.read_text())
         spec = ensemble["spec"]
-        spec["members"] = spec["members"][:1]
+        # Autotuning selects OpenVINO for real networks, but does not try it for such a small file.
+        spec["members"] = [spec["members"][0] | {"engines": {"pin": ["onnx.cpu.openvino"]}}]
         spec["transforms"] = spec["transforms"][:2]
         spec["transforms"][1]["options"]["overlap"] = 0
         manifest.write_text(yaml.safe_dump(ensemble))
-        (scan,) = write_scans(Path(scratch, "images"), [LARGE_SIZE], first_seed=0)
-
-        with serve(manifest) as server, sample_memory(server.pid) as ours:
+        with serve(manifest) as server, sample_memory(server.pid) as samples:
             time_request(server.url, scan)
-        progress(f"ensemblectl up: {ours[0]:,.0f} MiB at first, and at most {max(ours):,.0f}")
+    progress(f"ensemblectl up: {samples[0]:,.0f} MiB at first, and at most {max(samples):,.0f}")
+    return max(samples)
+
+
+def benchmark_memory(_: Effort) -> Report:
+    trained = provide_trained("plain")
+    with tempfile.TemporaryDirectory() as scratch:
+        (scan,) = write_scans(Path(scratch, "images"), [LARGE_SIZE], first_seed=0)
+        ours = measure_served_memory(trained, scan)
         theirs = measure_nnunet_memory(trained, scan)
         sequential = measure_nnunet_memory(trained, scan, "-npp", "0", "-nps", "0")
-    ratio = max(ours) / theirs
+    ratio = ours / theirs
     return Report(
         "The peak PSS of all processes for one synthetic scan of 512 x 512 x 300 voxels with three labels, sampled "
         "four times a second. The scan has the model's spacing. To save time, all sides use one fold of a small "
@@ -257,7 +264,7 @@ def benchmark_memory(_: Effort) -> Report:
         [
             ["nnUNetv2_predict", f"{theirs:,.0f}", "1"],
             ["nnUNetv2_predict -npp 0 -nps 0", f"{sequential:,.0f}", f"{sequential / theirs:.2f}"],
-            ["ensemblectl up", f"{max(ours):,.0f}", f"{ratio:.2f} ({verdict(ratio, 1, at_most=True)})"],
+            ["ensemblectl up", f"{ours:,.0f}", f"{ratio:.2f} ({verdict(ratio, 1, at_most=True)})"],
         ],
     )
 
