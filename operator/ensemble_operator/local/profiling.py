@@ -8,10 +8,11 @@ import tempfile
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from queue import SimpleQueue
+from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.data.sample import Sample
@@ -27,6 +28,13 @@ from ensemble_operator.profiles.store import ProfileStore
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable, build_table, dump_known_point, parse_point
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
+
+_Group = Sequence[ProfileRequest]
+
+
+def _parse_profile(want: ProfileRequest, record: dict[str, Any]) -> Profile:
+    labels = record.get("architecture"), record.get("engine")
+    return Profile(want.digest, want.device_type, want.precision, (parse_point(record),), None, *labels)
 
 
 @dataclass(frozen=True)
@@ -66,10 +74,10 @@ class Profiler:
                 bar.update(task, completed=done, detail=detail)
                 return detail
 
-            def run(want: ProfileRequest, profiler: Profiler) -> None:
+            def record(want: ProfileRequest, profiles: Iterable[Profile]) -> None:
                 report(want, 0.0)
                 steps = 2 * len(want.batch_sizes) + len(want.known) + 1
-                for step, profile in enumerate(profiler._measure_if_possible(want, quick=quick), 1):
+                for step, profile in enumerate(profiles, 1):
                     if discard and step == 1:
                         self.store.discard(want.key)
                     self.store.save(profile)
@@ -77,17 +85,45 @@ class Profiler:
                     report(want, min(step, steps - 1) / steps)
                 note_if_no_tty(f"profiled {report(want, 1.0)}")
 
+            def run(group: _Group, profiler: Profiler) -> None:
+                for want, profiles in profiler._estimate_group(group):
+                    record(want, profiles)
+
             if quick and all(device.kind is DeviceKind.CPU for device in self.devices):
-                self._run_in_parallel(run, wanted)
+                self._run_in_parallel(run, self._group_requests(wanted))
             else:
                 for want in wanted:
-                    run(want, self)
+                    record(want, self._measure_if_possible(want, quick=quick))
         return build_table(measured)
 
-    def _run_in_parallel(
-        self, run: Callable[[ProfileRequest, Profiler], None], wanted: Sequence[ProfileRequest]
-    ) -> None:
-        """Process the requests on all devices at once, and raise the first error."""
+    def _group_requests(self, wanted: Sequence[ProfileRequest]) -> list[_Group]:
+        """Group the requests that one process can measure. Importing the libraries takes longer than a small member."""
+        alike: dict[object, list[ProfileRequest]] = {}
+        for want in wanted:
+            member = self._find_member(want)
+            settings = member.model.format, can_be_fused(self.spec, member, DeviceKind.CPU)
+            is_plain = want.partition is None and not want.known
+            alike.setdefault((want.device_type, want.batch_sizes, settings) if is_plain else want, []).append(want)
+        count = len(self.devices)
+        return [own[first::count] for own in alike.values() for first in range(min(count, len(own)))]
+
+    def _estimate_group(self, group: _Group) -> Iterator[tuple[ProfileRequest, Iterable[Profile]]]:
+        """Yield each request with its quick profiles. After a failure, each remaining one gets its own process."""
+        remaining = deque(group)
+        if len(group) > 1:
+            profiles: list[Profile] = []
+            with suppress(RuntimeCommandError):
+                for record in self._run_profiling(group, quick=True):
+                    if "seconds" in record:
+                        profiles.append(_parse_profile(remaining[0], record))
+                    elif not record["batchSize"]:  # the member is complete
+                        yield remaining.popleft(), profiles
+                        profiles = []
+        for want in remaining:
+            yield want, self._measure_if_possible(want, quick=True)
+
+    def _run_in_parallel(self, run: Callable[[_Group, Profiler], None], wanted: Sequence[_Group]) -> None:
+        """Process the groups on all devices at once, and raise the first error."""
         pending, results = deque(wanted), SimpleQueue[Exception | None]()
 
         def work(device: Device) -> None:
@@ -124,14 +160,21 @@ class Profiler:
         Raises:
             RuntimeCommandError: The model failed to load or run.
         """
-        spec, member = self.spec, self._find_member(want)
-        device = next((d for d in self.devices if d.type == want.device_type), None)
-        if device is None:
-            yield from self._measure_partitioned(member, want)
+        if all(device.type != want.device_type for device in self.devices):
+            yield from self._measure_partitioned(self._find_member(want), want)
             return
+        for record in self._run_profiling([want], quick=quick, background=background):
+            if "seconds" in record:
+                yield _parse_profile(want, record)
+
+    def _run_profiling(self, group: _Group, *, quick: bool, background: bool = False) -> Iterator[dict[str, Any]]:
+        """Yield the runtime's records for requests that differ only in their member."""
+        want = group[0]
+        spec, member = self.spec, self._find_member(want)
+        device = next(device for device in self.devices if device.type == want.device_type)
         peers = [other for other in self.devices if other.cores and other.node == device.node and not quick]
         request = {
-            "members": [dump_config(to_runtime_member(member, want.digest))],
+            "members": [dump_config(to_runtime_member(self._find_member(each), each.digest)) for each in group],
             **dump_tensors(spec),
             "devices": [dump_config(to_runtime_device(device))],
             "batchSizes": [*want.batch_sizes, *(point.batch_size for point in want.known)],
@@ -147,10 +190,7 @@ class Profiler:
                 file.write(self.sample.content)
                 file.flush()
                 request["data"] = f"/proc/{os.getpid()}/fd/{file.fileno()}"
-            for record in run_runtime_command("profile", document=request):
-                if "seconds" in record:
-                    labels = record.get("architecture"), record.get("engine")
-                    yield Profile(want.digest, want.device_type, want.precision, (parse_point(record),), None, *labels)
+            yield from run_runtime_command("profile", document=request)
 
     def _measure_partitioned(self, member: MemberSpec, want: ProfileRequest) -> Iterator[Profile]:
         """Yield single-point profiles of a member that is partitioned across two devices."""
