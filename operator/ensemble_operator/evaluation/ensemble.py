@@ -45,6 +45,7 @@ from ensemble_runtime.config import Cascade, OutputKind, SameAnswer, TensorSpec
 from ensemble_runtime.config.combination import check_cascade
 from ensemble_runtime.config.outputs import combined_spec
 from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
 
@@ -303,6 +304,13 @@ def _predict_with_members(prepared: PlanningInput, plan: Plan, held_out: HeldOut
     return result.outputs
 
 
+def _skip_subsets_of_stack(spec: EnsembleSpec) -> dict[str, str]:
+    """Return the setting with which an ensemble of several levels is evaluated only with all its members."""
+    if not is_stacked(spec.inputs):
+        return {}
+    return {"subsetsSkipped": "higher stack levels need the members below them"}
+
+
 def _evaluate(
     spec: EnsembleSpec,
     predicted: _Predictions,
@@ -334,6 +342,7 @@ def _evaluate(
         "dependents": [dump_config(other) for other in dependents],
         "metric": metric,
         **settings,
+        **_skip_subsets_of_stack(spec),
         "combination": dump_config(combination),
         "members": [{"name": m.name, "weight": m.weight} | _get_costs(predicted.plan, m.name) for m in members],
     }

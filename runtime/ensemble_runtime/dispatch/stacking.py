@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.combine.stacked_inputs import StackedInput
 from ensemble_runtime.config.stacking import is_stacked, list_levels, request_inputs
 from ensemble_runtime.dispatch.port import Health, Outcome, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.members.stacked_inputs import StackedInput
 
 
 def add_stacking(pipeline: Pipeline[Any]) -> Pipeline[Any]:

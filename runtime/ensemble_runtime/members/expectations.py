@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.engines.autotune import varied_rows
 from ensemble_runtime.members.comparison import Row, describe_mismatch, split_rows
+from ensemble_runtime.members.stacked_inputs import StackedInput
 from ensemble_runtime.util.samples import SampleBatch, Samples
 
 Batch = Sequence[Array]
@@ -70,7 +72,8 @@ class StoredRows:
         """Keep the rows that the manifest still allows; `maxLength` or `maxBytes` may have been lowered since."""
         self._digests = samples.members
         self._config = config
-        self._stored = [batch for batch in samples.batches if _has_inputs(batch, config.inputs)]
+        batches = [_add_stacked_inputs(batch, config) for batch in samples.batches]
+        self._stored = [batch for batch in batches if _has_inputs(batch, config.inputs)]
         inputs = [[batch.inputs[spec.name] for spec in config.inputs] for batch in self._stored]
         self._batches = [
             [values.astype(dtype_of(spec)) for spec, values in zip(config.inputs, batch, strict=True)]
@@ -120,6 +123,17 @@ def compute_expectation(member: Member, reference: Model, config: RuntimeConfig,
     if describe_mismatch(config.outputs, outputs[: len(repeated)], repeated, get_tolerance(Precision.FP32)):
         raise UnverifiableError("its outputs are random")
     return Expectation(batches, outputs, is_synthetic=True)
+
+
+def _add_stacked_inputs(batch: SampleBatch, config: RuntimeConfig) -> SampleBatch:
+    """Compute the inputs of higher stack levels from the stored outputs, where the batch has those."""
+    inputs = dict(batch.inputs)
+    for spec in config.inputs:
+        if spec.stack is not None:
+            stacked = StackedInput(spec, config.outputs, config.combination)
+            with suppress(KeyError, IndexError):  # the members or their outputs have changed since
+                inputs[spec.name] = stacked.compute(lambda name, i: batch.outputs[name][config.outputs[i].name])
+    return replace(batch, inputs=inputs)
 
 
 def _has_inputs(batch: SampleBatch, inputs: Sequence[TensorSpec]) -> bool:

@@ -27,6 +27,7 @@ from ensemble_runtime.verification.diagnosis import Mismatch, find_cause
 from ensemble_runtime.verification.libraries.base import Array, NoReferenceError, Outputs, Reference, Subject
 from ensemble_runtime.verification.libraries.networks import open_onnx_reference, open_torch_reference
 from ensemble_runtime.verification.libraries.rows import UserRows, read_user_rows
+from ensemble_runtime.verification.libraries.stacks import add_stacked_columns, list_member_inputs
 from ensemble_runtime.verification.libraries.tables import open_table_reference
 from ensemble_runtime.verification.libraries.texts import open_text_reference
 
@@ -122,13 +123,13 @@ class _Checker:
 
     def _open(self, member: Member) -> Reference:
         open_reference = _choose_reference(member)
-        rows = self._user_rows
+        rows = add_stacked_columns(self._user_rows, self._request, member, self._served)
         model = fetch(member.model, self._cache)
         if member.model.format != ModelFormat.ONNX:
             # The libraries load whatever a file contains. The backend rejects code without the opt-in.
             read_signature(model.path, member.model.format, member.model)
         try:
-            return open_reference(Subject(member, model.path, self._request.inputs), rows)
+            return open_reference(Subject(member, model.path, list_member_inputs(self._request, member)), rows)
         except NoReferenceError:
             raise
         except ImportError as error:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from ensemble_runtime.combine.rules.base import Array
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import Combination, Predictions, TensorSpec
 from ensemble_runtime.config.stacking import stacked_output
 from ensemble_runtime.members.postprocess import softmax
