@@ -183,8 +183,8 @@ spec:
                           pattern: ^[a-z][a-z0-9+.-]*://.+
                           type: string
                         format:
-                          description: ONNX, TorchExport, TorchScript, XGBoost, LightGBM, CatBoost, SKLearn, Python or a plug-in;
-                            in `prepare`, ONNX, Python or Tokenizer.
+                          description: ONNX, TorchExport, TorchScript, XGBoost, LightGBM, CatBoost, SKLearn, AutoGluon, Python
+                            or a plug-in; in `prepare`, ONNX, Python or Tokenizer.
                           maxLength: 63
                           pattern: ^[A-Za-z][A-Za-z0-9]*$
                           type: string
@@ -463,8 +463,8 @@ spec:
                           pattern: ^[a-z][a-z0-9+.-]*://.+
                           type: string
                         format:
-                          description: ONNX, TorchExport, TorchScript, XGBoost, LightGBM, CatBoost, SKLearn, Python or a plug-in;
-                            in `prepare`, ONNX, Python or Tokenizer.
+                          description: ONNX, TorchExport, TorchScript, XGBoost, LightGBM, CatBoost, SKLearn, AutoGluon, Python
+                            or a plug-in; in `prepare`, ONNX, Python or Tokenizer.
                           maxLength: 63
                           pattern: ^[A-Za-z][A-Za-z0-9]*$
                           type: string
@@ -1287,8 +1287,8 @@ spec:
                         pattern: ^[a-z][a-z0-9+.-]*://.+
                         type: string
                       format:
-                        description: ONNX, TorchExport, TorchScript, XGBoost, LightGBM, CatBoost, SKLearn, Python or a plug-in;
-                          in `prepare`, ONNX, Python or Tokenizer.
+                        description: ONNX, TorchExport, TorchScript, XGBoost, LightGBM, CatBoost, SKLearn, AutoGluon, Python
+                          or a plug-in; in `prepare`, ONNX, Python or Tokenizer.
                         maxLength: 63
                         pattern: ^[A-Za-z][A-Za-z0-9]*$
                         type: string

@@ -148,6 +148,11 @@ def _build_parser() -> argparse.ArgumentParser:
     nnunet.add_argument("document", metavar="REQUEST.json", type=Path)
     nnunet.set_defaults(command=_nnunet)
 
+    autogluon = commands.add_parser("autogluon", help="import a predictor, or compare with it; prints one JSON record")
+    autogluon.add_argument("action", choices=("import", "verify"))
+    autogluon.add_argument("document", metavar="REQUEST.json", type=Path)
+    autogluon.set_defaults(command=_autogluon)
+
     split = commands.add_parser("split", help="write the rows that transforms make of items; prints JSON records")
     split.add_argument("document", metavar="REQUEST.json", type=Path)
     split.add_argument("--cache", type=Path, default=default_cache(), help="folder for fetched files")
@@ -431,6 +436,21 @@ def _nnunet(options: argparse.Namespace) -> int:
     else:
         for comparison in compare_masks(_read_document(options.document, MaskComparisonRequest)):
             _emit(comparison.model_dump(by_alias=True))
+    return 0
+
+
+def _autogluon(options: argparse.Namespace) -> int:
+    from ensemble_runtime.config.autogluon import PredictorCheckRequest, PredictorImportRequest
+    from ensemble_runtime.tools.autogluon.predictor import import_predictor
+    from ensemble_runtime.verification.autogluon import check_predictor
+
+    with redirect_stdout(sys.stderr):  # the libraries print, and stdout carries the result
+        if options.action == "import":
+            record = import_predictor(_read_document(options.document, PredictorImportRequest))
+        else:
+            check = check_predictor(_read_document(options.document, PredictorCheckRequest))
+            record = check.model_dump(by_alias=True)
+    _emit(record)
     return 0
 
 

@@ -22,7 +22,7 @@ TREES = {
     "GBM": {"num_boost_round": 12},
     "XGB": {"n_estimators": 8},
     "CAT": {"iterations": 8},
-    "RF": {"n_estimators": 8},
+    "RF": {"n_estimators": 25, "max_leaf_nodes": 40},
 }
 NETWORK = {"NN_TORCH": {"num_epochs": 2, "hidden_size": 16, "num_layers": 2}}
 STACK = {"num_bag_folds": 2, "num_stack_levels": 1}
@@ -32,6 +32,11 @@ RECIPES = {
     "regression": {"hyperparameters": {**TREES, **NETWORK}, "num_bag_folds": 2, "num_stack_levels": 2},
     "quantile": {"hyperparameters": {name: TREES[name] for name in ("GBM", "CAT", "RF")} | NETWORK, **STACK},
     "holdout": {"hyperparameters": {"GBM": TREES["GBM"], "XT": TREES["RF"]}},
+}
+PROBLEMS = {
+    "binary": {"eval_metric": "log_loss"},
+    "multiclass": {"eval_metric": "log_loss"},
+    "quantile": {"problem_type": "quantile", "quantile_levels": [0.1, 0.5, 0.9]},
 }
 
 
@@ -46,7 +51,7 @@ def make_table(count: int, seed: int) -> tuple[pd.DataFrame, np.ndarray]:
             "balance": random.normal(size=count),
             "calls": random.poisson(1, count),
             "city": random.choice(CITIES, count),
-            "plan": random.choice(["free", "plus", "pro"], count),
+            "plan": random.choice([" free", "plus", "pro"], count),
             "region": random.choice(["north", "south"], count),
             "shop": pd.Categorical(random.choice([10_000_001, 10_000_002, 10_000_003], count)),
             "active": random.random(count) < 0.6,
@@ -78,8 +83,7 @@ def make_labels(name: str, score: np.ndarray) -> np.ndarray:
 def train(name: str, folder: Path) -> TabularPredictor:
     table, score = make_table(400, seed=0)
     table["target"] = make_labels(name, score)
-    problem = {"problem_type": "quantile", "quantile_levels": [0.1, 0.5, 0.9]} if name == "quantile" else {}
-    predictor = TabularPredictor("target", path=str(folder), verbosity=0, **problem)
+    predictor = TabularPredictor("target", path=str(folder), verbosity=0, **PROBLEMS.get(name, {}))
     predictor.fit(
         table,
         num_cpus=1,
@@ -91,6 +95,7 @@ def train(name: str, folder: Path) -> TabularPredictor:
     )
     if name == "binary":
         predictor.set_decision_threshold(0.37)
+        predictor.save()
     if name == "regression":
         predictor.refit_full(predictor.model_best, set_best_to_refit_full=False)
     return predictor

@@ -16,6 +16,7 @@ from ensemble_runtime.util.optional_dependencies import EXTRAS
 
 ROOT = Path(__file__).parents[2]
 MODULES = {
+    "autogluon.tabular": "autogluon",
     "grpcio": "grpc",
     "grpcio-reflection": "grpc_reflection",
     "nvidia-ml-py": "pynvml",

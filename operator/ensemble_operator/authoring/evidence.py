@@ -75,6 +75,8 @@ class Hints:
     """The columns of `--data` in order."""
     allow_code: bool = False
     allow_pickle: bool = False
+    model: str | None = None
+    """`--model`: which of the models in a saved ensemble to serve."""
 
 
 NO_HINTS = Hints()

@@ -177,6 +177,8 @@ def generate_manifest(
     options = _list_overriding_options(hints, shapes, images, text=text)
 
     with import_ensembles(arguments, folder, hints, options) as imports:
+        if hints.model is not None and imports.ensemble is None:
+            raise ManifestError("--model: selects a model of an AutoGluon predictor, and got none; remove it")
         if imports.sources:
             name = name or _name_imported_ensemble(imports.sources)
         if imports.ensemble is None:
@@ -211,6 +213,7 @@ def _list_overriding_options(
         "--task": bool(hints.tasks),
         "--classes": bool(hints.classes),
         "--columns": bool(hints.columns),
+        "--model": hints.model is not None,
         "--shape": bool(shapes),
         "--image": images is not None,
         "--text": text,

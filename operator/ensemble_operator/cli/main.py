@@ -213,6 +213,9 @@ def init(
         bool,
         typer.Option("--allow-pickle", help="Load joblib and pickle files, which can run code, and set `allowPickle`."),
     ] = False,
+    model: Annotated[
+        str | None, typer.Option(metavar="NAME", help="For an AutoGluon predictor: the model. Default: the best.")
+    ] = None,
 ) -> None:
     """Generate an ensemble manifest from model files.
 
@@ -260,6 +263,7 @@ def init(
         {} if data is None or is_item_data(data) else read_sample_table(data, text_format, labels),
         allow_code=allow_code,
         allow_pickle=allow_pickle,
+        model=model,
     )
     shapes = parse_shapes(shape or [])
 

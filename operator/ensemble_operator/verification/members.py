@@ -103,15 +103,6 @@ def check_members(served: ServedRows, source: RowSource, tolerance: float | None
         member.name: served.choose_tolerance(member) if tolerance is None else Tolerance(tolerance)
         for member in members
     }
-    data = DataFile(
-        path=source.path.absolute(),
-        row_count=served.rows.total,
-        rows=served.rows.indices.tolist(),
-        columns=source.options.columns,
-        labels=source.labels,
-        encoding=source.options.text_format.encoding,
-        decimal=source.options.text_format.decimal,
-    )
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder:
         file = Path(folder, "served.npz")
         np.savez(file, allow_pickle=False, **{name: x for name, x in served.outputs.items() if "@" in name})
@@ -120,11 +111,24 @@ def check_members(served: ServedRows, source: RowSource, tolerance: float | None
             inputs=spec.inputs,
             outputs=spec.outputs,
             combination=spec.combination,
-            data=data,
+            data=describe_data_file(source, served.rows),
             served=file,
             tolerances=tolerances,
         )
         return _run_libraries(request, members)
+
+
+def describe_data_file(source: RowSource, rows: SelectedRows) -> DataFile:
+    """Return what a library needs to read the same rows by itself."""
+    return DataFile(
+        path=source.path.absolute(),
+        row_count=rows.total,
+        rows=rows.indices.tolist(),
+        columns=source.options.columns,
+        labels=source.labels,
+        encoding=source.options.text_format.encoding,
+        decimal=source.options.text_format.decimal,
+    )
 
 
 def _run_libraries(request: LibraryCheckRequest, members: Sequence[Member]) -> list[MemberCheck]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.verification.autogluon import check_predictor
 from ensemble_operator.verification.scans import check_masks
 from ensemble_operator.verification.served_items import ServedItems
 from ensemble_runtime.config.library_check import MemberCheck
@@ -15,6 +16,7 @@ CheckEnsemble = Callable[[ServedItems], MemberCheck]
 
 REFERENCES: dict[str, CheckEnsemble] = {
     "NnUNet": check_masks,
+    "AutoGluon": check_predictor,
 }
 
 

@@ -80,6 +80,8 @@ class ModelFormat(Choice):
     TOKENIZER = "Tokenizer"
     """A ``tokenizer.json``; valid only in `prepare`."""
     PYTHON = "Python"
+    AUTOGLUON = "AutoGluon"
+    """One fold of a predictor, as `ensemblectl init` writes it."""
 
 
 class Precision(Choice):

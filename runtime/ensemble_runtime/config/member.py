@@ -82,8 +82,8 @@ class ModelSource(Schema):
         )
     )
     format: FormatName = Field(
-        description="ONNX, TorchExport, TorchScript, XGBoost, LightGBM, CatBoost, SKLearn, Python or a plug-in; in "
-        "`prepare`, ONNX, Python or Tokenizer."
+        description="ONNX, TorchExport, TorchScript, XGBoost, LightGBM, CatBoost, SKLearn, AutoGluon, Python or a "
+        "plug-in; in `prepare`, ONNX, Python or Tokenizer."
     )
     sha256: Sha256 | None = Field(None, description="SHA-256 digest of the file, verified before it is parsed.")
     allow_pickle: bool = Field(False, description="Permit formats whose loading can run code from the file.")

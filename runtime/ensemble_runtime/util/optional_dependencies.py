@@ -11,6 +11,7 @@ from importlib import import_module
 from ensemble_runtime.util.installation import suggest_extras
 
 EXTRAS = {
+    "autogluon": ("autogluon",),
     "cli": ("kubernetes", "matplotlib", "rich", "ruamel", "scipy", "typer", "yaml"),
     "data": ("pyarrow",),
     "operator": ("kopf",),

@@ -65,6 +65,21 @@ FULL = Image("localhost/ensemble-runtime:test-full", "runtime/Dockerfile", {"VAR
 PROJECT = (Image(OPERATOR, "operator/Dockerfile"), Image(RUNTIME, "runtime/Dockerfile", {"VARIANT": "onnx"}))
 
 
+def with_extra(extra: str, *packages: str) -> Image:
+    """Return `RUNTIME` with one of the project's extras. `packages` pin versions, such as `nnunetv2==2.8.1`."""
+    arguments = {"BASE": RUNTIME, "EXTRAS": extra, "PACKAGES": " ".join(packages)}
+    return Image(f"localhost/ensemble-runtime:test-{extra}", "runtime/extras.Dockerfile", arguments)
+
+
+def provide_derived(image: Image) -> Path:
+    """Return the archive of a result of `with_extra`, for `Node.load`. List the image in `support.downloads`.
+
+    Raises:
+        ImageError: A tool failed.
+    """
+    return provide((*PROJECT, image), print)[-1]
+
+
 def provide(images: tuple[Image, ...], say: Callable[[str], None]) -> list[Path]:
     """Build what has changed; the archives that nodes load.
 
@@ -115,7 +130,8 @@ def _built(images: tuple[Image, ...], say: Callable[[str], None]) -> None:
 def _hash_sources(image: Image) -> str:
     """Hash the build arguments, the base image, and the paths that .dockerignore admits."""
     rules = (REPOSITORY / ".dockerignore").read_text()
-    digest = hashlib.sha256(repr((image, _identity(BASE), rules)).encode())
+    base = image.arguments.get("BASE", BASE)
+    digest = hashlib.sha256(repr((image, _identity(base), rules)).encode())
     for root in (REPOSITORY / rule[1:] for rule in rules.splitlines() if rule.startswith("!")):
         for path in sorted([root, *root.rglob("*")]):
             if path.is_file() and path.suffix != ".pyc" and path.parent.suffix != ".egg-info":

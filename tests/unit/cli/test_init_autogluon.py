@@ -1,4 +1,4 @@
-"""`ensemblectl init` rejects an AutoGluon predictor, instead of serving the few models in it that it can read."""
+"""`ensemblectl init` never serves the few models of an AutoGluon predictor that it can read without AutoGluon."""
 
 from __future__ import annotations
 

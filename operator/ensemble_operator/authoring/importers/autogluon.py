@@ -1,12 +1,21 @@
-"""Recognizes an AutoGluon predictor. Some of its models are readable, but they take its encoded features."""
+"""Imports an AutoGluon `TabularPredictor`: its feature generator becomes a transform, and each fold a member."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
+from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.importers.base import ImportedEnsemble, Importer, ImportRequest
-from ensemble_runtime.errors import ModelInvalidError
+from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.messages import format_names
+from ensemble_runtime.config import Hosting, ModelFormat, Rule
+from ensemble_runtime.config.autogluon import PredictorImportRequest
+
+_BATCH_SIZES = [1, 32, 256]
+"""Fewer than the default, because each is profiled for each fold. Trees gain from large batches."""
 
 
 def is_predictor(folder: Path) -> bool:
@@ -15,12 +24,63 @@ def is_predictor(folder: Path) -> bool:
     return all(os.path.exists(folder / name) for name in names)  # noqa: PTH110 - false in a folder without access
 
 
-def reject_predictor(request: ImportRequest) -> ImportedEnsemble:
-    """Raise an error that says how to serve the predictor."""
-    raise ModelInvalidError(
-        f"{request.path}: an AutoGluon predictor, whose models are only parts of it; to serve it, write a Python "
-        "member that calls `TabularPredictor.load`, and pass that file with --allow-code"
+def import_predictor(request: ImportRequest) -> ImportedEnsemble:
+    """Let the runtime write and verify the files, and return the spec that lists them."""
+    hints = request.hints
+    document = PredictorImportRequest(
+        predictor=request.path, folder=request.export_folder, model=hints.model, table=tuple(hints.table.values())
     )
+    (result,) = run_runtime_command("autogluon", "import", document=document.model_dump(mode="json", by_alias=True))
+    _report(result, request.decisions)
+    transform = {
+        "type": "AutoGluon",
+        "files": {"generator": request.pin_file(request.export_folder / result["generator"])},
+        "allowPickle": True,
+        "options": result["options"],
+    }
+    spec = {
+        "transforms": [transform],
+        "inputs": result["inputs"],
+        "outputs": result["outputs"],
+        "members": [_build_member(fold, request) for fold in result["members"]],
+        "combination": {"rule": Rule.WEIGHTED_MEAN.value},
+        # A process for each fold would cost much more memory than the fold itself.
+        "serving": {"hosting": Hosting.PER_DEVICE.value},
+    }
+    return ImportedEnsemble(spec)
 
 
-IMPORTER = Importer("an AutoGluon predictor", is_predictor, reject_predictor)
+def _build_member(fold: Mapping[str, Any], request: ImportRequest) -> dict[str, object]:
+    source = request.pin_file(request.export_folder / fold["file"])
+    level = {"level": fold["level"]} if fold["level"] > 1 else {}
+    model = {**source, "format": ModelFormat.AUTOGLUON.value, "allowPickle": True}
+    return {"name": fold["name"], **level, "weight": fold["weight"], "batchSizes": _BATCH_SIZES, "model": model}
+
+
+def _report(result: Mapping[str, Any], decisions: Decisions) -> None:
+    members = result["members"]
+    levels = max(member["level"] for member in members)
+    decisions.add(
+        f"AutoGluon {result['problemType']} predictor, model {result['options']['model']}: {len(members)} members in "
+        f"{levels} stack level{'s' * (levels > 1)}, each verified against AutoGluon on {result['verifiedRows']} rows; "
+        "override: --model NAME"
+    )
+    if result["unusedModels"]:
+        decisions.add(f"left out, because that model does not use them: {format_names(result['unusedModels'])}")
+    for name, reason in result["fallbacks"].items():
+        decisions.add(f"{name} runs through AutoGluon's own code, which is slower: {reason}")
+    for output in result["outputs"]:
+        for field in ("temperature", "offsets", "threshold"):
+            if field in output:
+                decisions.add(f"output '{output['name']}': {field} {output[field]}; evidence: the predictor")
+
+
+IMPORTER = Importer(
+    "an AutoGluon predictor",
+    is_predictor,
+    import_predictor,
+    needs_pickle=True,
+    module="autogluon",
+    extra="autogluon",
+    options=("--model",),
+)

@@ -1,0 +1,49 @@
+"""Has the runtime compare an imported AutoGluon predictor with its original."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+import numpy as np
+
+from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.messages import note_if_no_tty
+from ensemble_operator.verification.members import describe_data_file, request_outputs
+from ensemble_operator.verification.served_items import ENSEMBLE, ServedItems
+from ensemble_runtime.config.autogluon import PredictorCheckRequest
+from ensemble_runtime.config.library_check import MemberCheck
+from ensemble_runtime.config.stacking import is_stacked
+from ensemble_runtime.config.transforms.autogluon import AutoGluonOptions
+
+
+def check_predictor(served: ServedItems) -> MemberCheck:
+    """Return the comparison of the served results with `TabularPredictor.predict` and `predict_proba`."""
+    transform, *others = served.spec.transforms or ()
+    options = transform.parse_options()
+    if others or not isinstance(options, AutoGluonOptions):
+        return MemberCheck(member=ENSEMBLE, cause="AutoGluon cannot run the other transforms; use --expected")
+    generator = urlsplit((transform.files or {})["generator"].uri)
+    folder = Path(unquote(generator.path)).resolve().parent / (options.predictor or "")
+    if generator.scheme != "file" or options.predictor is None or not folder.is_dir():
+        cause = "the original predictor is not at `transforms[0].options.predictor`; correct it, or use --expected"
+        return MemberCheck(member=ENSEMBLE, cause=cause)
+
+    outputs = request_outputs(served.server, served.rows.inputs)
+    note_if_no_tty(f"running {len(served.rows.indices):,} rows in AutoGluon")
+    with tempfile.TemporaryDirectory(prefix="ensemblectl-") as scratch:
+        request = PredictorCheckRequest(
+            name=ENSEMBLE,
+            predictor=folder.resolve(),
+            model=options.model,
+            inputs=options.inputs,
+            data=describe_data_file(served.source, served.rows),
+            served=Path(scratch, "served.npz"),
+            tolerance=served.tolerance,
+            is_stacked=is_stacked(served.spec.inputs),
+        )
+        arrays = {name: values.astype(str) if values.dtype == object else values for name, values in outputs.items()}
+        np.savez(request.served, allow_pickle=False, **arrays)
+        (record,) = run_runtime_command("autogluon", "verify", document=request.model_dump(mode="json", by_alias=True))
+    return MemberCheck.model_validate(record)

@@ -1,0 +1,1 @@
+"""Imports an AutoGluon `TabularPredictor` for `ensemblectl init`. These modules need AutoGluon."""

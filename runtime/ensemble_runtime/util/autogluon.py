@@ -1,0 +1,69 @@
+"""Loads an AutoGluon predictor, after checking that the versions that trained it are installed."""
+
+from __future__ import annotations
+
+import json
+import sys
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+
+from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.util.installation import suggest_packages
+
+
+def get_python_version() -> str:
+    """Return the running minor version, such as 3.11."""
+    return f"{sys.version_info.major}.{sys.version_info.minor}"
+
+
+def require_versions(autogluon: str, python: str | None) -> None:
+    """Check that the versions that trained a predictor are installed, as `TabularPredictor.load` does.
+
+    Raises:
+        ModelInvalidError: They are not.
+    """
+    remedy = suggest_packages(f"autogluon.tabular=={autogluon}")
+    try:
+        installed = metadata.version("autogluon.tabular")
+    except metadata.PackageNotFoundError:
+        raise ModelInvalidError(f"needs AutoGluon {autogluon}, which is not installed; {remedy}") from None
+    if installed != autogluon:
+        raise ModelInvalidError(f"was trained with AutoGluon {autogluon}, but {installed} is installed; {remedy}")
+    if python not in (None, get_python_version()):
+        raise ModelInvalidError(
+            f"was trained on Python {python}, and AutoGluon does not load it on Python {get_python_version()}; "
+            f"use Python {python}"
+        )
+
+
+def load_predictor(folder: Path) -> Any:
+    """Unpickle a `TabularPredictor`. The caller must have the user's permission.
+
+    Raises:
+        ModelInvalidError: It needs other versions, or cannot be loaded.
+    """
+    python = None
+    with suppress(OSError, ValueError, KeyError, TypeError):  # AutoGluon loads a predictor without this file too
+        python = str(json.loads((folder / "metadata.json").read_text())["py_version"])
+    try:
+        require_versions(_read_version(folder), python)
+    except ModelInvalidError as error:
+        raise ModelInvalidError(f"{folder}: {error}") from None
+
+    from autogluon.tabular import TabularPredictor
+
+    try:
+        return TabularPredictor.load(str(folder), verbosity=0)
+    except Exception as error:  # unpickling may raise anything
+        cause = f"{type(error).__name__}: {error}".splitlines()[0]
+        remedy = "expected a complete TabularPredictor, and the packages with which it was trained"
+        raise ModelInvalidError(f"{folder}: cannot be loaded ({cause}); {remedy}") from error
+
+
+def _read_version(folder: Path) -> str:
+    for name in ("version.txt", "__version__"):
+        with suppress(OSError, ValueError):
+            return (folder / name).read_text().strip()[:40]
+    raise ModelInvalidError("has no version.txt; expected the complete folder of an AutoGluon predictor")

@@ -1,0 +1,171 @@
+"""Predictors that AutoGluon has trained are imported and served with its own results."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import yaml
+
+from support.autogluon_predictors import provide_autogluon, provide_predictor
+
+pytestmark = pytest.mark.timeout(900)
+TOLERANCE = 1e-5
+PREDICT = """
+import json, sys
+import pandas
+from ensemble_operator.inference import Ensemble
+
+rows = pandas.read_csv(sys.argv[1])
+with Ensemble.load("ensemble.yaml") as ensemble:
+    results = [ensemble.predict(rows), ensemble.predict(rows[:1])]
+print(json.dumps([{name: values.tolist() for name, values in own.items()} for own in results], default=bytes.decode))
+"""
+
+
+@dataclass(frozen=True)
+class Workspace:
+    """A user's folder, and the predictor that is imported there."""
+
+    folder: Path
+    trained: Path
+
+    def run(self, program: str, *arguments: str | Path, exit_code: int = 0) -> subprocess.CompletedProcess[str]:
+        environment = os.environ | {"XDG_CACHE_HOME": str(self.folder / "cache")}
+        command = [provide_autogluon() / program, *arguments]
+        done = subprocess.run(command, cwd=self.folder, env=environment, capture_output=True, text=True)
+        assert done.returncode == exit_code, done.stdout + done.stderr
+        return done
+
+    def init(self, *options: str, exit_code: int = 0) -> tuple[dict[str, Any], str]:
+        """Return the spec and the messages."""
+        arguments = ["init", self.trained / "predictor", "--allow-pickle", "--strict", *options]
+        done = self.run("ensemblectl", *arguments, exit_code=exit_code)
+        (self.folder / "ensemble.yaml").write_text(done.stdout)
+        return (yaml.safe_load(done.stdout) or {}).get("spec", {}), done.stderr
+
+    def verify(self, *options: str, exit_code: int = 0) -> str:
+        data = ["--data", self.trained / "rows.csv", "--tolerance", str(TOLERANCE)]
+        return self.run("ensemblectl", "verify", "ensemble.yaml", *data, *options, exit_code=exit_code).stdout
+
+    def assert_verified(self, *options: str) -> None:
+        (line,) = [line for line in self.verify(*options).splitlines() if "(ensemble)" in line]
+        assert line.split()[1:3] == ["AutoGluon", "match"], line
+
+    def assert_served_as_in_training(self, model: str) -> None:
+        """Compare with the predictions for the DataFrame from which the CSV file was written."""
+        expected = json.loads((self.trained / "expected.json").read_text())["models"][model]
+        served, single = json.loads(self.run("python", "-c", PREDICT, self.trained / "rows.csv").stdout)
+        name = "probabilities" if "probabilities" in expected else "prediction"
+        values = np.reshape(expected[name], (len(expected[name]), -1))
+        np.testing.assert_allclose(served[name], values, atol=TOLERANCE, rtol=TOLERANCE)
+        np.testing.assert_allclose(single[name], values[:1], atol=TOLERANCE, rtol=TOLERANCE)
+        if name == "probabilities":
+            assert served["label"] == expected["prediction"]
+
+
+def list_fallbacks(messages: str) -> list[str]:
+    return [line.split()[0] for line in messages.splitlines() if "AutoGluon's own code" in line]
+
+
+@pytest.mark.extended
+def test_stacked_multiclass_predictor_matches_autogluon(tmp_path: Path) -> None:
+    workspace = Workspace(tmp_path, provide_predictor("multiclass"))
+    spec, messages = workspace.init("--model", "WeightedEnsemble_L3")
+    assert {member.get("level", 1) for member in spec["members"]} == {1, 2}
+    assert all(name.startswith("LinearModel") for name in list_fallbacks(messages)) and list_fallbacks(messages)
+    assert spec["outputs"][0]["classes"] == ["10", "15", "20", "30"]  # AutoGluon has dropped the rare class 15
+    workspace.assert_verified()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("recipe", "model", "fallbacks"),
+    [
+        ("binary", "NeuralNetTorch_BAG_L2", ["KNeighbors_BAG_L1"]),
+        ("regression", None, []),
+        ("quantile", None, ["RandomForest_BAG_L1", "RandomForest_BAG_L2"]),
+    ],
+)
+def test_each_problem_type_matches_autogluon(
+    tmp_path: Path, recipe: str, model: str | None, fallbacks: list[str]
+) -> None:
+    workspace = Workspace(tmp_path, provide_predictor(recipe))
+    _, messages = workspace.init(*(["--model", model] if model else []))
+    assert set(list_fallbacks(messages)) <= set(fallbacks)
+    workspace.assert_verified()
+
+
+@pytest.mark.slow
+def test_calibration_and_threshold_are_kept_and_verified(tmp_path: Path) -> None:
+    workspace = Workspace(tmp_path, provide_predictor("binary"))
+    spec, messages = workspace.init("--data", str(workspace.trained / "rows.csv"))
+    assert "AutoGluon" in messages.splitlines()[-1] and "left out" in messages
+    probabilities, label = spec["outputs"]
+    assert probabilities["temperature"] != 1 and label["threshold"] == 0.37
+    workspace.assert_served_as_in_training(spec["transforms"][0]["options"]["model"])
+
+    manifest = tmp_path / "ensemble.yaml"
+    manifest.write_text(manifest.read_text().replace("threshold: 0.37", "threshold: 0.9"))
+    assert "MISMATCH" in workspace.verify(exit_code=79).upper()
+
+
+@pytest.mark.slow
+def test_refitted_stack_is_served_and_checks_itself(tmp_path: Path) -> None:
+    workspace = Workspace(tmp_path, provide_predictor("regression"))
+    model = json.loads((workspace.trained / "expected.json").read_text())["best"] + "_FULL"
+    spec, _ = workspace.init("--model", model)
+    assert all("-full" in member["name"] for member in spec["members"])
+    workspace.assert_verified("--write")
+    workspace.assert_served_as_in_training(model)
+
+
+@pytest.mark.slow
+def test_predictor_without_bagging_returns_boolean_labels(tmp_path: Path) -> None:
+    workspace = Workspace(tmp_path, provide_predictor("holdout"))
+    spec, _ = workspace.init("--model", "ExtraTrees")
+    assert [member["name"] for member in spec["members"]] == ["extratrees"]
+    workspace.assert_served_as_in_training("ExtraTrees")
+
+
+@pytest.mark.slow
+def test_unusable_requests_name_their_remedy(tmp_path: Path) -> None:
+    copy = shutil.copytree(provide_predictor("holdout"), tmp_path / "trained")
+    workspace = Workspace(tmp_path, copy)
+    assert "expected one of LightGBM, ExtraTrees" in workspace.init("--model", "Best", exit_code=65)[1]
+
+    shutil.rmtree(copy / "predictor" / "utils" / "data")
+    assert "pass --data" in workspace.init(exit_code=65)[1]
+    assert workspace.init("--data", str(copy / "rows.csv"), "--no-verify")[0]["members"]
+
+    (copy / "predictor" / "version.txt").write_text("1.2.0")
+    _, messages = workspace.init(exit_code=68)
+    assert "trained with AutoGluon 1.2.0" in messages and "autogluon.tabular==1.2.0" in messages
+
+
+@pytest.mark.slow
+def test_fast_path_that_differs_from_autogluon_is_not_used(tmp_path: Path) -> None:
+    workspace = Workspace(tmp_path, provide_predictor("holdout"))
+    program = """
+import json, sys
+from ensemble_runtime.config.autogluon import PredictorImportRequest
+from ensemble_runtime.tools.autogluon import fast_paths, predictor
+
+def convert_without_a_tree(model, sample):
+    path = fast_paths._convert_forest(model, sample)
+    path.fields["trees"].pop()
+    return path
+
+fast_paths._CONVERTERS["XTModel"] = convert_without_a_tree
+request = PredictorImportRequest(predictor=sys.argv[1], folder=".", model="ExtraTrees")
+print(json.dumps(predictor.import_predictor(request)["fallbacks"]))
+"""
+    fallbacks = json.loads(workspace.run("python", "-c", program, workspace.trained / "predictor").stdout)
+    assert "differs from AutoGluon" in fallbacks["ExtraTrees"]
