@@ -22,6 +22,8 @@ from pathlib import Path
 
 from packaging.utils import canonicalize_name
 
+from support.testbed import enclosure
+
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ensembles" / "environments"
 UV = Path(sys.executable).with_name("uv")
 COMMANDS = ("ensemblectl",)
@@ -45,6 +47,10 @@ def provide_environment(*requirements: str, without: Sequence[str] = ()) -> Path
     with (folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not packages.exists():
+            if enclosure.inside():
+                raise RuntimeError(
+                    f"{name} is not cached, and there is no network; list it in tests/support/downloads.py"
+                )
             pins = _resolve(requirements, without, preferred=installed)
             _install(sorted(pins - installed), packages)
         _create_interpreter(interpreter, packages)

@@ -20,11 +20,11 @@ import yaml
 from onnx import TensorProto, helper, numpy_helper
 
 from support.doc_examples import blocks
-from support.environments import provide_environment
+from support.third_party import provide_ray, provide_spark
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
-PACKAGES = {"ray": "ray[data]==2.61.0", "spark": "pyspark==4.3.0"}
+PYTHONS = {"ray": provide_ray, "spark": provide_spark}
 COLUMNS = ["age", "income", "debt", "visits"]
 ROWS = 20_000
 
@@ -101,7 +101,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def run_example(name: str, program: str, marker: str, folder: Path) -> None:
     (example,) = (x.text for x in blocks("python") if x.page.endswith("python-api.md") and marker in x.text)
     (folder / f"run_{name}.py").write_text(program.replace("EXAMPLE", example.replace("/shared/", f"{folder}/")))
-    python = provide_environment(PACKAGES[name]) / "python"
+    python = PYTHONS[name]()
     # Without this file, Ray queries the metadata services of the clouds, even if usage statistics are off.
     (folder / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
     environment = {

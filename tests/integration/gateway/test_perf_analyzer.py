@@ -3,40 +3,24 @@
 from __future__ import annotations
 
 import csv
-import os
-import platform
-import shutil
 import socket
 import subprocess
-import sys
-import zipfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-WHEEL, WHEEL_PLATFORM = "perf-analyzer==2.60.0", "manylinux_2_38_x86_64"
-LIBRARIES = ("sysroot_linux-64=2.39", "libstdcxx", "libgcc")
-"""The wheel needs a newer glibc than Debian 12 has, so it runs on conda-forge's."""
+from support.third_party import provide_perf_analyzer
 
 
 @pytest.fixture(scope="module")
 def perf_analyzer() -> list[str]:
     """The command that runs perf_analyzer, which is downloaded once into the cache."""
-    if platform.machine() != "x86_64" or shutil.which("micromamba") is None:
+    command = provide_perf_analyzer()
+    if command is None:
         pytest.skip("needs x86-64 and micromamba")
-    folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ensembles" / "binaries" / WHEEL
-    program, prefix = folder / "perf_analyzer", folder / "libraries"
-    if not program.exists():
-        create = ["micromamba", "create", "--yes", "--quiet", "--no-deps", "--override-channels", "-c", "conda-forge"]
-        subprocess.run([*create, "--prefix", prefix, *LIBRARIES], check=True)
-        download = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--only-binary=:all:"]
-        subprocess.run([*download, "--platform", WHEEL_PLATFORM, "--dest", folder, WHEEL], check=True)
-        with zipfile.ZipFile(next(folder.glob("*.whl"))) as wheel:
-            program.write_bytes(wheel.read("perf_analyzer/bin/perf_analyzer"))
-    glibc = prefix / "x86_64-conda-linux-gnu" / "sysroot" / "lib64"
-    return [str(glibc / "ld-linux-x86-64.so.2"), "--library-path", f"{glibc}:{prefix / 'lib'}", str(program)]
+    return command
 
 
 def test_documents_have_the_fields_that_perf_analyzer_reads(served: Any) -> None:

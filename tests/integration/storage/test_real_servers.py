@@ -13,7 +13,6 @@ import shutil
 import socket
 import ssl
 import subprocess
-import sys
 import time
 import urllib.parse
 from collections.abc import Iterator, Mapping, Sequence
@@ -42,11 +41,10 @@ from support.sources import (
 )
 from support.testbed.certificates import certificate
 from support.testbed.processes import Program, free_ports
+from support.third_party import provide_azurite, provide_mlflow
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
-TOOLS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ensembles" / "servers"
-MLFLOW, AZURITE = "mlflow==3.18.0", "azurite@3.35.0"
 PAIR = "reader:hidden-value"
 HTPASSWD = "reader:$2b$04$BSkkMx5/SxrggL827Bti2evm4LcXBvZcvdK.B84chv.zB7DTdaKKu"
 """The bcrypt hash of `PAIR`."""
@@ -69,15 +67,6 @@ def find_program(name: str) -> str:
         pytest.skip(f"install the Debian package {name}")
     assert program, f"{name} is not installed"
     return program
-
-
-@contextlib.contextmanager
-def install_once(name: str) -> Iterator[Path | None]:
-    """Yield a folder to install into, or None if an earlier run has completed it."""
-    folder = TOOLS / name
-    folder.mkdir(parents=True, exist_ok=True)
-    yield None if (folder / "complete").exists() else folder
-    (folder / "complete").touch()
 
 
 @contextlib.contextmanager
@@ -213,11 +202,8 @@ open("uris.txt", "w").write(f"{logged.model_uri} runs:/{run.info.run_id}/net")
 
 
 def test_mlflow_alias_is_pinned_to_its_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with install_once(MLFLOW) as folder:
-        if folder:
-            subprocess.run([sys.executable, "-m", "venv", folder], check=True)
-            subprocess.run([folder / "bin/pip", "install", "-q", MLFLOW, "onnx", "onnxruntime"], check=True)
-    python, (port,) = TOOLS / MLFLOW / "bin/python", free_ports(1)
+    python = provide_mlflow()
+    (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}"
     offline = {"MLFLOW_DISABLE_TELEMETRY": "true", "MLFLOW_MODEL_CATALOG_URI": "", "ORT_DISABLE_TELEMETRY": "1"}
     for name, value in (offline | {"MLFLOW_TRACKING_URI": url}).items():
@@ -249,18 +235,15 @@ def test_mlflow_alias_is_pinned_to_its_version(tmp_path: Path, monkeypatch: pyte
 def test_azure_blob_storage(monkeypatch: pytest.MonkeyPatch) -> None:
     from azure.storage.blob import BlobServiceClient
 
-    with install_once(AZURITE) as folder:
-        if folder:
-            (folder / "package.json").write_text("{}")
-            install = [find_program("npm"), "install", "--ignore-scripts", "--no-audit", "--no-fund", AZURITE]
-            subprocess.run(install, cwd=folder, check=True)
+    find_program("npm")
+    azurite = provide_azurite()
     (port,) = free_ports(1)
     key, wrong = (base64.b64encode(text).decode() for text in (b"the right key", b"the wrong key"))
     # With a connection string, adlfs contacts only its endpoint and searches for no other credentials.
     settings = f"AccountName=test;AccountKey={key};BlobEndpoint=http://127.0.0.1:{port}/test"
     monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", settings)
     options = ["--blobHost", "127.0.0.1", "--blobPort", port, "--disableTelemetry", "--skipApiVersionCheck"]
-    command = [TOOLS / AZURITE / "node_modules/.bin/azurite-blob", "--inMemoryPersistence", *options]
+    command = [azurite, "--inMemoryPersistence", *options]
     with running(command, "127.0.0.1", port, AZURITE_ACCOUNTS=f"test:{key}"):
         with BlobServiceClient.from_connection_string(settings) as client:
             client.create_container("models").upload_blob("nets/a.onnx", write_classifier(Path("a.onnx")).read_bytes())

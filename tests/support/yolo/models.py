@@ -31,7 +31,3 @@ def provide_exports() -> Path:
         if not folder.exists():  # another test process may have been faster
             shutil.move(exports, folder)
     return folder
-
-
-if __name__ == "__main__":  # the slow tests have no network, so this must run before them
-    print(provide_exports())

@@ -1,0 +1,71 @@
+"""Fills the caches that the tests of a suite need, before they start in an enclosure without a network.
+
+`python tests/support/downloads.py system` or `slow` does nothing for what is cached. A test that downloads something
+calls a function that caches it, and that function is listed here.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+
+if __name__ == "__main__":
+    sys.path[0] = str(Path(__file__).parents[1])
+
+from support import autogluon_predictors, third_party
+from support.nnunet.folders import provide_nnunet
+from support.testbed import enclosure, images
+from support.yolo.models import provide_exports
+
+Providers = Mapping[str, Callable[[], object]]
+
+
+def provide_image(image: images.Image) -> None:
+    """Build an image with an extra, if this machine can run real nodes."""
+    if enclosure.missing() is None:
+        images.provide_derived(image)
+
+
+SYSTEM: Providers = {
+    # Training needs no network, but CI has an idle core for it during the static checks.
+    "autogluon": partial(autogluon_predictors.provide_predictor, "multiclass"),
+}
+"""For `make test-system`, and so for CI, which starts with empty caches."""
+
+SLOW: Providers = {
+    "autogluon": autogluon_predictors.provide_autogluon,
+    "nnunet": provide_nnunet,
+    "ultralytics": provide_exports,
+    "ray": third_party.provide_ray,
+    "spark": third_party.provide_spark,
+    "mlflow": third_party.provide_mlflow,
+    "azurite": third_party.provide_azurite,
+    "perf-analyzer": third_party.provide_perf_analyzer,
+    "autogluon-image": partial(provide_image, autogluon_predictors.IMAGE),
+    "nnunet-image": partial(provide_image, images.with_extra("nnunet")),
+}
+"""For `make test-slow`."""
+
+SUITES = {"system": SYSTEM, "slow": SLOW}
+
+
+def main() -> None:
+    """Run from the command line."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("suite", choices=SUITES)
+    parser.add_argument("names", nargs="*", metavar="NAME", help="provide only these (default: all of the suite)")
+    options = parser.parse_args()
+    providers = SUITES[options.suite]
+    for name in options.names:
+        if name not in providers:
+            parser.error(f"got '{name}', expected one of {', '.join(providers)}")
+    for name in options.names or providers:
+        print(f"providing {name} ...", flush=True)
+        providers[name]()
+
+
+if __name__ == "__main__":
+    main()

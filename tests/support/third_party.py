@@ -1,0 +1,74 @@
+"""Servers and clients of other projects that slow tests run. Each is installed once into `~/.cache/ensembles`."""
+
+from __future__ import annotations
+
+import platform
+import shutil
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+from support.environments import CACHE, provide_environment
+
+RAY = "ray[data]==2.61.0"
+SPARK = "pyspark==4.3.0"
+MLFLOW = "mlflow==3.18.0"
+AZURITE = "azurite@3.35.0"
+PERF_ANALYZER = "perf-analyzer==2.60.0"
+_PERF_ANALYZER_PLATFORM = "manylinux_2_38_x86_64"
+_PERF_ANALYZER_LIBRARIES = ("sysroot_linux-64=2.39", "libstdcxx", "libgcc")
+"""The wheel needs a newer glibc than Debian 12 has, so it runs on conda-forge's."""
+
+
+def provide_ray() -> Path:
+    """Return a Python that has Ray Data and this checkout."""
+    return provide_environment(RAY) / "python"
+
+
+def provide_spark() -> Path:
+    """Return a Python that has PySpark and this checkout."""
+    return provide_environment(SPARK) / "python"
+
+
+def provide_mlflow() -> Path:
+    """Return a Python that has MLflow."""
+    folder = CACHE.parent / "servers" / MLFLOW
+    if not (folder / "complete").exists():
+        subprocess.run([sys.executable, "-m", "venv", folder], check=True)
+        subprocess.run([folder / "bin/pip", "install", "-q", MLFLOW, "onnx", "onnxruntime"], check=True)
+        (folder / "complete").touch()
+    return folder / "bin/python"
+
+
+def provide_azurite() -> Path | None:
+    """Return Azurite's blob server, or None if installing it would need npm."""
+    folder = CACHE.parent / "servers" / AZURITE
+    if not (folder / "complete").exists():
+        if shutil.which("npm") is None:
+            return None
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / "package.json").write_text("{}")
+        subprocess.run(
+            ["npm", "install", "--ignore-scripts", "--no-audit", "--no-fund", AZURITE], cwd=folder, check=True
+        )
+        (folder / "complete").touch()
+    return folder / "node_modules/.bin/azurite-blob"
+
+
+def provide_perf_analyzer() -> list[str] | None:
+    """Return the command that runs Triton's perf_analyzer, or None without x86-64 and micromamba."""
+    if platform.machine() != "x86_64" or shutil.which("micromamba") is None:
+        return None
+    folder = CACHE.parent / "binaries" / PERF_ANALYZER
+    program = folder / "perf_analyzer"
+    prefix = folder / "libraries"
+    if not program.exists():
+        create = ["micromamba", "create", "--yes", "--quiet", "--no-deps", "--override-channels", "-c", "conda-forge"]
+        subprocess.run([*create, "--prefix", prefix, *_PERF_ANALYZER_LIBRARIES], check=True)
+        download = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--only-binary=:all:"]
+        subprocess.run([*download, "--platform", _PERF_ANALYZER_PLATFORM, "--dest", folder, PERF_ANALYZER], check=True)
+        with zipfile.ZipFile(next(folder.glob("*.whl"))) as wheel:
+            program.write_bytes(wheel.read("perf_analyzer/bin/perf_analyzer"))
+    glibc = prefix / "x86_64-conda-linux-gnu" / "sysroot" / "lib64"
+    return [str(glibc / "ld-linux-x86-64.so.2"), "--library-path", f"{glibc}:{prefix / 'lib'}", str(program)]
