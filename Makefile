@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
-	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autoscale bench-plumbing bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-images bench-partition bench-partition-gpu \
+	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autogluon bench-autoscale bench-plumbing bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-images bench-partition bench-partition-gpu \
 	bench-gpu bench-photos bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
 
 help: ## List these commands
@@ -134,6 +134,9 @@ bench-photos: $(DEV_READY) ## 1080p JPEGs per CPU core beside the plan, and smal
 
 bench-trees: $(DEV_READY) ## Only the LightGBM and XGBoost folds (needs wrk)
 	$(BIN)/python benchmarks/trees.py $(ARGS)
+
+bench-autogluon: $(DEV_READY) ## An imported AutoGluon predictor beside the persisted one and mosec (needs wrk)
+	$(BIN)/python benchmarks/autogluon_serving.py $(ARGS)
 
 bench-autoscale: $(DEV_READY) ## The autoscaling policy beside HPAs, in simulation (ENSEMBLES_TRACES=FOLDER adds traces)
 	$(BIN)/python benchmarks/autoscale.py $(ARGS)
