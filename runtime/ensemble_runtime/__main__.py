@@ -101,6 +101,10 @@ def _build_parser() -> argparse.ArgumentParser:
     resolve.add_argument("sources", metavar="SOURCE", nargs="+")
     resolve.set_defaults(command=_resolve)
 
+    unpack = commands.add_parser("unpack", help="write a saved ensemble's members to files; prints one JSON record")
+    unpack.add_argument("document", metavar="REQUEST.json", type=Path)
+    unpack.set_defaults(command=_unpack)
+
     export = commands.add_parser("export", help="export a model to ONNX; prints one JSON record")
     export.add_argument("document", metavar="REQUEST.json", type=Path)
     export.set_defaults(command=_export)
@@ -268,6 +272,16 @@ def _describe(options: argparse.Namespace) -> int:
 
     for described in describe(_read_document(options.document, DescriptionRequest), options.cache):
         _emit(described.model_dump(mode="json", by_alias=True, exclude_none=True))
+    return 0
+
+
+def _unpack(options: argparse.Namespace) -> int:
+    from ensemble_runtime.config.unpacking import UnpackRequest
+    from ensemble_runtime.tools.unpacking import unpack_ensemble
+
+    with redirect_stdout(sys.stderr):  # the libraries print, and stdout carries the result
+        ensemble = unpack_ensemble(_read_document(options.document, UnpackRequest))
+    _emit(ensemble.model_dump(mode="json", by_alias=True))
     return 0
 
 

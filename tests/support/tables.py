@@ -85,7 +85,8 @@ class ServedTable:
         inputs = self.encode(rows)
         results = [[values.copy() for values in model.predict(inputs)] for model in self.models]
         stacked = [np.stack(column) for column in zip(*results, strict=True)]
-        combined = combine_outputs(self.spec.outputs, self.spec.combination, [1.0] * len(results), stacked)
+        weights = [member.weight for member in self.spec.members]
+        combined = combine_outputs(self.spec.outputs, self.spec.combination, weights, stacked)
         return {output.name: values for output, values in zip(self.spec.outputs, combined, strict=True)}
 
 

@@ -112,7 +112,7 @@ def _search_folder(folder: Path, skipped: SkippedFiles) -> list[ModelFile]:
     entries, sources = _walk_folder(folder, skipped)
     for path in entries:
         importer = find_importer(path)
-        if importer is not None:
+        if importer is not None and not importer.is_optional:
             raise ModelInvalidError(f"{path}: {importer.description}; pass it as an argument, and not its folder")
     models = sorted([*filter(is_model_file, entries), *sources], key=natural_key)
     output = find_redirected_stdout()

@@ -11,6 +11,7 @@ from itertools import zip_longest
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
+import yaml
 from pydantic import TypeAdapter, ValidationError
 
 from ensemble_operator.api.ensemble import ServiceName
@@ -21,6 +22,7 @@ from ensemble_operator.authoring.discovery import ModelFile, find_model_files, f
 from ensemble_operator.authoring.evidence import Hints, InspectedModel, require_runnable
 from ensemble_operator.authoring.image_graph import ImageGraph, graph_digest, write_graphs
 from ensemble_operator.authoring.images import infer_image_signature
+from ensemble_operator.authoring.importers.base import ImportedMembers
 from ensemble_operator.authoring.imports import Imports, import_ensembles
 from ensemble_operator.authoring.manifest import MemberEntry, render_manifest, render_spec
 from ensemble_operator.authoring.photos import enable_reduced_decoding, shrinks_photos
@@ -237,6 +239,8 @@ def _infer_manifest(
     folder: Path,
 ) -> _Draft:
     """Inspect model files, and render the manifest that their evidence supports."""
+    imported = imports.members or ImportedMembers(files=())
+    hints = imported.hints or hints
     files, models, source_guesses = _collect_models(imports.arguments, shapes, text, hints)
 
     graphs: tuple[ImageGraph, ...] = ()
@@ -263,6 +267,10 @@ def _infer_manifest(
     members = _build_members(files, models, signature, graphs, truncations, folder)
     name = name or derive_ensemble_name(list(map(_naming_path, files)))
     manifest = render_manifest(name, signature, members, hints.rule, _count_shared_architectures(models))
+    if imported.edit_spec is not None:
+        spec = yaml.safe_load(manifest)["spec"]
+        imported.edit_spec(spec)
+        manifest = render_spec(name, spec)
     return _Draft(manifest, decisions, graphs)
 
 

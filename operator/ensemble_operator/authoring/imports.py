@@ -12,7 +12,7 @@ from pathlib import Path
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.discovery import expand_pattern
 from ensemble_operator.authoring.evidence import Hints
-from ensemble_operator.authoring.importers.base import ImportedEnsemble, ImportRequest
+from ensemble_operator.authoring.importers.base import ImportedEnsemble, ImportedMembers, ImportRequest
 from ensemble_operator.authoring.importers.registry import check_requirements, find_importer
 from ensemble_runtime.errors import ManifestError, ModelUnavailableError
 
@@ -24,6 +24,8 @@ class Imports:
     arguments: list[str] = field(default_factory=list)
     """The ordinary arguments, and the model files that importers have written."""
     ensemble: ImportedEnsemble | None = None
+    members: ImportedMembers | None = None
+    """The result of the import, if its files are all the arguments."""
     sources: list[Path] = field(default_factory=list)
     """The paths that were imported."""
     decisions: Decisions = field(default_factory=Decisions)
@@ -43,6 +45,7 @@ def import_ensembles(arguments: Sequence[str], folder: Path, hints: Hints, optio
         EnsembleError: An import fails, or a complete ensemble is not the only argument.
     """
     expanded = [text for argument in arguments for text in _expand_argument(argument)]
+    is_only_argument = len(expanded) == 1
     imports = Imports()
     with ExitStack() as export_folders:
         for text in expanded:
@@ -53,13 +56,15 @@ def import_ensembles(arguments: Sequence[str], folder: Path, hints: Hints, optio
                 continue
             check_requirements(importer, path, hints, options)
             export_folder = export_folders.enter_context(_create_export_folder(path, folder))
-            imported = importer.convert(ImportRequest(path, hints, folder, export_folder, imports.decisions))
+            request = ImportRequest(path, hints, folder, export_folder, imports.decisions, is_only_argument)
+            imported = importer.convert(request)
             imports.sources.append(path)
             if any(export_folder.iterdir()):
                 imports.decisions.add(f"{path}: {importer.description}; its members are in {export_folder}")
             if not isinstance(imported, ImportedEnsemble):
                 imports.arguments += map(str, imported.files)
-            elif len(expanded) == 1:
+                imports.members = imported if is_only_argument else None
+            elif is_only_argument:
                 imports.ensemble = imported
             else:
                 raise ManifestError(f"{path}: {importer.description}, which is a whole ensemble; pass only this path")

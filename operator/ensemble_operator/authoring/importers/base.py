@@ -6,6 +6,7 @@ import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.evidence import Hints
@@ -24,6 +25,7 @@ class ImportRequest:
     """A new, empty folder for the files that the importer writes. It is removed if `init` fails."""
     decisions: Decisions
     """Receives the importer's notes and guesses."""
+    is_only_argument: bool = True
 
     def pin_file(self, file: Path) -> dict[str, object]:
         """Return the `uri` and `sha256` of a self-contained file, as the manifest lists them."""
@@ -45,6 +47,10 @@ class ImportedMembers:
     """Model files, which `init` inspects as if the user had listed them."""
 
     files: Sequence[Path]
+    hints: Hints | None = None
+    """Replaces the user's options, for example to name the classes. Only for the only argument."""
+    edit_spec: Callable[[dict[str, Any]], None] | None = None
+    """Changes the inferred `spec` in place, for example to add weights. Only for the only argument."""
 
 
 @dataclass(frozen=True)
@@ -64,3 +70,5 @@ class Importer:
     """The project's extra that installs `module`, such as `autogluon`."""
     options: tuple[str, ...] | None = ()
     """The options that it applies, of those that override evidence, such as `--rule`. None allows all of them."""
+    is_optional: bool = False
+    """Whether such a file may also be an ordinary model or no model at all, so that a folder with it can be read."""

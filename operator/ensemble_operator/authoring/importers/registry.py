@@ -7,7 +7,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from ensemble_operator.authoring.evidence import Hints
-from ensemble_operator.authoring.importers import autogluon, nnunet
+from ensemble_operator.authoring.importers import autogluon, lightgbm_cv, nnunet, scikit_learn
 from ensemble_operator.authoring.importers.base import Importer
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.util.installation import suggest_extras, suggest_packages
@@ -15,6 +15,8 @@ from ensemble_runtime.util.installation import suggest_extras, suggest_packages
 IMPORTERS: Sequence[Importer] = (
     autogluon.IMPORTER,
     nnunet.IMPORTER,
+    lightgbm_cv.IMPORTER,
+    scikit_learn.IMPORTER,
 )  # fmt: skip
 """The first importer that recognizes a path reads it."""
 

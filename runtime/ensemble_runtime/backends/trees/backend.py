@@ -88,7 +88,7 @@ class TabularBackend(ModelBackend):
             name=estimator.output,
             datatype=Datatype.FP32,
             shape=(-1, width),
-            classes=tuple(map(_format_class, estimator.classes)) if len(estimator.classes) == width else (),
+            classes=tuple(map(format_class, estimator.classes)) if len(estimator.classes) == width else (),
             threshold=estimator.threshold,
         )
         return Signature(
@@ -196,7 +196,7 @@ def classify_objective(*, is_classifier: bool, has_independent_labels: bool) -> 
     return LastOperator.CLASSIFIER if is_classifier else LastOperator.REGRESSOR
 
 
-def _format_class(label: object) -> str:
+def format_class(label: object) -> str:
     """Spell a class as the index that libraries without class names use, if it is 1.0 or True."""
     is_number = isinstance(label, int | float | np.number | np.bool_)
     return f"{label:.0f}" if is_number and label == round(float(label)) else str(label)  # type: ignore[arg-type]

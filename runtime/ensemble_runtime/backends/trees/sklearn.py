@@ -53,15 +53,16 @@ class SKLearnBackend(TabularBackend):
         return super().detect(path) or _is_skops(path) or _is_pickle(path)
 
     def is_pickled(self, path: Path) -> bool:
-        return not _is_zip(path)
+        return not is_zip(path)
 
     def parse(self, path: Path, threads: int) -> Estimator:
-        model = _load(path)
+        model = load_estimator(path)
         model = getattr(model, "best_estimator_", model)
         return _wrap_booster(model, threads) or _wrap_estimator(model, threads)
 
 
-def _is_zip(path: Path) -> bool:
+def is_zip(path: Path) -> bool:
+    """Return whether a file is an archive, as skops writes it, and so is never unpickled."""
     with path.open("rb") as file:
         return file.read(2) == b"PK"
 
@@ -88,8 +89,9 @@ def _is_skops(path: Path) -> bool:
         return "schema.json" in archive.namelist()
 
 
-def _load(path: Path) -> Any:
-    if not _is_zip(path):
+def load_estimator(path: Path) -> Any:
+    """Load a skops file or a pickle. The caller has checked the opt-in for a pickle."""
+    if not is_zip(path):
         import joblib
 
         try:
@@ -137,6 +139,9 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
     """Describe any other estimator. It gets a DataFrame, and does all its encoding itself."""
     from sklearn.pipeline import Pipeline
 
+    if isinstance(model, list | dict):
+        remedy = "if it holds the folds of a model, pass this file itself to `ensemblectl init`"
+        raise ModelInvalidError(f"got a {type(model).__name__}, expected one estimator; {remedy}")
     if not hasattr(model, "predict") or not _is_fitted(model):
         raise ModelInvalidError(f"got {_type_name(model)}, expected a fitted estimator that takes a table of features")
     parts = list(_walk(model, set()))

@@ -1,0 +1,135 @@
+"""Imports pickled lists and dicts of folds, and the members of scikit-learn's voting and stacking estimators."""
+
+from __future__ import annotations
+
+import pickletools
+import re
+import zipfile
+import zlib
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from ensemble_operator.authoring.evidence import require_runnable
+from ensemble_operator.authoring.importers.base import ImportedMembers, Importer, ImportRequest
+from ensemble_operator.authoring.importers.unpacking import START_BYTES, read_start, unpack_file
+from ensemble_operator.authoring.uris import file_uri
+from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_runtime.config import Rule
+from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest
+from ensemble_runtime.config.unpacking import UnpackedEnsemble
+from ensemble_runtime.util.columns import match_columns
+
+Spec = dict[str, Any]
+
+_SUFFIXES = (".pkl", ".pickle", ".joblib", ".skops", ".gz", ".z", ".sav", ".bin", ".model", "")
+_ENSEMBLE_CLASS = re.compile(r"(Voting|Stacking)(Classifier|Regressor)|CVBooster|OrderedDict|defaultdict")
+_MODEL_MODULE = re.compile(r"(sklearn|xgboost|lightgbm|catboost)\.\w")
+_SKOPS_CLASS = re.compile(rb'\s*\{\s*"__class__":\s*"(\w+)"')
+_CONTAINER_OPCODES = ("EMPTY_LIST", "EMPTY_DICT")
+_ZLIB_OR_GZIP = zlib.MAX_WBITS | 32
+
+
+def is_saved_ensemble(path: Path) -> bool:
+    """Return whether a pickle or a skops file holds several models. Nothing is unpickled."""
+    start = read_start(path) if path.suffix.lower() in _SUFFIXES else b""
+    if start.startswith(b"PK"):
+        name = _read_skops_class(path)
+        return name in ("list", "dict") or _ENSEMBLE_CLASS.fullmatch(name) is not None
+    with suppress(zlib.error):  # joblib may have compressed it
+        start = zlib.decompressobj(_ZLIB_OR_GZIP).decompress(start, START_BYTES)
+    return start.startswith(b"\x80") and _is_pickled_ensemble(start, path.parent)
+
+
+def _read_skops_class(path: Path) -> str:
+    try:
+        with zipfile.ZipFile(path) as archive, archive.open("schema.json") as schema:
+            match = _SKOPS_CLASS.match(schema.read(START_BYTES))
+    except (OSError, KeyError, zipfile.BadZipFile, zlib.error, RuntimeError):
+        return ""
+    return match[1].decode() if match else ""
+
+
+def _is_pickled_ensemble(start: bytes, folder: Path) -> bool:
+    """Return whether a pickle begins with an ensemble's class or with a container, and names a module of models."""
+    opcodes = []
+    words: list[str] = []
+    with suppress(ValueError):  # the pickle goes on
+        for opcode, argument, _ in pickletools.genops(start):
+            if opcode.name not in ("PROTO", "FRAME"):
+                opcodes.append(opcode.name)
+            if isinstance(argument, str):
+                words += argument.split()
+    if len(words) < 2:
+        return False
+    is_collection = opcodes[0] in _CONTAINER_OPCODES or _ENSEMBLE_CLASS.fullmatch(words[1]) is not None
+    if not is_collection:
+        return False
+    own_modules = {file.stem for file in folder.glob("*.py")}
+    return any(_MODEL_MODULE.match(word) or word in own_modules for word in words)
+
+
+def import_members(request: ImportRequest) -> ImportedMembers:
+    """Write the members to files, and combine them as the saved ensemble does."""
+    ensemble = unpack_file(request)
+    if not ensemble.files:
+        request.decisions.add(f"{request.path}: served as one member, because {ensemble.obstacle}")
+        return ImportedMembers([request.path])
+
+    hints = request.hints
+    if ensemble.classes and not hints.classes:
+        hints = replace(hints, classes={"": ensemble.classes})
+    if not ensemble.is_stacked:
+        is_plain = ensemble.rule == Rule.MEAN and not ensemble.weights
+        return ImportedMembers(ensemble.files, hints, None if is_plain else partial(_set_votes, ensemble))
+
+    *lower_level, final = ensemble.files
+    # The whole estimator is inspected too, because its final estimator may need columns that no member uses.
+    files = [*lower_level, request.path] if ensemble.passthrough else lower_level
+    return ImportedMembers(files, hints, partial(_add_level, ensemble, _describe_source(final, request)))
+
+
+def _set_votes(ensemble: UnpackedEnsemble, spec: Spec) -> None:
+    spec["combination"] = spec.get("combination", {}) | {"rule": ensemble.rule}
+    for member, weight in zip(spec["members"], ensemble.weights, strict=False):
+        member["weight"] = weight
+
+
+def _describe_source(file: Path, request: ImportRequest) -> Spec:
+    """Return the `model` of a member whose inputs are not the ensemble's, so that the rules of `init` cannot see it."""
+    document = DescriptionRequest(files=(str(file),), allow_pickle=request.hints.allow_pickle)
+    (record,) = run_runtime_command("describe", document=document.model_dump(by_alias=True))
+    model = require_runnable(DescribedModel.model_validate(record))
+    source: Spec = {"uri": file_uri(file, request.manifest_folder), "format": model.signature.format}
+    source["sha256"] = model.sha256
+    if model.signature.is_pickled:
+        source["allowPickle"] = True
+    if model.signature.modules:
+        source["modules"] = model.signature.modules
+    return source
+
+
+def _add_level(ensemble: UnpackedEnsemble, final_model: Spec, spec: Spec) -> None:
+    """Add the final estimator of a stack as the only member of level 2, and the only one with a weight."""
+    members = spec["members"][: len(ensemble.files) - 1]
+    names = [member["name"] for member in members]
+    # For two classes, scikit-learn passes on only the probability of the second.
+    elements = [1] if len(ensemble.classes) == 2 else list(range(max(1, len(ensemble.classes))))
+    columns = [f"{name}[{element}]" for name in names for element in elements]
+    stack = {"groups": [[name] for name in names], "elements": elements}
+    stacked_input = {"name": "level1", "datatype": "FP64", "shape": [len(columns)], "columns": columns, "stack": stack}
+    # The manifest may have a member's spelling of a feature, such as LightGBM's without spaces.
+    declared = [name for tensor in spec["inputs"] for name in tensor.get("columns", [tensor["name"]])]
+    passthrough = match_columns(ensemble.passthrough, declared)
+    spec["inputs"].append(stacked_input)
+
+    final = {"name": ensemble.files[-1].stem, "model": final_model, "level": 2}
+    final["columns"] = [*columns, *passthrough]
+    final |= {field: members[0][field] for field in ("deviceKinds", "batchSizes")}
+    spec["members"] = [*(member | {"weight": 0} for member in members), final]
+    spec["combination"] = spec.get("combination", {}) | {"rule": Rule.WEIGHTED_MEAN.value}
+
+
+IMPORTER = Importer("an ensemble of several models", is_saved_ensemble, import_members, options=None, is_optional=True)
