@@ -32,6 +32,7 @@ nav:
       - tutorials/hugging-face.md
       - tutorials/tabular-blend.md
       - tutorials/nnunet.md
+      - tutorials/autogluon.md
   - How-to guides:
       - how-to/generate-a-manifest.md
       - how-to/write-a-manifest.md

@@ -22,7 +22,9 @@ import sklearn
 from onnx import TensorProto, helper, numpy_helper
 from PIL import Image
 
+from support.autogluon_predictors import provide_autogluon
 from support.doc_examples import (
+    AUTOGLUON_TUTORIAL,
     BLEND_TUTORIAL,
     CHECKED_IN,
     FIRST_TUTORIAL,
@@ -99,6 +101,10 @@ class Terminal:
             probe.bind(("127.0.0.1", 0))
             self._port = str(probe.getsockname()[1])
         self._server: subprocess.Popen[str] | None = None
+
+    def activate(self, programs: Path) -> None:
+        """Use the commands of another environment, given its `bin` folder."""
+        self._environment["PATH"] = f"{programs}{os.pathsep}{self._environment['PATH']}"
 
     def type(self, command: Command) -> str:
         """Run a documented command and return its output."""
@@ -248,6 +254,15 @@ def test_tabular_blend_tutorial(empty_terminal: Terminal) -> None:
     printed = empty_terminal.follow(BLEND_TUTORIAL)
     assert float(find_output(printed, "expected.npy")) < 1e-6
     assert {"accuracy", "xgb", "lgb", "cat", "net"} <= set(re.findall(r"\w+", find_output(printed, "evaluate")))
+
+
+@pytest.mark.slow
+def test_autogluon_tutorial(empty_terminal: Terminal) -> None:
+    empty_terminal.activate(provide_autogluon())
+    printed = empty_terminal.follow(AUTOGLUON_TUTORIAL)
+    assert re.search(r"AutoGluon\s+match", find_output(printed, "ensemblectl verify"))
+    assert "accuracy" in find_output(printed, "evaluate")
+    assert len((empty_terminal.folder / "predictions.csv").read_text().splitlines()) == 301
 
 
 @pytest.mark.hub
