@@ -146,3 +146,31 @@ def test_quick_profiles_use_all_cpu_devices_at_once(
     found = profiler.measure_all([ProfileRequest(x, "cpu-1", "FP32", (1,)) for x in digests.values()], quick=True)
     assert len(found.profiles) == 2
     assert sorted(used) == [("cpu0", True, []), ("cpu1", True, [])]
+
+
+@pytest.mark.parametrize(
+    ("fails", "processes"), [(False, [["big", "small"]]), (True, [["big", "small"], ["small"]])], ids=["whole", "fails"]
+)
+def test_quick_profiles_share_a_process_until_it_fails(
+    manifest: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: bool, processes: list[list[str]]
+) -> None:
+    seconds = {"big": 0.2, "small": 0.1}
+    started = []
+
+    def records(command: str, *, document: dict[str, Any]) -> Iterator[dict[str, Any]]:
+        started.append([member["name"] for member in document["members"]])
+        for position, name in enumerate(started[-1]):
+            if fails and position == 1:
+                yield result(1, 9.0)
+                raise RuntimeCommandError("killed", 1)
+            yield result(1, seconds[name])
+            yield {"member": name, "batchSize": 0}
+
+    monkeypatch.setattr(profiling, "run_runtime_command", records)
+    spec = load_manifest(manifest.read_text(), folder="/").ensemble.spec
+    digests = {"big": DIGEST, "small": "b" * 64}
+    wanted = {name: ProfileRequest(digest, "cpu-1", "FP32", (1,)) for name, digest in digests.items()}
+    profiler = profiling.Profiler(spec, digests, [core_set(0)], ProfileStore(tmp_path, "here"))
+    table = profiler.measure_all(list(wanted.values()), quick=True)
+    assert started == processes
+    assert {name: table.get(*want.key).points[0].seconds for name, want in wanted.items()} == seconds
