@@ -77,18 +77,23 @@ def _header_lines(name: str) -> list[str]:
 
 
 def _block_lines(key: str, value: object, indent: str) -> list[str]:
-    """Format a field. Mappings that do not fit on one line, and lists of mappings, get YAML's block style."""
+    """Format a field. Long mappings and lists of lists, and all lists of mappings, get YAML's block style."""
     heading = f"{indent}{_format_string(key)}:"
     if isinstance(value, Mapping) and not _fits_line(value):
         return [heading, *_mapping_lines(value, f"{indent}  ")]
-    is_list_of_mappings = isinstance(value, tuple | list) and value and all(isinstance(x, Mapping) for x in value)
-    if not isinstance(value, tuple | list) or not is_list_of_mappings:
+    if isinstance(value, tuple | list) and _has_only(value, (tuple, list)) and not _fits_line(value):
+        return [heading, *(f"{indent}  - {_format_value(item)}".replace("\n", f"\n{indent}  ") for item in value)]
+    if not isinstance(value, tuple | list) or not _has_only(value, (Mapping,)):
         return [f"{heading} {_format_value(value)}".replace("\n", f"\n{indent}")]
     lines = [heading]
     for item in value:
         first, *rest = [_format_value(item)] if _fits_line(item) else _mapping_lines(item, f"{indent}    ")
         lines += [f"{indent}  - {first.lstrip()}", *rest]
     return lines
+
+
+def _has_only(items: Sequence[object], types: tuple[type, ...]) -> bool:
+    return bool(items) and all(isinstance(item, types) for item in items)
 
 
 def _mapping_lines(mapping: Mapping[str, object], indent: str) -> list[str]:
