@@ -5,6 +5,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 # A stamp per set of extras: installed once, and again when pyproject.toml changes.
 DEMO_READY := $(VENV)/.demo-installed
+TORCH_READY := $(VENV)/.torch-installed
 DEV_READY := $(VENV)/.dev-installed
 GPU_READY := $(VENV)/.gpu-installed
 # The hashes are those of every platform's wheels. Images have Python 3.11; a .venv has that or a newer one.
@@ -34,6 +35,10 @@ help: ## List these commands
 
 demo: $(DEMO_READY) ## Train five members, serve them as one ensemble, show what it is worth
 	$(BIN)/python examples/digits/demo.py
+
+.PHONY: demo-torch
+demo-torch: $(TORCH_READY) ## The same with neural networks in three formats; downloads torch (3 GB)
+	$(BIN)/python examples/digits/demo.py --torch
 
 test: lint typecheck ## Check style, types and layers, then run the unit and integration tests
 	$(BIN)/pytest tests/integration tests/unit --numprocesses 3 --durations 10 -m "not (slow or hub or browser or proxy or extended)"
@@ -217,22 +222,27 @@ bench-planner: $(DEV_READY) ## Gain of the planner over its baseline, over many 
 	$(BIN)/python benchmarks/planner_sweep.py
 
 clean: ## Remove caches and what the demo trained; .venv stays
-	rm -rf examples/digits/build .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
+	rm -rf examples/digits/build build/digits-torch .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find $(CODE) -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit("Python 3.11 or newer is needed" if sys.version_info < (3, 11) else 0)'
 	$(PYTHON) -m venv $(VENV)
 
+# Compiling every module is slow, and the demo imports few.
 $(DEMO_READY): pyproject.toml requirements/demo.lock | $(BIN)/python
-	$(INSTALL) --require-hashes --requirement requirements/demo.lock
+	$(INSTALL) --no-compile --require-hashes --requirement requirements/demo.lock
 	$(INSTALL) --no-build-isolation --no-deps --editable .
+	@touch $@
+
+$(TORCH_READY): $(DEMO_READY)
+	$(INSTALL) --no-build-isolation --editable '.[torch]'
 	@touch $@
 
 $(DEV_READY): pyproject.toml requirements/dev.lock | $(BIN)/python
 	$(INSTALL) --require-hashes --requirement requirements/dev.lock
 	$(INSTALL) --no-build-isolation --no-deps --editable .
-	@touch $@ $(DEMO_READY)
+	@touch $@ $(DEMO_READY) $(TORCH_READY)
 
 # Both distributions of ONNX Runtime write into the same folder.
 $(GPU_READY): $(DEV_READY)

@@ -32,7 +32,8 @@ def main() -> int:
     manifest, held_out = arguments.models / "ensemble.yaml", arguments.models / "held-out.npz"
     if not held_out.exists():
         _log_step("training the members")
-        subprocess.run([sys.executable, HERE / "train.py", "--out", arguments.models], check=True)
+        script = "train_torch.py" if arguments.torch else "train.py"
+        subprocess.run([sys.executable, HERE / script, "--out", arguments.models], check=True)
     if not manifest.exists():
         write_manifest(arguments.models, manifest)
     findings = measure(manifest, held_out)
@@ -108,11 +109,15 @@ def _log_step(message: str) -> None:
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--torch", action="store_true", help="train neural networks with torch instead")
     parser.add_argument(
-        "--models", type=Path, default=HERE / "build", help="output folder of train.py (default: examples/digits/build)"
+        "--models", type=Path, help="folder of the models (default: examples/digits/build, or build/digits-torch)"
     )
     parser.add_argument("--svg", type=Path, help="also save the accuracy table as an SVG file")
-    return parser.parse_args()
+    arguments = parser.parse_args()
+    if arguments.models is None:
+        arguments.models = HERE.parents[1] / "build" / "digits-torch" if arguments.torch else HERE / "build"
+    return arguments
 
 
 if __name__ == "__main__":

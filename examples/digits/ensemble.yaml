@@ -1,4 +1,4 @@
-# Five classifiers of handwritten digits, with different architectures and formats.
+# Five classifiers of handwritten digits, of different kinds.
 #
 # train.py writes the models. `ensemblectl init` generates this manifest from them, and adds their digests.
 apiVersion: ensembles.dev/v1alpha1
@@ -16,25 +16,25 @@ spec:
       shape: [10]
       kind: MultiClass
   members:
+    - name: linear
+      model:
+        uri: file://./linear.onnx
+        format: ONNX
+    - name: qda
+      model:
+        uri: file://./qda.onnx
+        format: ONNX
+    - name: forest
+      model:
+        uri: file://./forest.onnx
+        format: ONNX
     - name: mlp
       model:
-        uri: file://./mlp.pt2
-        format: TorchExport
-    - name: cnn
-      model:
-        uri: file://./cnn.onnx
+        uri: file://./mlp.onnx
         format: ONNX
-    - name: attention
+    - name: deep-mlp
       model:
-        uri: file://./attention.pt
-        format: TorchScript
-    - name: wide-mlp
-      model:
-        uri: file://./wide-mlp.onnx
-        format: ONNX
-    - name: gru
-      model:
-        uri: file://./gru.onnx
+        uri: file://./deep-mlp.onnx
         format: ONNX
   combination:
     rule: SoftVote

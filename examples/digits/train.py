@@ -1,138 +1,66 @@
-"""Trains the members of the digits ensemble and exports them in their formats.
+"""Trains five scikit-learn classifiers of handwritten digits, and exports them to ONNX.
 
-scikit-learn's 1,797 digits are split once into 800 training, 200 validation and 797 held-out images. Each member trains
-on its own bootstrap sample (Breiman 1996), so that the members make different errors. Only the demo uses the held-out
-images.
+Each member trains on its own bootstrap sample (Breiman 1996), so that the members make different errors.
 """
 
 from __future__ import annotations
 
 import argparse
-import time
-import warnings
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
-import graphs
 import numpy as np
 import onnx
-import torch
-from nets import SIDE, Convolutional, Perceptron, Probabilities, RowAttention, RowReader
-from numpy.typing import NDArray
-from rich.console import Console
-from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
-from sklearn.datasets import load_digits
-from torch import Tensor, nn
+from digits import TRAINING, save_held_out, split_digits
+from skl2onnx import to_onnx
+from skl2onnx.common.data_types import FloatTensorType
+from skl2onnx.helpers.onnx_helper import select_model_inputs_outputs
+from sklearn.base import BaseEstimator
+from sklearn.decomposition import PCA
+from sklearn.discriminant_analysis import QuadraticDiscriminantAnalysis
+from sklearn.ensemble import ExtraTreesClassifier
+from sklearn.linear_model import LogisticRegression
+from sklearn.neural_network import MLPClassifier
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import MaxAbsScaler
+from threadpoolctl import threadpool_limits
 
 HERE = Path(__file__).parent
-TRAINING, VALIDATION = 800, 200
-EPOCHS = 40
-ROWS_PER_STEP = 32
+PIXELS = 64
+OPSETS = {"": 17, "ai.onnx.ml": 3}
+"""Old enough for every ONNX Runtime that the project accepts."""
 
 
-@dataclass(frozen=True)
-class Images:
-    """Grey values (rows, 64) as float32 from 0 to 16, and each row's label."""
-
-    pixels: NDArray[np.float32]
-    digits: NDArray[np.int64]
-
-    def pick(self, rows: NDArray[np.int64]) -> Images:
-        return Images(self.pixels[rows], self.digits[rows])
-
-
-@dataclass(frozen=True)
-class Recipe:
-    """A member's architecture, learning rate and export function."""
-
-    member: str
-    suffix: str
-    net: Callable[[], nn.Module]
-    learning_rate: float
-    write: Callable[[nn.Module, Path], None]
+def create_members(seed: int) -> dict[str, BaseEstimator]:
+    """Return the untrained members by name."""
+    shallow = MLPClassifier((48,), activation="tanh", solver="lbfgs", alpha=0.1, tol=1e-3, random_state=seed)
+    deep = MLPClassifier((96, 48), solver="lbfgs", alpha=0.1, tol=1e-3, random_state=seed)
+    return {
+        "linear": make_pipeline(MaxAbsScaler(), LogisticRegression(C=10, max_iter=500)),
+        "qda": make_pipeline(PCA(20), QuadraticDiscriminantAnalysis(reg_param=0.1)),
+        "forest": ExtraTreesClassifier(50, random_state=seed),
+        "mlp": make_pipeline(MaxAbsScaler(), shallow),
+        "deep-mlp": make_pipeline(MaxAbsScaler(), deep),
+    }
 
 
-def split(seed: int) -> tuple[Images, Images, Images]:
-    """Return the training, validation and held-out images."""
-    pixels, digits = load_digits(return_X_y=True)
-    everything = Images(pixels.astype(np.float32), digits.astype(np.int64))
-    order = np.random.default_rng(seed).permutation(len(digits))
-    parts = np.split(order, [TRAINING, TRAINING + VALIDATION])
-    return everything.pick(parts[0]), everything.pick(parts[1]), everything.pick(parts[2])
+def export_member(member: BaseEstimator, path: Path) -> None:
+    """Write a graph with the input `image` (rows, 64) and the output `probabilities` (rows, 10)."""
+    inputs = [("image", FloatTensorType([None, PIXELS]))]
+    model = to_onnx(member, name=path.stem, initial_types=inputs, target_opset=OPSETS, options={"zipmap": False})
+    onnx.save(select_model_inputs_outputs(model, "probabilities"), path)
 
 
-def train(net: nn.Module, images: Images, learning_rate: float, seed: int, after_epoch: Callable[[], None]) -> None:
-    """Train a model with Adam and cosine annealing; the result is deterministic for a seed."""
-    generator = torch.Generator().manual_seed(seed)
-    pixels, digits = torch.from_numpy(images.pixels), torch.from_numpy(images.digits)
-    optimizer = torch.optim.Adam(net.parameters(), lr=learning_rate)
-    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS)
-    for _ in range(EPOCHS):
-        for rows in torch.randperm(len(digits), generator=generator).split(ROWS_PER_STEP):
-            optimizer.zero_grad()
-            nn.functional.cross_entropy(net(pixels[rows]), digits[rows]).backward()
-            optimizer.step()
-        schedule.step()
-        after_epoch()
-    net.eval()
-
-
-def write_torch_export(net: nn.Module, path: Path) -> None:
-    example = torch.zeros(2, SIDE * SIDE)
-    rows = torch.export.Dim("rows")
-    torch.export.save(torch.export.export(Probabilities(net), (example,), dynamic_shapes=({0: rows},)), path)
-
-
-def write_torch_script(net: nn.Module, path: Path) -> None:
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", FutureWarning)  # TorchScript is deprecated but still widely used
-        torch.jit.trace(Probabilities(net), torch.zeros(2, SIDE * SIDE)).save(path)
-
-
-def write_onnx(graph: Callable[..., onnx.ModelProto]) -> Callable[[nn.Module, Path], None]:
-    return lambda net, path: onnx.save(graph(net), path)
-
-
-RECIPES = (
-    Recipe("mlp", ".pt2", lambda: Perceptron(hidden=48), 3e-3, write_torch_export),
-    Recipe("cnn", ".onnx", lambda: Convolutional(channels=12), 5e-3, write_onnx(graphs.convolutional)),
-    Recipe("attention", ".pt", lambda: RowAttention(width=24), 3e-3, write_torch_script),
-    Recipe("wide-mlp", ".onnx", lambda: Perceptron(hidden=96), 3e-3, write_onnx(graphs.perceptron)),
-    Recipe("gru", ".onnx", lambda: RowReader(hidden=48), 5e-3, write_onnx(graphs.row_reader)),
-)
-
-
-def hits(net: nn.Module, images: Images) -> int:
-    """Count the correctly classified images."""
-    with torch.inference_mode():
-        guesses: Tensor = net(torch.from_numpy(images.pixels)).argmax(dim=-1)
-    return int((guesses.numpy() == images.digits).sum())
-
-
-def make(recipes: Sequence[Recipe], folder: Path, seed: int, console: Console) -> None:
-    """Train every member and write models and held-out images into a folder."""
-    training, validation, held_out = split(seed)
+def train_members(folder: Path, seed: int) -> None:
+    """Train every member, and write the models and the held-out images into a folder."""
+    training, validation, held_out = split_digits(seed)
     sampler = np.random.default_rng(seed)
-    columns = (TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn())
-    with Progress(*columns, console=console, transient=True) as progress:
-        bar = progress.add_task("training", total=EPOCHS * len(recipes))
-        for number, recipe in enumerate(recipes):
-            progress.update(bar, description=f"training {recipe.member}")
-            start = time.perf_counter()
-            torch.manual_seed(seed * len(recipes) + number)
-            net = recipe.net()
-            sample = training.pick(sampler.choice(TRAINING, TRAINING))
-            train(net, sample, recipe.learning_rate, seed, lambda: progress.advance(bar))
-            path = folder / f"{recipe.member}{recipe.suffix}"
-            recipe.write(net, path)
-            console.print(
-                f"{path.name:<14} {hits(net, validation) / VALIDATION:6.1%} validation accuracy"
-                f"  {time.perf_counter() - start:4.1f} s",
-                highlight=False,
-            )
-    # Written last, so that this file implies that all models exist.
-    np.savez(folder / "held-out.npz", image=held_out.pixels, digit=held_out.digits)
+    for name, member in create_members(seed).items():
+        sample = training.pick(sampler.choice(TRAINING, TRAINING))
+        member.fit(sample.pixels, sample.digits)
+        path = folder / f"{name}.onnx"
+        export_member(member, path)
+        print(f"{path.name:<14} {member.score(validation.pixels, validation.digits):6.1%} validation accuracy")
+    save_held_out(held_out, folder)
 
 
 def main() -> None:
@@ -142,9 +70,9 @@ def main() -> None:
     )
     parser.add_argument("--seed", type=int, default=0, help="seed of the split, samples and weights (default 0)")
     arguments = parser.parse_args()
-    torch.set_num_threads(1)  # models this small are slower on two threads
     arguments.out.mkdir(parents=True, exist_ok=True)
-    make(RECIPES, arguments.out, arguments.seed, Console())
+    with threadpool_limits(1):  # models this small are slower on several threads
+        train_members(arguments.out, arguments.seed)
 
 
 if __name__ == "__main__":

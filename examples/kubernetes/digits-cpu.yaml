@@ -10,12 +10,12 @@ spec:
   outputs:
     - {name: probabilities, datatype: FP32, shape: [10]}
   members:
-    - name: cnn
-      model: {uri: pvc://digits/cnn.onnx, format: ONNX}
-    - name: wide-mlp
-      model: {uri: pvc://digits/wide-mlp.onnx, format: ONNX}
-    - name: gru
-      model: {uri: pvc://digits/gru.onnx, format: ONNX}
+    - name: forest
+      model: {uri: pvc://digits/forest.onnx, format: ONNX}
+    - name: mlp
+      model: {uri: pvc://digits/mlp.onnx, format: ONNX}
+    - name: qda
+      model: {uri: pvc://digits/qda.onnx, format: ONNX}
   combination:
     rule: SoftVote
   objective: {p99Ms: 250}

@@ -73,7 +73,7 @@ def test_ensemble_beats_every_member(models: Path, folder: Path) -> None:
     assert run.returncode == 0, run.stdout + run.stderr
     found = accuracies(run.stdout)
     ensemble = found.pop("ensemble")
-    assert found.keys() == {"mlp", "cnn", "attention", "wide-mlp", "gru"}
+    assert found.keys() == {"linear", "qda", "forest", "mlp", "deep-mlp"}
     assert ensemble > max(found.values())
     assert "bottleneck" in run.stdout
     assert re.search(r"Throughput: [\d,]+ images/s", run.stdout)
@@ -82,10 +82,18 @@ def test_ensemble_beats_every_member(models: Path, folder: Path) -> None:
 
 
 @pytest.mark.slow
+def test_torch_demo_serves_three_formats(folder: Path) -> None:
+    run = run_script("demo.py", folder, "--torch", "--models", str(folder / "torch"))
+    assert run.returncode == 0, run.stdout + run.stderr
+    assert accuracies(run.stdout).keys() == {"ensemble", "mlp", "cnn", "attention", "wide-mlp", "gru"}
+    assert all(name in run.stdout for name in ("ONNX", "TorchScript", "TorchExport"))
+
+
+@pytest.mark.slow
 def test_demo_fails_if_ensemble_is_no_better(models: Path) -> None:
     manifest = read(models / "ensemble.yaml")
     for member in manifest["spec"]["members"]:
-        member["weight"] = 1.0 if member["name"] == "cnn" else 0.0
+        member["weight"] = 1.0 if member["name"] == "forest" else 0.0
     dictated = models.with_name("dictated")
     dictated.mkdir()
     for path in models.iterdir():
@@ -97,4 +105,4 @@ def test_demo_fails_if_ensemble_is_no_better(models: Path) -> None:
 
     found = accuracies(run.stdout)
     assert run.returncode == 1, run.stdout + run.stderr
-    assert found["ensemble"] == found["cnn"]
+    assert found["ensemble"] == found["forest"]

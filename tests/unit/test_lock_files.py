@@ -52,6 +52,7 @@ def test_lock_file_satisfies_requirements(lock: str, extras: list[str]) -> None:
 @pytest.mark.parametrize(
     ("lock", "absent"),
     [
+        ("demo", "torch"),
         ("operator", "torch"),
         ("runtime-onnx", "torch"),
         ("runtime-full", "kopf"),

@@ -30,11 +30,11 @@ def quick_start(machines: Machines, cluster: Cluster, room: str, tmp_path: Path)
 def test_tutorial_serves_digits_and_rolls_out_a_change(quick_start: QuickStart) -> None:
     printed = {}
     quick_start.follow(printed.__setitem__)
-    assert "wide-mlp" in printed["kubectl ensemble explain digits"]
+    assert "mlp" in printed["kubectl ensemble explain digits"]
     held_out = quick_start.held_out()
     answers = quick_start.ask(held_out)
     expected = quick_start.compute(held_out)
-    assert answers.keys() == expected.keys() == {ENSEMBLE, "cnn", "wide-mlp", "gru"}
+    assert answers.keys() == expected.keys() == {ENSEMBLE, "forest", "mlp", "qda"}
     for name, probabilities in expected.items():
         np.testing.assert_allclose(answers[name], probabilities, atol=1e-5)
     soft_vote = np.load(quick_start.folder / "examples/digits/build/predictions.npz")["probabilities"]

@@ -242,7 +242,7 @@ def test_first_tutorial(empty_terminal: Terminal) -> None:
     printed = empty_terminal.follow(FIRST_TUTORIAL)
     outputs = {output["name"]: output["data"] for output in json.loads(find_output(printed, "curl"))["outputs"]}
     assert outputs["probabilities"][0] > 0.95
-    assert {"probabilities@cnn", "disagreement.variance"} <= outputs.keys()
+    assert {"probabilities@forest", "disagreement.variance"} <= outputs.keys()
     predicted = np.load(empty_terminal.folder / "predictions.npz")["probabilities"].argmax(axis=1)
     assert (predicted == np.load(empty_terminal.folder / "held-out.npz")["digit"]).mean() > 0.95
     assert "bottleneck" in find_output(printed, "ensemblectl plan")

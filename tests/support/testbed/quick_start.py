@@ -68,7 +68,7 @@ class QuickStart:
 
     def train(self) -> None:
         """Train the members as `make demo` does, unless they exist."""
-        if not all((self._models / name).exists() for name in ("held-out.npz", "cnn.onnx")):
+        if not all((self._models / name).exists() for name in ("held-out.npz", "forest.onnx")):
             subprocess.run([sys.executable, DIGITS / "train.py", "--out", self._models], check=True)
 
     def provide(self) -> None:
