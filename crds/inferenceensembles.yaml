@@ -1647,12 +1647,13 @@ spec:
                     type: integer
                   hosting:
                     default: PerCell
-                    description: 'Which cells share a worker process. PerCell: only those of a GPU, or of any device in a
-                      cascade. PerDevice: those of a device. Isolated: none.'
+                    description: 'Which cells share a worker process. Auto, or its synonym PerCell: only those of a GPU, or
+                      of any device in a cascade. PerDevice: those of a device. Isolated: none.'
                     enum:
                     - PerCell
                     - PerDevice
                     - Isolated
+                    - Auto
                     type: string
                   grpcPort:
                     description: 'gRPC port, or 0 to disable gRPC. Default: 8001 in a cluster, otherwise disabled.'

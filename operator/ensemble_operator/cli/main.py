@@ -46,6 +46,12 @@ if TYPE_CHECKING:
     from ensemble_operator.data.inputs import DataOptions
     from ensemble_operator.data.sample import SampleFile
 
+# The groups of commands in `--help`.
+_CREATE = "Create a manifest"
+_SERVE = "Serve on this machine"
+_TUNE = "Measure and tune"
+_PREDICT = "Get predictions"
+_CLUSTER = "Operate on Kubernetes"
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -54,12 +60,8 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
     help=(
         "Serve an ensemble of models from one manifest.\n\n"
-        "`ensemblectl init FILES...` generates the manifest, `ensemblectl plan FILE` shows the placement of members, "
-        "and `ensemblectl up FILE` serves it. `predict` and `bench` send requests, and `evaluate` scores the members. "
-        "`verify` compares the predictions with those of the members' own libraries. "
-        "`score` runs a whole dataset through the ensemble. `doctor` checks this machine. "
-        "`status`, `inventory`, `explain`, `restart`, `promote` and `abort` work on a Kubernetes cluster. Results go "
-        "to stdout, and messages to stderr.\n\n"
+        "Start with `ensemblectl init FILES... > ensemble.yaml`, and serve it with `ensemblectl up ensemble.yaml`. "
+        "Results go to stdout, and messages to stderr.\n\n"
         "Exit codes: 0 success, 2 usage error, 3 finished except for bad rows, "
         "65 invalid manifest or data, 66 model unavailable, 67 digest mismatch, "
         "68 invalid model, 69 device unavailable, 70 out of memory, 71 shared memory error, 72 port in use, 73 startup "
@@ -121,7 +123,7 @@ def _check_image_options(image: str | None, normalize: Normalization | None, tex
         raise typer.BadParameter("cannot be combined with --image", param_hint="--text")
 
 
-@app.command()
+@app.command(rich_help_panel=_CREATE)
 def init(
     files: Annotated[
         list[str],
@@ -182,12 +184,17 @@ def init(
     shape: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="INPUT=N,N", help="An input's shape without the batch axis, if no file records it; -1 is variable."
+            "--shape",
+            "--row-shape",
+            metavar="INPUT=N,N",
+            help="An input's shape without the batch axis, if no file records it; -1 is variable.",
         ),
     ] = None,
     image: Annotated[
         str | None,
         typer.Option(
+            "--image",
+            "--image-size",
             metavar="N|any",
             help="Accept images of N x N pixels, or of any size, and preprocess them in the server.",
         ),
@@ -297,7 +304,7 @@ def init(
     sys.stdout.write(manifest)
 
 
-@app.command()
+@app.command(rich_help_panel=_CREATE)
 def export(
     repositories: Annotated[
         list[str],
@@ -308,7 +315,7 @@ def export(
         ),
     ],
     to: Annotated[
-        Path, typer.Option(metavar="FOLDER", help="Destination; each model is written to a subfolder.")
+        Path, typer.Option("--to", "--out", metavar="FOLDER", help="Destination; each model is written to a subfolder.")
     ] = Path(),
     arch: Annotated[
         str | None,
@@ -320,7 +327,12 @@ def export(
     ] = None,
     shape: Annotated[
         list[str] | None,
-        typer.Option(metavar="INPUT=N,N", help="An input's shape without the batch axis; -1 is variable. Repeatable."),
+        typer.Option(
+            "--shape",
+            "--row-shape",
+            metavar="INPUT=N,N",
+            help="An input's shape without the batch axis; -1 is variable. Repeatable.",
+        ),
     ] = None,
     prefix: Annotated[
         str | None, typer.Option(metavar="KEY", help="Use only a checkpoint's weights below this key, e.g. model_ema.")
@@ -355,7 +367,7 @@ def export(
     export_models(repositories, to, options)
 
 
-@app.command()
+@app.command(rich_help_panel=_CREATE)
 def verify(
     address: Annotated[
         str, typer.Argument(metavar="FILE|URL", help="The manifest, or with --expected the URL of a running ensemble.")
@@ -416,7 +428,7 @@ def verify(
     show_verification(address, VerifyOptions(source, expected, tolerance, write), output)
 
 
-@app.command()
+@app.command(rich_help_panel=_SERVE)
 def up(
     file: ManifestArgument,
     port: PortOption = 8000,
@@ -462,7 +474,7 @@ def up(
     serve(file, host, port, profiles or [], verbose=verbose, quick=quick, watch=watch, data=sample, output=output)
 
 
-@app.command()
+@app.command(rich_help_panel=_TUNE)
 def plan(
     file: ManifestArgument,
     profiles: ProfilesOption = None,
@@ -478,7 +490,12 @@ def plan(
     ] = "",
     seconds: Annotated[
         float | None,
-        typer.Option(min=0, help="Time limit of the search, which then returns the best plan so far."),
+        typer.Option(
+            "--seconds",
+            "--time-limit",
+            min=0,
+            help="Time limit of the search, which then returns the best plan so far.",
+        ),
     ] = None,
     html: Annotated[Path | None, _html_option("plan")] = None,
     data: SampleOption = None,
@@ -521,13 +538,14 @@ def plan(
     )
 
 
-@app.command()
+@app.command(rich_help_panel=_TUNE)
 def profile(
     file: ManifestArgument,
     profiles: ProfilesOption = None,
     refresh: Annotated[bool, typer.Option("--refresh", help="Ignore cached profiles and measure again.")] = False,
     pairs: Annotated[
-        bool, typer.Option("--pairs", help="Also measure the interference of members that share a device.")
+        bool,
+        typer.Option("--pairs", "--interference", help="Also measure the interference of members that share a device."),
     ] = False,
     data: SampleOption = None,
     columns: ColumnsOption = "",
@@ -558,7 +576,7 @@ def profile(
     show_profiles(file, profiles or [], refresh=refresh, pairs=pairs, data=sample, output=output)
 
 
-@app.command()
+@app.command(rich_help_panel=_SERVE)
 def doctor(
     file: Annotated[
         Path | None, typer.Argument(metavar="[MANIFEST]", help="Also compare its engines with the reference models.")
@@ -580,7 +598,7 @@ def doctor(
     raise typer.Exit(run_doctor(file, output))
 
 
-@app.command()
+@app.command(rich_help_panel=_TUNE)
 def partition(
     file: Annotated[Path, typer.Argument(metavar="FILE.onnx", help="The model.")],
     objective: Annotated[
@@ -605,10 +623,15 @@ def partition(
             "the speedup over one core, overall and by operator type, and the cost of launches and copies.",
         ),
     ] = None,
-    rows: Annotated[int, typer.Option(min=1, max=65_536, help="Batch size.")] = 1,
+    rows: Annotated[int, typer.Option("--rows", "--batch-size", min=1, max=65_536, help="Batch size.")] = 1,
     shape: Annotated[
         list[str] | None,
-        typer.Option(metavar="INPUT=N,N", help="An input's shape, if the model has variable dimensions."),
+        typer.Option(
+            "--shape",
+            "--batch-shape",
+            metavar="INPUT=N,N",
+            help="An input's shape with the batch axis, if the model has variable dimensions.",
+        ),
     ] = None,
     html: Annotated[Path | None, _html_option("schedule")] = None,
     output: OutputOption = OutputFormat.TABLE,
@@ -639,7 +662,7 @@ def partition(
     show_partition(file, target, names, simulated=simulated_gpu, rows=rows, shapes=shapes, html=html, output=output)
 
 
-@app.command()
+@app.command(rich_help_panel=_PREDICT)
 def predict(
     address: AddressArgument,
     data: Annotated[
@@ -659,8 +682,10 @@ def predict(
     save: Annotated[
         Path | None,
         typer.Option(
+            "--save",
+            "--out",
             help="Write the outputs to a file instead of stdout: .npz, .npy, .csv, .tsv, .parquet, .json, .jsonl. "
-            "Masks and other results that are files need a folder."
+            "Masks and other results that are files need a folder.",
         ),
     ] = None,
     columns: ColumnsOption = "",
@@ -693,7 +718,7 @@ def predict(
     sys.exit(show_predictions(address, port, data, options, output))
 
 
-@app.command()
+@app.command(rich_help_panel=_PREDICT)
 def score(
     file: ManifestArgument,
     data: Annotated[
@@ -740,12 +765,14 @@ def score(
     queue: Annotated[str | None, _job_option("Kueue LocalQueue of the Job.")] = None,
     priority_class: Annotated[str | None, _job_option("PriorityClass of the pods.")] = None,
     secret: Annotated[str | None, _job_option("Secret with the credentials for --data and --out.")] = None,
-    image: Annotated[str | None, _job_option("Runtime image. Default: the one that the operator uses.")] = None,
+    image: Annotated[
+        str | None, _job_option("Runtime image. Default: the one that the operator uses.", "--image", "--runtime-image")
+    ] = None,
     dry_run: Annotated[bool, _job_option("Print the Job instead of creating it.", "--dry-run")] = False,
     namespace: NamespaceOption = None,
     context: ContextOption = None,
 ) -> None:
-    """Run a whole dataset through an ensemble, and write the outputs to a folder.
+    """Batch inference: run a whole dataset through an ensemble, and write the outputs to a folder.
 
     Plans for throughput, starts the runtime, streams the data through it, and stops. After an interruption, run the
     same command again. Bad rows are listed in _errors.jsonl in the output folder, and make the exit code 3.
@@ -776,7 +803,7 @@ def score(
     sys.exit(score_locally(file, data, out, options=options, profiles=profiles or [], shard=shard, output=output))
 
 
-@app.command()
+@app.command(rich_help_panel=_TUNE)
 def evaluate(
     file: ManifestArgument,
     data: Annotated[
@@ -836,7 +863,7 @@ def evaluate(
     resize: ResizeOption = False,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
-    """Score each member, and the ensemble without it, on held-out data.
+    """Measure the accuracy of each member, and of the ensemble without it, on held-out data.
 
     Serves the ensemble temporarily and sends it the rows. Also finds the subsets with the best score for their planned
     device time and, with labels, fits member weights and scores them on rows that were not used for fitting.
@@ -869,7 +896,7 @@ def evaluate(
     show_evaluation(file, options, html, output)
 
 
-@app.command()
+@app.command(rich_help_panel=_TUNE)
 def optimize(
     file: ManifestArgument,
     data: Annotated[Path, typer.Option(help="Typical inputs, in any format of `predict`.")],
@@ -919,7 +946,7 @@ def optimize(
     show_optimization(file, options, output, write=write)
 
 
-@app.command()
+@app.command(rich_help_panel=_TUNE)
 def bench(
     address: AddressArgument,
     port: PortOption = 8000,
@@ -1036,7 +1063,7 @@ def abort(name: NameArgument, namespace: NamespaceOption = None, context: Contex
 def add_cluster_commands(app: typer.Typer) -> None:
     """Register the cluster commands, which `ensemblectl` and `kubectl ensemble` share."""
     for command in (status, inventory, explain, restart, promote, abort):
-        app.command()(command)
+        app.command(rich_help_panel=_CLUSTER)(command)
 
 
 add_cluster_commands(app)

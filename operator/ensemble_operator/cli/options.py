@@ -60,7 +60,7 @@ IncludeOption = Annotated[
     typer.Option(metavar="OUTPUT", help="Also return an output that is computed only on request. Repeatable."),
 ]
 PortOption = Annotated[int, typer.Option("--port", min=1, max=65_535, help="HTTP port of the local server.")]
-OutputOption = Annotated[OutputFormat, typer.Option("--output", "-o", help="Output format.")]
+OutputOption = Annotated[OutputFormat, typer.Option("--output", "--output-format", "-o", help="Format of stdout.")]
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The ensemble's name.")]
 NamespaceOption = Annotated[
     str | None, typer.Option("--namespace", "-n", help="Kubernetes namespace. Default: the context's namespace.")

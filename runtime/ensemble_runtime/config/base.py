@@ -295,6 +295,12 @@ class Hosting(Choice):
     PER_DEVICE = "PerDevice"
     ISOLATED = "Isolated"
 
+    @classmethod
+    def _missing_(cls, value: object) -> Self | None:
+        """Read `Auto` as `PerCell`, so that the spelling changes no hash."""
+        is_auto = isinstance(value, str) and value.lower() == "auto"
+        return super()._missing_("PerCell" if is_auto else value)
+
 
 class PartitionObjective(Choice):
     """The objective for partitioning one member across two devices."""

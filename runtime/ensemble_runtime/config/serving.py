@@ -152,9 +152,10 @@ class Serving(Schema):
     hosting: Hosting = Field(
         Hosting.PER_CELL,
         description=(
-            "Which cells share a worker process. PerCell: only those of a GPU, or of any device in a cascade. "
-            "PerDevice: those of a device. Isolated: none."
+            "Which cells share a worker process. Auto, or its synonym PerCell: only those of a GPU, or of any device "
+            "in a cascade. PerDevice: those of a device. Isolated: none."
         ),
+        json_schema_extra={"enum": [*(choice.value for choice in Hosting), "Auto"]},
     )
 
     grpc_port: int | None = Field(

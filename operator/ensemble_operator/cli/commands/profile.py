@@ -68,7 +68,7 @@ def _render_transforms(profile: Profile | None) -> Iterator[RenderableType]:
 def _render(prepared: PlanningInput, known: Sequence[tuple[str, Profile]]) -> Iterator[RenderableType]:
     columns = ["member", "device type", "batch size", "ms a batch", "rows/s", "MiB"]
     if any(point.further_seconds for _, profile in known for point in profile.points):
-        columns.append("ms a further fold")
+        columns.append("ms per fused member")
     rows = [[name, p.device_type, *_format_point(point)][: len(columns)] for name, p in known for point in p.points]
     yield titled_table(f"What the members of '{prepared.ensemble.metadata.name}' cost", columns, rows, left=2)
     if engines := [f"{name} on {profile.device_type}: {profile.engine}" for name, profile in known if profile.engine]:
