@@ -39,8 +39,17 @@ def render_predictions(outputs: Arrays, names: Sequence[str], server: ServedMode
         [names[i] if names else str(i), *(format_cell(name, i) for name in outputs)]
         for i in range(min(total, _MAX_ROWS))
     ]
-    table = titled_table(f"{total} rows", ["row", *outputs], rows)
+    headings = [_format_heading(name, values) for name, values in outputs.items()]
+    table = titled_table(f"{total} rows", ["row", *headings], rows)
     return table if total <= _MAX_ROWS else Group(table, f"and {total - _MAX_ROWS} more rows; -o json prints them all")
+
+
+def _format_heading(name: str, values: NDArray[Any]) -> str:
+    """Point out an output that has the members' name for their logits, although the ensemble returns probabilities."""
+    may_be_logits = "logit" in name.lower() and values.dtype.kind == "f" and values.ndim == 2
+    if may_be_logits and (values >= 0).all() and np.allclose(values.sum(axis=1), 1, atol=1e-3):
+        return f"{name} (probabilities)"
+    return name
 
 
 def format_row(batch: NDArray[Any], spec: TensorSpec | None, classes: Sequence[str]) -> str:
@@ -73,9 +82,9 @@ def format_row(batch: NDArray[Any], spec: TensorSpec | None, classes: Sequence[s
 
 def _format_scores(scores: NDArray[Any], classes: Sequence[str], at_least: int = 0) -> str:
     highest = (-scores).argsort(kind="stable")[: max(_TOP_CLASSES, min(at_least, _MAX_VALUES))]
-    return ", ".join(
-        f"{_format_value(get_class_name(index, classes))} {_format_value(scores[index])}" for index in highest
-    )
+    entries = [f"{_format_value(get_class_name(index, classes))} {_format_value(scores[index])}" for index in highest]
+    separator = "; " if any("," in name for name in classes) else ", "  # ImageNet has "bell cote, bell cot"
+    return separator.join(entries)
 
 
 def _format_map(row: NDArray[Any], spec: TensorSpec, classes: Sequence[str]) -> str:

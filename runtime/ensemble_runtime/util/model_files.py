@@ -66,6 +66,8 @@ def _identify_archive(path: Path) -> str | None:
             names = archive.namelist()
             if "config.json" in names and any(name.startswith("model.weights.") for name in names):
                 return "a Keras model; convert it with `ensemblectl export FILE`"
+            if names and all(name.endswith(".npy") for name in names):
+                return "NumPy arrays, not a model"
             pickled = next((name for name in names if name.partition("/")[2] == "data.pkl"), None)
             if pickled is None:
                 return "a zip archive, but not a model; if it contains models, extract them with `unzip FILE`"

@@ -45,6 +45,7 @@ FILES = {
     "yolo.pt": (lambda x: torch.save({"model": "ultralytics.nn.tasks"}, x), "yolo export"),
     "cut.ckpt": (write_truncated, "truncated or corrupt"),
     "a.keras": (lambda x: write_zip(x, "config.json", "model.weights.h5"), "Keras.*ensemblectl export"),
+    "rows.npz": (lambda x: write_zip(x, "image.npy"), "NumPy arrays"),
     "a.zip": (lambda x: write_zip(x, "model.onnx"), "unzip"),
     "a.onnx.gz": (lambda x: x.write_bytes(gzip.compress(b"model")), "gunzip"),
     "a.tflite": (lambda x: x.write_bytes(b"\x1c\0\0\0TFL3"), "tf2onnx.convert --tflite"),

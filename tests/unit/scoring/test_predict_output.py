@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from ensemble_operator.client.inference import validate_inputs
 from ensemble_operator.client.server import ServedModel, TensorMetadata
 from ensemble_operator.data.files import read_rows, save_outputs
-from ensemble_operator.reports.predictions import format_row
+from ensemble_operator.reports.predictions import _format_heading, format_row
 from ensemble_operator.scoring.prediction import Predictions, mask_labels_of_nan_rows
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import DataError
@@ -123,3 +123,15 @@ def test_detections_are_saved_as_one_line_per_box(tmp_path: Path) -> None:
 )
 def test_row_is_printed_by_kind(spec: TensorSpec | None, row: Any, expected: str) -> None:
     assert format_row(np.array([row], float), spec, ("cat", "dog")) == expected
+
+
+def test_class_names_with_commas_stay_apart() -> None:
+    scores = np.array([[0.75, 0.25]])
+    assert format_row(scores, output("MultiClass", 2), ["palace", "bell cote, bell cot"]).startswith(
+        "palace 0.75; bell"
+    )
+
+
+@pytest.mark.parametrize(("row", "heading"), [([0.75, 0.25], "logits (probabilities)"), ([3.0, -2.0], "logits")])
+def test_heading_says_when_logits_have_become_probabilities(row: list[float], heading: str) -> None:
+    assert _format_heading("logits", np.array([row])) == heading
