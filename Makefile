@@ -120,6 +120,7 @@ lock: $(DEV_READY) ## Pin what images, tests and demo install, with hashes (requ
 	$(LOCK) pyproject.toml --extra gpu-cuda12 $(IMAGE_EXTRAS) --extra torch-extras -o requirements/runtime-cuda12.lock
 	$(LOCK_HERE) --extra dev -o requirements/dev.lock
 	$(LOCK_HERE) --extra demo --constraint requirements/dev.lock -o requirements/demo.lock
+	$(LOCK) requirements/release.in --constraint requirements/dev.lock -o requirements/release.lock
 	$(COMPILE) --universal requirements/bench-gpu.in --constraint requirements/dev.lock -o requirements/bench-gpu.lock
 
 venv: $(DEV_READY) ## Make .venv and install the project with its tools

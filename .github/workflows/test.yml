@@ -4,7 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
-  workflow_call:
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -25,8 +25,12 @@ jobs:
         with:
           go-version: "1.26"
           cache: false
+      # With micromamba, the tests take most of Kubernetes from conda-forge instead of building it.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - name: Free disk space for torch and the test cluster
-        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup /usr/share/swift /opt/hostedtoolcache/CodeQL
       - name: Install the keys that debootstrap needs for the test images
         run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
       # The test cluster's nodes need root. The tests also run actionlint on these workflows.
