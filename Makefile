@@ -20,6 +20,7 @@ ENCLOSED = $(BIN)/python tests/support/testbed/enclosure.py
 TORCH_PYTHON = $(firstword $(wildcard $(BIN)/python) $(PYTHON))
 CODE := operator runtime tests examples benchmarks tools
 REGISTRY ?= localhost
+BENCHMARKS := $(shell sed -n 's/^bench-\([a-z0-9-]*\):.*/\1/p' Makefile)
 
 # The tests start hundreds of Python processes, and without cached bytecode each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -31,7 +32,7 @@ unexport PYTHONDONTWRITEBYTECODE
 	bench-gpu bench-photos bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
 
 help: ## List these commands
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / && !/^bench-/ { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: $(DEMO_READY) ## Train five members, serve them as one ensemble, show what it is worth
 	$(BIN)/python examples/digits/demo.py
@@ -125,6 +126,14 @@ lock: $(DEV_READY) ## Pin what images, tests and demo install, with hashes (requ
 
 venv: $(DEV_READY) ## Make .venv and install the project with its tools
 
+# `make bench NAME=real` and `make bench-real` are the same.
+.PHONY: bench
+bench: $(addprefix bench-,$(filter $(NAME),$(BENCHMARKS))) ## Run a benchmark: NAME=real [ARGS=--record]; without NAME, list them
+ifeq ($(filter $(NAME),$(BENCHMARKS)),)
+	@awk -F ':.*## ' 'sub(/^bench-/, "") { printf "  make bench NAME=%-16s %s\n", $$1, $$2 }' Makefile | sort
+	@test -z "$(NAME)" || { echo "NAME: got '$(NAME)', expected one of the above" >&2; exit 2; }
+endif
+
 bench-real: $(DEV_READY) ## Published image and text models and tree folds, beside mosec and the bare engines (needs wrk)
 	$(BIN)/python benchmarks/real.py $(ARGS)
 	$(BIN)/python benchmarks/trees.py $(ARGS)
@@ -148,71 +157,71 @@ bench-autoscale: $(DEV_READY) ## The autoscaling policy beside HPAs, in simulati
 	$(BIN)/python benchmarks/autoscale.py $(ARGS)
 
 bench-plumbing: $(DEV_READY) ## Requests/s of tiny members against a bare server and mosec (needs wrk)
-	$(BIN)/python benchmarks/plumbing.py
+	$(BIN)/python benchmarks/plumbing.py $(ARGS)
 
 bench-gateways: $(DEV_READY) ## What further gateways bring, or cost where there is no core for them (needs wrk)
-	$(BIN)/python benchmarks/gateways.py
+	$(BIN)/python benchmarks/gateways.py $(ARGS)
 
 bench-before: $(DEV_READY) ## Throughput and latency compared with another commit: BASE=HEAD~1 [ONLY=planned] (needs wrk)
-	$(BIN)/python benchmarks/before.py
+	$(BIN)/python benchmarks/before.py $(ARGS)
 
 bench-waits: $(DEV_READY) ## How long small requests wait beside large ones
-	$(BIN)/python benchmarks/waits.py
+	$(BIN)/python benchmarks/waits.py $(ARGS)
 
 bench-grpc: $(DEV_READY) ## gRPC against HTTP, and against Triton with the same members (needs wrk and h2load; fetches nvidia-pytriton)
-	$(BIN)/python benchmarks/grpc_beside_http.py
-	$(BIN)/python benchmarks/grpc_beside_triton.py
+	$(BIN)/python benchmarks/grpc_beside_http.py $(ARGS)
+	$(BIN)/python benchmarks/grpc_beside_triton.py $(ARGS)
 
 soak: $(DEV_READY) ## Ten minutes of mixed load with kills, slow and broken clients: no wrong answer, no leak (ARGS="--seconds 60")
 	$(BIN)/python benchmarks/soak.py $(ARGS)
 
 bench-compute: $(DEV_READY) ## Rows/s of heavy members against the same models run bare
-	$(BIN)/python benchmarks/compute.py
+	$(BIN)/python benchmarks/compute.py $(ARGS)
 
 bench-bulk: $(DEV_READY) ## Rows/s of requests of 1,024 rows against the same models run bare, and in mosec
-	$(BIN)/python benchmarks/bulk.py
+	$(BIN)/python benchmarks/bulk.py $(ARGS)
 
 bench-cascade: $(DEV_READY) ## Requests/s with and without a cascade (needs wrk)
-	$(BIN)/python benchmarks/cascade.py
+	$(BIN)/python benchmarks/cascade.py $(ARGS)
 
 bench-folds: $(DEV_READY) ## Folds of one model as one, beside the same members apart (needs wrk)
-	$(BIN)/python benchmarks/folds.py
+	$(BIN)/python benchmarks/folds.py $(ARGS)
 
 bench-nnunet: $(DEV_READY) ## A served nnU-Net folder beside nnUNetv2_predict, on synthetic volumes (ARGS=--gpus or --memory)
 	$(BIN)/python benchmarks/nnunet.py $(ARGS)
 
 bench-simulated: $(DEV_READY) ## Throughput on simulated GPUs against the plan's promise
-	$(BIN)/python benchmarks/simulated.py
+	$(BIN)/python benchmarks/simulated.py $(ARGS)
 
 bench-memory: $(DEV_READY) ## Memory of each further cell
-	$(BIN)/python benchmarks/memory.py
+	$(BIN)/python benchmarks/memory.py $(ARGS)
 
 bench-start: $(DEV_READY) ## Seconds from start to ready
-	$(BIN)/python benchmarks/starting.py
+	$(BIN)/python benchmarks/starting.py $(ARGS)
 
 bench-images: $(DEV_READY) ## Sizes of the images (needs root, buildah, debootstrap)
-	$(BIN)/python benchmarks/images.py
+	$(BIN)/python benchmarks/images.py $(ARGS)
 
 bench-lost-node: $(DEV_READY) ## Time without service when the node of the only copy dies (needs what test-e2e needs)
-	$(BIN)/python benchmarks/lost_node.py
+	$(BIN)/python benchmarks/lost_node.py $(ARGS)
 
 bench-operator: $(DEV_READY) ## The operator's response, and 1,000 ensembles on 1,000 nodes (builds a control plane once)
-	$(BIN)/python benchmarks/operator_response.py
-	$(BIN)/python benchmarks/operator_scale.py
+	$(BIN)/python benchmarks/operator_response.py $(ARGS)
+	$(BIN)/python benchmarks/operator_scale.py $(ARGS)
 
 bench-cluster: $(DEV_READY) ## Seconds from kubectl apply to the first prediction (root on Linux)
-	$(ENCLOSED) $(BIN)/python benchmarks/first_prediction.py
+	$(ENCLOSED) $(BIN)/python benchmarks/first_prediction.py $(ARGS)
 
 bench-span: $(DEV_READY) ## What a member on another node costs its head (needs wrk)
-	$(BIN)/python benchmarks/span.py
+	$(BIN)/python benchmarks/span.py $(ARGS)
 
 bench-partition: $(DEV_READY) ## Recurrent models on two cores against one, and against the machine's capacity
-	$(BIN)/python benchmarks/partition.py
-	$(BIN)/python benchmarks/partition_mixed.py
-	$(BIN)/python benchmarks/partition_wide.py
+	$(BIN)/python benchmarks/partition.py $(ARGS)
+	$(BIN)/python benchmarks/partition_mixed.py $(ARGS)
+	$(BIN)/python benchmarks/partition_wide.py $(ARGS)
 
 bench-partition-gpu: $(GPU_READY) ## Recurrent models on a GPU and a core (needs a GPU; changes .venv as test-gpu does)
-	$(BIN)/python benchmarks/partition_gpu.py
+	$(BIN)/python benchmarks/partition_gpu.py $(ARGS)
 
 bench-gpu: ## Compare ensembles on a GPU with its ceiling and other servers, then the image and text workflows (ARGS=--small)
 	@$(TORCH_PYTHON) -c 'import importlib.util as u, sys; sys.exit(None if u.find_spec("torch") else "torch is missing: run make venv first")'
@@ -220,7 +229,7 @@ bench-gpu: ## Compare ensembles on a GPU with its ceiling and other servers, the
 	$(TORCH_PYTHON) benchmarks/gpu_workflows.py $(ARGS)
 
 bench-planner: $(DEV_READY) ## Gain of the planner over its baseline, over many random problems
-	$(BIN)/python benchmarks/planner_sweep.py
+	$(BIN)/python benchmarks/planner_sweep.py $(ARGS)
 
 clean: ## Remove caches and what the demo trained; .venv stays
 	rm -rf examples/digits/build build/digits-torch .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache

@@ -77,7 +77,8 @@ def test_python_script_exists(command: Command) -> None:
 @pytest.mark.parametrize("command", of("make"))
 def test_make_target_exists(command: Command) -> None:
     targets = re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    words = [word for word in command.words if "=" not in word]
+    words = [word.replace("NAME=", "bench-") for word in command.words]
+    words = [word for word in words if "=" not in word]
     assert set(words[1:]) <= set(targets)
 
 
