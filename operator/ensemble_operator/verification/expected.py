@@ -10,16 +10,35 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.messages import format_names
-from ensemble_operator.verification.rows import Arrays
+from ensemble_operator.verification.rows import Arrays, SelectedRows
 from ensemble_runtime.config import OutputKind, TensorSpec
+from ensemble_runtime.config.outputs import BOX_COLUMNS
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.columns import find_columns
 from ensemble_runtime.util.differences import ValuePair, add_negative_class
 
 Array = NDArray[Any]
 
-_ROW_NAME = re.compile(r"|unnamed: \d+|index|row|file|id|.*_id", re.IGNORECASE)
+_ROW_NAME = re.compile(r"|unnamed: \d+|index|row|file|filename|id|.*_id", re.IGNORECASE)
 """Columns that identify a row, such as the index that pandas writes."""
+_FILE_COLUMNS = ("file", "filename")
+"""`predict --save` writes the first, which `np.savez` does not accept as a name."""
+
+
+def locate_rows(expected: Arrays, rows: SelectedRows) -> NDArray[np.intp]:
+    """Return where the user's predictions hold each selected row: by a column of file names, or else in order.
+
+    Raises:
+        DataError: That column lacks one of the files.
+    """
+    column = next((name for name in _FILE_COLUMNS if name in expected), None)
+    if column is None or not rows.items:
+        return rows.indices
+    positions = {str(name): position for position, name in enumerate(expected[column])}
+    missing = [item.name for item in rows.items if item.name not in positions]
+    if missing:
+        raise DataError(f"--expected: `{column}` lacks {format_names(missing)}; list the names relative to --data")
+    return np.array([positions[item.name] for item in rows.items], np.intp)
 
 
 def pair_with_expected(
@@ -44,7 +63,10 @@ def pair_with_expected(
     pairs = {}
     for name, names in columns.items():
         values = expected[names[0]] if len(names) == 1 else np.stack([expected[column] for column in names], axis=1)
-        pairs[name] = _pair(name, specs.get(name), values, served[name])
+        if name in specs and specs[name].kind is OutputKind.DETECTION:
+            pairs[name] = _pair_boxes(name, values, served[name])
+        else:
+            pairs[name] = _pair(name, specs.get(name), values, served[name])
     return pairs
 
 
@@ -111,6 +133,25 @@ def _pair(name: str, spec: TensorSpec | None, expected: Array, served: Array) ->
         return ValuePair(expected, served)
     class_axis = None if spec.has_sigmoid and not has_distribution else spec.axis_index + 1
     return ValuePair(expected, served, are_probabilities=True, class_axis=class_axis)
+
+
+def _pair_boxes(name: str, expected: Array, served: Array) -> ValuePair:
+    """Pad the boxes of both sides to one number."""
+    row_shape = expected.shape[1:]
+    is_flattened = len(row_shape) == 1 and row_shape[0] % BOX_COLUMNS == 0
+    has_box_rows = row_shape[1:] == (BOX_COLUMNS,)
+    if expected.dtype.kind != "f" or not (is_flattened or has_box_rows):
+        raise DataError(
+            f"--expected: got {expected.dtype} {list(row_shape)} in a row, expected floats [boxes, {BOX_COLUMNS}] for "
+            f"output '{name}'; save x1, y1, x2, y2, score and class, padded with zeros"
+        )
+    expected = expected.reshape(len(expected), -1, BOX_COLUMNS)
+    count = max(expected.shape[1], served.shape[1])
+    return ValuePair(_pad_boxes(expected, count), _pad_boxes(served, count))
+
+
+def _pad_boxes(boxes: Array, count: int) -> Array:
+    return np.pad(boxes, ((0, 0), (0, count - boxes.shape[1]), (0, 0)))
 
 
 def _pair_labels(expected: Array, indices: Array, classes: tuple[str, ...]) -> ValuePair:

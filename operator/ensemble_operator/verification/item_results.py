@@ -14,7 +14,7 @@ from ensemble_operator.scoring.prediction import show_row_progress
 from ensemble_operator.verification.rows import Arrays
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.util.comparison import Comparison
-from ensemble_runtime.util.differences import Tolerance, ValuePair
+from ensemble_runtime.util.differences import Tolerance, ValuePair, summarize_differences
 
 Array = NDArray[Any]
 
@@ -49,6 +49,16 @@ def compare_servers(
     # A label changes with the smallest difference in a near tie, so the probabilities decide if they are there.
     judged = [name for name in names if not (server.outputs[name].is_derived and server.outputs[name].of in names)]
     return [_summarize(name, np.array(differences[name]), rows, tolerance) for name in judged]
+
+
+def compare_pair(
+    name: str, spec: TensorSpec | None, values: ValuePair, rows: Array, tolerance: Tolerance
+) -> Comparison:
+    """Compare the values of one output. Boxes are matched, because their order and their scale mean nothing."""
+    if spec is None or spec.kind is not OutputKind.DETECTION:
+        return summarize_differences(name, values, rows, tolerance)
+    differences = [measure_difference(spec, *boxes) for boxes in zip(values.expected, values.served, strict=True)]
+    return _summarize(name, np.array(differences), rows, tolerance)
 
 
 def _summarize(output: str, differences: Array, rows: Array, tolerance: Tolerance) -> Comparison:
@@ -94,6 +104,10 @@ def _compare_boxes(expected: Array, served: Array) -> float:
 
     The total counts as at least one confident box, so that a single weak box at the threshold weighs little.
     """
+    if not (np.isfinite(expected).all() and np.isfinite(served).all()):
+        return np.inf
+    expected = _remove_empty_boxes(expected)
+    served = _remove_empty_boxes(served)
     is_same_class = expected[:, None, BOX_CLASS] == served[None, :, BOX_CLASS]
     shared_scores = np.minimum(expected[:, None, BOX_SCORE], served[None, :, BOX_SCORE])
     reproduced = shared_scores * _measure_overlaps(expected, served) * is_same_class
@@ -102,6 +116,12 @@ def _compare_boxes(expected: Array, served: Array) -> float:
         total = boxes[:, BOX_SCORE].sum()
         shares.append((total - reproduced.max(axis=axis, initial=0).sum()) / max(1.0, total))
     return float(max(0.0, *shares))
+
+
+def _remove_empty_boxes(boxes: Array) -> Array:
+    """Return the boxes that have an area. The others overlap nothing, not even themselves."""
+    kept: Array = boxes[(boxes[:, 2:4] > boxes[:, :2]).all(axis=1)]
+    return kept
 
 
 def _measure_overlaps(first: Array, second: Array) -> Array:

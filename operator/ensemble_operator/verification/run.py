@@ -14,8 +14,8 @@ from ensemble_operator.data.values import fill_gaps
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.messages import note, note_if_no_tty
 from ensemble_operator.reports.verification import VerificationReport
-from ensemble_operator.verification.expected import pair_with_expected
-from ensemble_operator.verification.item_results import compare_servers
+from ensemble_operator.verification.expected import locate_rows, pair_with_expected
+from ensemble_operator.verification.item_results import compare_pair, compare_servers
 from ensemble_operator.verification.members import (
     check_members,
     find_loosest_tolerance,
@@ -38,7 +38,6 @@ from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.errors import DataError, EnsembleError, VerificationError
 from ensemble_runtime.util.comparison import Comparison
-from ensemble_runtime.util.differences import summarize_differences
 from ensemble_runtime.util.samples import Samples
 
 _INIT_ROWS = 200
@@ -172,7 +171,8 @@ def _compare_with_expected(
         expected = _read_expected(Path(options.expected), server, rows, options)
     tolerance = default if options.tolerance is None else Tolerance(options.tolerance)
     pairs = pair_with_expected(expected, outputs, server.outputs, note)
-    return [summarize_differences(name, values, rows.indices, tolerance) for name, values in pairs.items()]
+    specs = server.outputs
+    return [compare_pair(name, specs.get(name), values, rows.indices, tolerance) for name, values in pairs.items()]
 
 
 def _read_expected(file: Path, server: ServedModel, rows: SelectedRows, options: VerifyOptions) -> Arrays:
@@ -180,7 +180,7 @@ def _read_expected(file: Path, server: ServedModel, rows: SelectedRows, options:
     arrays = read_rows(file, options.source.options.text_format, lambda name: name.casefold() in text_outputs)
     assert not isinstance(arrays, ImageFolder)
     _require_row_count(arrays, rows.total)
-    return take_rows({name: fill_gaps(values) for name, values in arrays.items()}, rows.indices)
+    return take_rows({name: fill_gaps(values) for name, values in arrays.items()}, locate_rows(arrays, rows))
 
 
 def _require_row_count(arrays: Arrays, total: int) -> None:

@@ -122,6 +122,7 @@ class _Checker:
             return MemberCheck(member=member.name, cause=str(error))
 
     def _open(self, member: Member) -> Reference:
+        self._require_comparable_outputs()
         open_reference = _choose_reference(member)
         rows = add_stacked_columns(self._user_rows, self._request, member, self._served)
         model = fetch(member.model, self._cache)
@@ -168,10 +169,13 @@ class _Checker:
         )
 
     def _list_comparable_outputs(self) -> list[TensorSpec]:
-        outputs = [spec for spec in self._request.outputs if not spec.is_derived]
-        if any(spec.kind is OutputKind.DETECTION for spec in outputs):
+        return [spec for spec in self._request.outputs if not spec.is_derived]
+
+    def _require_comparable_outputs(self) -> None:
+        if any(spec.kind is OutputKind.DETECTION for spec in self._request.outputs):
             raise NoReferenceError("only the server decodes its boxes; use --expected")
-        return outputs
+        if any(spec.padding_of is not None for spec in self._request.inputs):
+            raise NoReferenceError("only the server crops its outputs to the photo; use --expected")
 
     def _pair_output(self, member: Member, reference: Reference, spec: TensorSpec, result: _LibraryResult) -> Mismatch:
         request = self._request

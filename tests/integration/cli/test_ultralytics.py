@@ -15,9 +15,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
+import pandas
 import pytest
 
-from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.errors import ModelInvalidError, VerificationError
 from support.detections import fuse_with_reference
 from support.testbed.processes import free_ports
 from support.yolo.local import generate_spec, load_ensemble
@@ -103,6 +104,33 @@ def test_evaluate_compares_subsets_of_folds(exports: Path, tmp_path: Path) -> No
     report = subprocess.run(command, check=True, capture_output=True, text=True).stdout
     assert "mAP" in report
     assert "No subsets" not in report
+
+
+def test_score_writes_the_boxes_of_each_photo(exports: Path, tmp_path: Path) -> None:
+    generate_spec(tmp_path, *(exports / file for file in FOLDS))
+    command = [ENSEMBLECTL, "score", "ensemble.yaml", "--data", exports / "photos", "--out", "boxes"]
+    subprocess.run(command, cwd=tmp_path, check=True)
+    scored = pandas.read_parquet(tmp_path / "boxes").set_index("file")["output0"]
+    for photo, members in read_expected(exports, FOLDS).items():
+        assert_within_one_pixel(np.stack(scored[photo.name]), combine_boxes(members))
+
+
+def test_verify_finds_the_one_photo_whose_boxes_differ(exports: Path, tmp_path: Path) -> None:
+    generate_spec(tmp_path, *(exports / file for file in FOLDS))
+    results = read_expected(exports, FOLDS)
+    expected = np.zeros((len(results), 20, 6))
+    for rows, members in zip(expected, results.values(), strict=True):
+        boxes = combine_boxes(members)
+        rows[: len(boxes)] = boxes[::-1]
+    expected[0, 0, 5] += 1
+    np.savez(tmp_path / "expected.npz", output0=expected, filename=[photo.name for photo in results])
+
+    command = [ENSEMBLECTL, "verify", "ensemble.yaml", "--data", exports / "photos", "--expected", "expected.npz"]
+    verified = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True)
+    report = " ".join(verified.stdout.split())
+    assert verified.returncode == VerificationError.exit_code
+    assert "in 1 of 4 rows (3)" in report
+    assert "only the server decodes its boxes" in report
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from ensemble_operator.verification.expected import pair_with_expected
+from ensemble_operator.data.file_layout import Item
+from ensemble_operator.verification.expected import locate_rows, pair_with_expected
+from ensemble_operator.verification.rows import SelectedRows
 from ensemble_operator.verification.samples import choose_sample_rows
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance
@@ -81,6 +83,14 @@ def test_predictions_match_as_users_save_them_and_differ_when_reordered(columns,
 def test_predictions_of_another_width_are_rejected():
     with pytest.raises(DataError, match="--expected: got 3 values in a row, expected 2"):
         pair_with_expected({"y": np.eye(3)}, SERVED, SPECS, print)
+
+
+def test_predictions_for_files_are_found_by_name():
+    rows = SelectedRows({}, np.array([0, 2]), 3, [Item("2.jpg", "2", ()), Item("10.jpg", "10", ())])
+    assert locate_rows({"file": np.array(["10.jpg", "2.jpg", "3.jpg"])}, rows).tolist() == [1, 0]
+    assert locate_rows({"y": BOTH}, rows).tolist() == [0, 2]
+    with pytest.raises(DataError, match=r"`file` lacks 10\.jpg"):
+        locate_rows({"file": np.array(["1.jpg", "2.jpg", "3.jpg"])}, rows)
 
 
 def test_samples_include_missing_values_and_the_longest_text():

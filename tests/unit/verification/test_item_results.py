@@ -5,8 +5,11 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from ensemble_operator.verification.item_results import measure_difference
+from ensemble_operator.verification.expected import pair_with_expected
+from ensemble_operator.verification.item_results import compare_pair, measure_difference
 from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.config.tolerances import Tolerance
+from ensemble_runtime.errors import DataError
 from support.vision import BOXES, SCORES, declare_mask
 
 CAT = [0, 0, 10, 10, 1.0, 0]
@@ -34,6 +37,35 @@ def test_boxes_differ_by_the_share_of_the_score_that_is_not_reproduced(
 
     assert measure_difference(spec, expected, np.array(served, np.float32)) == pytest.approx(difference)
     assert measure_difference(spec, np.array(served, np.float32), expected) == pytest.approx(difference)
+
+
+def find_mismatched_photos(expected: np.ndarray, served: np.ndarray) -> list[int]:
+    spec = TensorSpec.model_validate(BOXES)
+    (pair,) = pair_with_expected({"boxes": expected}, {"boxes": served}, {"boxes": spec}, print).values()
+    return list(compare_pair("boxes", spec, pair, np.arange(len(served)), Tolerance(0.05)).mismatched_rows)
+
+
+def test_expected_boxes_may_have_any_order_and_padding() -> None:
+    without_area = [5, 0, 5, 10, 1.0, 0]
+    expected = np.array([[DOG, CAT], [CAT, PADDING], [without_area, CAT]])
+    served = np.array([[CAT, DOG, PADDING], [CAT, DOG, PADDING], [without_area, CAT, PADDING]])
+
+    assert find_mismatched_photos(expected, served) == [1]
+    assert find_mismatched_photos(expected.reshape(3, -1), served) == [1]
+
+
+@pytest.mark.parametrize(("column", "value"), [(0, np.nan), (4, 0.5), (5, 1)], ids=["corner", "score", "class"])
+def test_large_coordinates_hide_no_wrong_value(column: int, value: float) -> None:
+    expected = np.array([[[500, 500, 900, 900, 0.9, 0]]])
+    served = expected.copy()
+    served[0, 0, column] = value
+
+    assert find_mismatched_photos(expected, served) == [0]
+
+
+def test_expected_boxes_without_scores_are_rejected() -> None:
+    with pytest.raises(DataError, match=r"--expected: got float64 \[6, 5\]"):
+        find_mismatched_photos(np.zeros((1, 6, 5)), np.zeros((1, 5, 6)))
 
 
 def test_masks_differ_by_their_share_of_pixels() -> None:
