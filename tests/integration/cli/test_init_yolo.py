@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import numpy as np
@@ -59,3 +60,13 @@ def test_detector_that_is_not_letterboxed_is_reported(tmp_path: Path, metadata: 
     ]
     with pytest.raises(ModelInvalidError, match=message):
         generate_spec(tmp_path, *files)
+
+
+def test_only_tests_import_ultralytics() -> None:
+    """Its license is the AGPL."""
+    root = Path(__file__).parents[3]
+    folders = ("operator", "runtime", "benchmarks", "examples", "tools")
+    sources = [file for folder in folders for file in (root / folder).rglob("*.py")]
+    statement = re.compile(r"^\s*(from|import) ultralytics\b", re.MULTILINE)
+    assert statement.search((root / "tests/support/yolo/run_ultralytics.py").read_text())
+    assert not [file for file in sources if statement.search(file.read_text())]

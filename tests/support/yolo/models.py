@@ -15,18 +15,28 @@ REQUIREMENT = "ultralytics==8.4.190"
 SCRIPT = Path(__file__).with_name("run_ultralytics.py")
 
 
+def provide_python() -> Path:
+    """Return the interpreter that can import Ultralytics."""
+    return provide_environment(REQUIREMENT) / "python"
+
+
+def build_offline_variables(settings_folder: Path) -> dict[str, str]:
+    """Return the environment variables that keep Ultralytics silent, offline, and out of the user's settings."""
+    return {"YOLO_OFFLINE": "1", "YOLO_AUTOINSTALL": "0", "YOLO_VERBOSE": "0", "YOLO_CONFIG_DIR": str(settings_folder)}
+
+
 def provide_exports() -> Path:
     """Return the folder that `run_ultralytics.py` fills. It is built once for each version of that script."""
     key = hashlib.sha256(REQUIREMENT.encode() + SCRIPT.read_bytes()).hexdigest()[:10]
     folder = CACHE.parent / "models" / f"ultralytics-{key}"
     if folder.exists():
         return folder
-    python = provide_environment(REQUIREMENT) / "python"
+    python = provide_python()
     folder.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder.parent) as scratch:
         exports = Path(scratch, "exports")
         exports.mkdir()
-        offline = {"YOLO_OFFLINE": "1", "YOLO_AUTOINSTALL": "0", "YOLO_VERBOSE": "0", "YOLO_CONFIG_DIR": scratch}
+        offline = build_offline_variables(Path(scratch))
         subprocess.run([python, "-P", SCRIPT, exports], env=os.environ | offline, cwd=scratch, check=True)
         if not folder.exists():  # another test process may have been faster
             shutil.move(exports, folder)
