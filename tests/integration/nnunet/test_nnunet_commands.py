@@ -91,8 +91,7 @@ def test_logits_beyond_fp16_give_an_error_and_no_mask(imported: Imported, tmp_pa
 
     with serve(manifest) as server:
         status, body = post_scan(server.url, (provide_trained("2d").images / "scan_0_0000.nii.gz").read_bytes())
-    assert status == 500, body
-    assert "too large" in manifest.with_suffix(".log").read_text()
+    assert status == 500 and b"too large" in body, body
 
 
 def test_cascade_configuration_is_rejected_by_name(tmp_path: Path) -> None:
