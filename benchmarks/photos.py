@@ -39,6 +39,8 @@ GPU = "simulated-gpu"
 MEMBERS = ("a", "b", "c")
 BATCH_SIZES = (1, 2, 4, 8, 16)
 CONNECTIONS = 16
+WARM_UP_SECONDS = 0.5
+"""With a warm-up, the requests in flight at the start and at the end of a run do not bias its rate."""
 HD = (1920, 1080)
 SMALL = (500, 375)
 LARGE = (8660, 5774)
@@ -175,7 +177,7 @@ class Saturation:
     def __call__(self) -> float:
         before = processor_seconds(self.served.pid)
         started = time.monotonic()
-        rate = wrk(self.served.build_request(self.photo), CONNECTIONS, self.seconds).per_second
+        rate = wrk(self.served.build_request(self.photo), CONNECTIONS, self.seconds, WARM_UP_SECONDS).per_second
         busy_cores = (processor_seconds(self.served.pid) - before) / (time.monotonic() - started)
         self.rates.append(rate)
         ask(self.served.build_request(self.photo), PATIENCE)  # waits for the requests that wrk has abandoned

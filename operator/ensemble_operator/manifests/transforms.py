@@ -10,7 +10,6 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.manifests.objects import dump_without_defaults, hash_json
 from ensemble_operator.planner import Plan, Problem, TransformStage
-from ensemble_operator.planner.model.gateways import GATEWAY_BYTES
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import MIB, ProfileKey, ProfileTable
 from ensemble_runtime.config import Precision, Serving
@@ -28,6 +27,10 @@ from ensemble_runtime.errors import ManifestError
 
 _REQUEST_SECONDS = 0.0005
 """The CPU time that the gateway and a worker spend on a request, besides the transforms and its bytes."""
+_ITEM_SECONDS = 0.002
+"""The CPU time of passing an item between the processes, if the transforms do not process items in batches."""
+_BYTES_PER_SECOND = 4e8
+"""The bytes of items that the gateway receives and hands to a worker in one CPU second."""
 _WORKER_BYTES = 64 * MIB
 """The memory of a worker before it loads the transforms."""
 _MEMORY_HEADROOM = 2
@@ -104,7 +107,9 @@ def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None) 
     seconds = None
     request_seconds = 0.0
     if facts.rows is not None:
-        overhead = _REQUEST_SECONDS / objective.request_rows + facts.item_bytes / GATEWAY_BYTES
+        overhead = _REQUEST_SECONDS / objective.request_rows + facts.item_bytes / _BYTES_PER_SECOND
+        if not is_batched(transforms):
+            overhead += _ITEM_SECONDS
         seconds = min(point.seconds / point.batch_size for point in profile.points) + overhead
         request_seconds = overhead * objective.request_rows + min(
             point.seconds * math.ceil(objective.request_rows / point.batch_size) for point in profile.points

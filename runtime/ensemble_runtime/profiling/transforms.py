@@ -34,7 +34,8 @@ logger = logging.getLogger(__name__)
 
 _BATCH_SIZES = (1, 16, 128)
 """The batch sizes of transforms that are all batched."""
-_MIN_SECONDS = 0.3
+_MIN_SECONDS = 1.0
+"""The timed CPU seconds of a profile, over all batch sizes. Shorter timings follow the noise of a shared machine."""
 _MAX_SECONDS = 3.0
 """No further item is started after this time."""
 _SHORTEST_SECONDS = 1e-7
@@ -120,7 +121,7 @@ def _measure(chain: Chain, items: Sequence[Tensors], members: int, description: 
         seconds = {size: _time_batches(chain, items, size, predictor) for size in _BATCH_SIZES}
         return _Measurement(description, seconds, 1.0, item_bytes)
     calls = [partial(chain.run, item, predictor) for item in items]
-    mean_seconds, count = _time_calls(calls, predictor)
+    mean_seconds, count = _time_calls(calls, predictor, _MIN_SECONDS)
     return _Measurement(description, {1: mean_seconds}, max(predictor.rows / count, 1 / members), item_bytes)
 
 
@@ -151,10 +152,12 @@ def _time_batches(chain: Chain, items: Sequence[Tensors], size: int, predictor: 
     for _ in range(math.ceil(len(items) / size)):
         chosen = list(islice(endless, size))
         calls.append(partial(process, {name: np.stack([item[name] for item in chosen]) for name in chosen[0]}))
-    return _time_calls(calls, predictor)[0]
+    return _time_calls(calls, predictor, _MIN_SECONDS / len(_BATCH_SIZES))[0]
 
 
-def _time_calls(calls: Sequence[Callable[[], object]], predictor: _SyntheticPredictor) -> tuple[float, int]:
+def _time_calls(
+    calls: Sequence[Callable[[], object]], predictor: _SyntheticPredictor, min_seconds: float
+) -> tuple[float, int]:
     """Return the mean CPU seconds of the calls, and the number of calls whose rows the predictor has counted."""
     started = time.process_time()
     calls[0]()  # lazy imports and caches
@@ -170,7 +173,7 @@ def _time_calls(calls: Sequence[Callable[[], object]], predictor: _SyntheticPred
         count += 1
         seconds = time.process_time() - started
         is_whole_pass = count % len(calls) == 0  # items differ in cost, so each counts equally often
-        if seconds > _MAX_SECONDS or (is_whole_pass and seconds > _MIN_SECONDS):
+        if seconds > _MAX_SECONDS or (is_whole_pass and seconds > min_seconds):
             return seconds / count, count
 
 

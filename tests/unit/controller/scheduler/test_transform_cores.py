@@ -22,6 +22,8 @@ from support.sample_objects import IMAGES, Body, cluster_state, ensemble, make_o
 PINNED = {"uri": "https://m/split.py", "sha256": "c" * 64}
 KEY = "transforms[0].files.code"
 MIB = 2**20
+OVERHEAD_SECONDS = 0.0025
+"""The CPU time of serving an item, besides its transforms."""
 
 
 def with_transform(code: Body = PINNED, **spec: object) -> Body:
@@ -77,13 +79,13 @@ def test_transform_with_code_is_not_profiled_unless_allowed() -> None:
 
 
 # The GPU sustains 800 rows/s, which are 400 items/s. The node has 8 cores for it.
-@pytest.mark.parametrize(("seconds", "cores", "is_bottleneck"), [(0.001, 1, False), (0.008, 4, False), (0.1, 6, True)])
+@pytest.mark.parametrize(("seconds", "cores", "is_bottleneck"), [(0.001, 2, False), (0.006, 4, False), (0.1, 6, True)])
 def test_pod_requests_the_planned_cores_and_memory(seconds: float, cores: int, is_bottleneck: bool) -> None:
     body = with_transform()
     decision = decide(body, profile(), transform_profile(body, seconds), node("node"))
     transform = decision.placement.plans[0].transform
     assert (transform.cores, transform.is_bottleneck) == (cores, is_bottleneck)
-    assert transform.rate == pytest.approx(min(400, cores / seconds), rel=0.02)
+    assert transform.rate == pytest.approx(min(400, cores / (seconds + OVERHEAD_SECONDS)), rel=0.02)
 
     data, pod = render(body, decision)
     _, plain_pod = render(ensemble(), decide(ensemble(), profile(), node("node")))
@@ -109,7 +111,7 @@ def test_stated_workers_must_fit_the_node(workers: int, fits: bool) -> None:
 
 def test_light_transform_shares_the_cores_of_cpu_members() -> None:
     body = with_transform(devices={"kinds": ["CPU"]})
-    decision = decide(body, profile("cpu-1"), transform_profile(body, 0.0001), node("node", gpus=0))
+    decision = decide(body, profile("cpu-1"), transform_profile(body, 0.0001, rowsPerItem=8), node("node", gpus=0))
     assert get_requests(render(body, decision)[1])["cpu"] == "1"
 
 
