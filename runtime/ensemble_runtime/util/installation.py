@@ -55,7 +55,8 @@ def _suggest_image(extras: Sequence[str]) -> str:
     for extra, variant in _IMAGE_VARIANTS.items():
         if extra in extras:
             return f"use the runtime image '{variant}'"
-    return suggest_packages(*_list_requirements(extras))
+    arguments = f"--build-arg BASE=THIS_IMAGE --build-arg EXTRAS={','.join(extras)}"
+    return f"derive an image in a clone: docker build -f runtime/extras.Dockerfile {arguments} -t NEW_IMAGE ."
 
 
 def _format_pip_command(action: str, arguments: Sequence[str]) -> str:

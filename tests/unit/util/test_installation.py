@@ -110,6 +110,8 @@ def test_image(monkeypatch: pytest.MonkeyPatch) -> None:
     prefix = "/opt/ensembles"
     assert f"--without-pip {prefix}" in (ROOT / "runtime" / "Dockerfile").read_text()
     monkeypatch.setattr(sys, "prefix", prefix)
-    assert "pip install --target /packages 'gcsfs>=2024.6'" in suggest_extras("gcs")
+    assert "-f runtime/extras.Dockerfile" in suggest_extras("gcs")
+    assert "EXTRAS=gcs " in suggest_extras("gcs")
+    assert "pip install --target /packages pandas" in suggest_packages("pandas")
     assert "'full'" in suggest_extras("torch")
     assert "'cuda12'" in suggest_extras("gpu-cuda12", "torch", replacing=["torch"])
