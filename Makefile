@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
 	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autogluon bench-autoscale bench-plumbing bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-images bench-partition bench-partition-gpu \
-	bench-gpu bench-photos bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
+	bench-gpu bench-photos bench-yolo bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
 
 help: ## List these commands
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / && !/^bench-/ { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -146,6 +146,9 @@ bench-logging: $(DEV_READY) ## The throughput that logging 1% of the requests co
 
 bench-photos: $(DEV_READY) ## 1080p JPEGs per CPU core beside the plan, and small photos beside a tiled one (needs wrk)
 	$(BIN)/python benchmarks/photos.py $(ARGS)
+
+bench-yolo: $(DEV_READY) ## Three YOLO detectors beside Ultralytics with ensemble-boxes (needs wrk; installs Ultralytics)
+	$(BIN)/python benchmarks/yolo.py $(ARGS)
 
 bench-trees: $(DEV_READY) ## Only the LightGBM and XGBoost folds (needs wrk)
 	$(BIN)/python benchmarks/trees.py $(ARGS)
