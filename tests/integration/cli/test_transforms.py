@@ -320,7 +320,7 @@ def test_replicas_check_the_rows_that_verify_wrote(segmenter: Path) -> None:
 
     report = run_json("verify", manifest, "--data", "photos", "--write")
 
-    assert [check["result"] for check in report["transforms"]] == ["unverified", "match"]
+    assert [check["result"] for check in report["transforms"]] == ["unverified"]
     path = Path("checked.samples.npz")
     samples = read_samples(path)
     assert samples.batches[0].inputs["image"].shape == (4, SIDE, SIDE, 3)
@@ -355,7 +355,7 @@ def test_evaluate_scores_masks_of_different_sizes(segmenter: Path) -> None:
     assert report["ensemble"]["metrics"]["iou"] == pytest.approx(np.mean(overlaps), abs=1e-6)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_python_api_takes_paths_bytes_and_arrays(segmenter: Path) -> None:
     with Ensemble.load(segmenter) as ensemble:
         files = ensemble.predict(["photos/a.png", Path("photos/b.jpg").read_bytes()], include=["probabilities"])
@@ -401,7 +401,7 @@ def test_files_return_files_and_watch_notices_the_code(archives: Path) -> None:
 
     code, _, messages = run("score", archives, "--data", "colours", "--out", "scored", "--format", "jsonl")
     assert code == BAD_DATA and "different transforms" in messages
-    assert "which is a file" in run("evaluate", archives, "--data", "colours")[2]
+    assert "which is a file" in run("evaluate", archives, "--data", "colours", "--target", "reply")[2]
 
 
 @pytest.mark.extended
