@@ -107,7 +107,7 @@ def test_each_problem_type_matches_autogluon(
 def test_calibration_and_threshold_are_kept_and_verified(tmp_path: Path) -> None:
     workspace = Workspace(tmp_path, provide_predictor("binary"))
     spec, messages = workspace.init("--data", str(workspace.trained / "rows.csv"))
-    assert "AutoGluon" in messages.splitlines()[-1] and "left out" in messages
+    assert "verified (ensemble)" in messages and "left out" in messages
     probabilities, label = spec["outputs"]
     assert probabilities["temperature"] != 1 and label["threshold"] == 0.37
     workspace.assert_served_as_in_training(spec["transforms"][0]["options"]["model"])
