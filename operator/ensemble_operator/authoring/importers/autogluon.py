@@ -44,8 +44,12 @@ def import_predictor(request: ImportRequest) -> ImportedEnsemble:
         "outputs": result["outputs"],
         "members": [_build_member(fold, request) for fold in result["members"]],
         "combination": {"rule": Rule.WEIGHTED_MEAN.value},
-        # A process for each fold would cost much more memory than the fold itself.
-        "serving": {"hosting": Hosting.PER_DEVICE.value},
+        "serving": {
+            # A process for each fold would cost much more memory than the fold itself.
+            "hosting": Hosting.PER_DEVICE.value,
+            # Most of the generator's time is per call, so further workers would only make the batches smaller.
+            "transformWorkers": 1,
+        },
     }
     return ImportedEnsemble(spec)
 
