@@ -105,11 +105,15 @@ def _convert_tree(tree: Any) -> Tree:
     return Tree(tree.children_left, tree.children_right, tree.feature, tree.threshold, missing_left, values)
 
 
+def _apply_elu(values: Array) -> Array:
+    return np.where(values > 0, values, np.expm1(np.minimum(values, 0)))
+
+
 _LAYERS: Mapping[str, Callable[..., Array]] = {
     "linear": lambda weight, bias, values: values @ weight + bias,
     "affine": lambda scale, shift, values: values * scale + shift,
     "relu": lambda values: np.maximum(values, 0),
-    "elu": lambda values: np.where(values > 0, values, np.expm1(np.minimum(values, 0))),
+    "elu": _apply_elu,
     "tanh": np.tanh,
     "abs": np.abs,
     "sigmoid": sigmoid,
