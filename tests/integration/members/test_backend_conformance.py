@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import pickle
 import subprocess
 import sys
@@ -14,7 +15,9 @@ import torch
 from pydantic import ValidationError
 
 from ensemble_runtime.backends import registry
+from ensemble_runtime.backends.autogluon.files import Header, write_file
 from ensemble_runtime.backends.base import ModelBackend, default_cpu_device
+from ensemble_runtime.backends.pickles import ALLOW_PICKLE
 from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource
 from ensemble_runtime.config.formats import format_info, installed_formats
@@ -94,10 +97,22 @@ def write_torch(name: str, path: Path) -> Path:
     return path
 
 
+def write_autogluon_fold(path: Path) -> Path:
+    """Write the fold of a regressor on its fast path, which does not need AutoGluon."""
+    layer = ("linear", WEIGHTS[:, :1], np.zeros(1, np.float32))
+    content = {"kind": "MLP", "model": {"layers": [layer]}, "encoder": None}
+    write_file(path, Header(input_width=4, output_width=1), content)
+    return path
+
+
 @pytest.mark.parametrize(
     "name", [name for name in installed_formats() if not format_info(name).is_tokenizer and name != "Python"]
 )
 def test_registered_backend_conforms(name, onnx_mlp, spec, tmp_path):
+    if name == "AutoGluon":
+        opted_in = contextvars.copy_context()
+        opted_in.run(ALLOW_PICKLE.set, True)
+        return opted_in.run(check_backend, name, write_autogluon_fold(tmp_path / "fold"))
     if format_info(name).is_tabular:
         return check_backend(name, save(train(name, make_table()), tmp_path))
     path = onnx_mlp() if name == ModelFormat.ONNX else write_torch(name, tmp_path / "model.pt2")

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 from support.doc_examples import blocks
 
-BATCH_PAGES = ("docs/how-to/score-a-dataset.md", "docs/reference/python-api.md")
-"""Their programs need a manifest and a dataset, and no server."""
+BATCH_PAGES = ("docs/how-to/score-a-dataset.md", "docs/how-to/yolo.md", "docs/reference/python-api.md")
+"""Their programs need models and a dataset, and no server."""
 
 
 def test_documented_configuration_serves_documented_clients(
