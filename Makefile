@@ -45,12 +45,14 @@ test: lint typecheck ## Check style, types and layers, then run the unit and int
 	$(BIN)/pytest tests/integration tests/unit --numprocesses 3 --durations 10 -m "not (slow or hub or browser or proxy or extended)"
 
 test-system: announce $(DEV_READY) ## Run the cluster, browser, proxy and extended tests (needs root, Go, Chromium and nginx)
+	$(BIN)/python tests/support/downloads.py system
 	$(ENCLOSED) $(BIN)/pytest tests/cluster tests/integration tests/unit --numprocesses 3 --durations 10 \
 		-m "(cluster or browser or proxy or extended) and not (slow or hub)"
 
 test-all: test test-system ## Run both of the above
 
 test-slow: $(DEV_READY) ## Run the slow tests: node failures, fault injection and exhaustive variants, on the newest Kubernetes
+	$(BIN)/python tests/support/downloads.py slow
 	ENSEMBLES_BUILD_ALL=true $(ENCLOSED) $(BIN)/pytest --numprocesses 2 -m slow
 
 test-hub: $(DEV_READY) ## Published models from Hugging Face (a GiB), exported, served and compared with transformers
