@@ -203,15 +203,10 @@ def verify_members() -> dict[str, str]:
     return {member["member"]: member["result"] for member in json.loads(result.stdout)["members"]}
 
 
+@pytest.mark.slow
 @pytest.mark.measures
-@pytest.mark.parametrize(
-    ("target", "passthrough"),
-    [
-        pytest.param("three", True, marks=pytest.mark.extended),
-        pytest.param("two", True, marks=pytest.mark.slow),
-        pytest.param("two", False, marks=pytest.mark.slow),
-    ],
-)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("target", "passthrough"), [("three", True), ("two", True), ("two", False)])
 def test_stacking_classifier_is_served_as_two_levels(target, passthrough):
     stack = ensemble.StackingClassifier(make_classifiers(), passthrough=passthrough, cv=2)
     joblib.dump(stack.fit(TABLE, TARGETS[target]), "stack.joblib")
