@@ -23,7 +23,7 @@ class UnpackedEnsemble(Schema):
     """The files of a saved ensemble's members, and their combination."""
 
     files: tuple[Path, ...] = Field((), description="Empty if the ensemble has to be served as one member.")
-    obstacle: str = Field("", description="The reason why there are no files.")
+    obstacle: str = Field("", description="The reason why the ensemble cannot be unpacked.")
     rule: RuleName = DEFAULT_RULE
     weights: tuple[float, ...] = Field((), description="One for each file, or none if they are equal.")
     classes: tuple[str, ...] = Field((), description="The labels, if the members were trained on their positions.")

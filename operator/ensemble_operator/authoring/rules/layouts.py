@@ -128,7 +128,7 @@ def _unknown_layout_error(model: InspectedModel) -> ModelInvalidError:
 
 
 def match_ultralytics_head(evidence: DetectorEvidence) -> Detector | None:
-    """The metadata of an Ultralytics export tells a raw head from the boxes of NMS or of an end-to-end head."""
+    """An Ultralytics export's metadata states whether it returns a raw head or finished boxes."""
     model = evidence.model
     export = model.ultralytics
     if export is None or export.task != "detect" or len(evidence.samples) != 1:

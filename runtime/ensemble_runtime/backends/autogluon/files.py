@@ -20,7 +20,7 @@ _MAX_HEADER_BYTES = 2**16
 
 
 class Header(Schema):
-    """What is known about a file without unpickling it."""
+    """A file's metadata, which can be read without unpickling it."""
 
     autogluon: str | None = None
     """The version of AutoGluon that the pickle needs; None for a fold on a fast path."""
@@ -76,7 +76,7 @@ def read_content(path: Path, *, allow_pickle: bool) -> dict[str, Any]:
     if header.autogluon is not None:
         require_versions(header.autogluon, header.python)
     with path.open("rb") as file:
-        file.readline()
-        file.readline()
-        content: dict[str, Any] = pickle.load(file)  # noqa: S301
+        file.readline()  # the magic
+        file.readline()  # the header
+        content: dict[str, Any] = pickle.load(file)  # noqa: S301 - the opt-in is checked above
     return content

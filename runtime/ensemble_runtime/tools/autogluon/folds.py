@@ -26,7 +26,7 @@ TOLERANCE = 1e-5
 
 @dataclass(frozen=True)
 class Targets:
-    """How the predictions of the models relate to the predictor's."""
+    """The mapping from the models' predictions to the predictor's."""
 
     width: int
     """The number of the predictor's classes or quantiles, or 1."""
