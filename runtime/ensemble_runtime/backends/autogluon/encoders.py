@@ -50,10 +50,10 @@ class NumericColumns:
 def _map_to_normal(values: Array, quantiles: Array, levels: Array) -> Array:
     ranks = np.empty_like(values)
     mirrored_levels = -levels[::-1]
-    for i, own in enumerate(quantiles):
+    for i, column_quantiles in enumerate(quantiles):
         # Interpolating in both directions gives a repeated quantile the middle of its levels.
-        upward = np.interp(values[:, i], own, levels)
-        downward = np.interp(-values[:, i], -own[::-1], mirrored_levels)
+        upward = np.interp(values[:, i], column_quantiles, levels)
+        downward = np.interp(-values[:, i], -column_quantiles[::-1], mirrored_levels)
         ranks[:, i] = 0.5 * (upward - downward)
     ranks[values + _QUANTILE_BOUND > quantiles[:, -1]] = 1
     ranks[values - _QUANTILE_BOUND < quantiles[:, 0]] = 0
@@ -99,7 +99,7 @@ class Encoder:
 
     def __init__(self, fields: Mapping[str, Any]) -> None:
         """`fields` is the result of `fast_paths.describe_encoder`."""
-        self._parts: list[NumericColumns | CategoricalColumns] = [NumericColumns(**own) for own in fields["numeric"]]
+        self._parts: list[NumericColumns | CategoricalColumns] = [NumericColumns(**part) for part in fields["numeric"]]
         if fields["categorical"] is not None:
             self._parts.append(CategoricalColumns(**fields["categorical"]))
         self._width = sum(len(part.targets) for part in self._parts)

@@ -16,8 +16,8 @@ import numpy as np
 
 from ensemble_runtime.backends.autogluon.features import to_frame
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.trees import lightgbm, xgboost
-from ensemble_runtime.backends.trees.model import Estimator, Forest, Transform, Tree, identity, sigmoid, softmax
+from ensemble_runtime.backends.trees import lightgbm, sklearn, xgboost
+from ensemble_runtime.backends.trees.model import Estimator, Forest, Transform, identity, sigmoid, softmax
 
 Fields = Mapping[str, Any]
 
@@ -92,17 +92,11 @@ def load_forest(fields: Fields, _threads: int) -> Estimator:
 
     def read_forest() -> Forest:
         # Dividing last keeps a share of votes exact. The next level may split at exactly that value.
-        converted = [_convert_tree(tree) for tree in trees]
+        converted = [sklearn.read_tree(tree, weight=1) for tree in trees]
         return Forest(converted, np.zeros(converted[0].value.shape[1]), average)
 
     is_small = sum(tree.node_count for tree in trees) <= _MAX_ENGINE_NODES
     return Estimator((), predict, None, read_forest=read_forest if is_small else None)
-
-
-def _convert_tree(tree: Any) -> Tree:
-    values = tree.value.reshape(tree.node_count, -1)
-    missing_left = tree.missing_go_to_left > 0
-    return Tree(tree.children_left, tree.children_right, tree.feature, tree.threshold, missing_left, values)
 
 
 def _apply_elu(values: Array) -> Array:

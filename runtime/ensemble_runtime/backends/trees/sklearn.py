@@ -204,7 +204,7 @@ def _check_trees(parts: Sequence[Any]) -> None:
     widest = max(getattr(part, "n_features_in_", 0) or 0 for part in parts)
     for part in parts:
         if _type_name(part) == _TREE:
-            _read_tree(part, 1).check(part.n_features)
+            read_tree(part, 1).check(part.n_features)
         elif _type_name(part) == _HISTOGRAM_TREE:
             _read_histogram_tree(part, 0).check(widest)
 
@@ -389,20 +389,21 @@ def _is_forest(model: Any) -> bool:
 def _read_forest(model: Any) -> Forest:
     if not hasattr(model, "learning_rate"):
         members = getattr(model, "estimators_", [model])
-        trees = [_read_tree(member.tree_, 1 / len(members)) for member in members]
+        trees = [read_tree(member.tree_, 1 / len(members)) for member in members]
         return Forest(trees, np.zeros(trees[0].value.shape[1]), identity)
     if hasattr(model, "_predictors"):
         trees = [_read_histogram_tree(tree, k) for stage in model._predictors for k, tree in enumerate(stage)]
         base = model._baseline_prediction.ravel()
     else:
-        trees = [_read_tree(x.tree_, model.learning_rate, k) for row in model.estimators_ for k, x in enumerate(row)]
+        trees = [read_tree(x.tree_, model.learning_rate, k) for row in model.estimators_ for k, x in enumerate(row)]
         base = model._raw_predict_init(np.zeros((1, model.n_features_in_), np.float32)).ravel()
     if hasattr(model, "classes_"):
         return Forest(trees, base, softmax if len(base) > 1 else sigmoid)
     return Forest(trees, base, np.exp if model.loss in ("poisson", "gamma") else identity)
 
 
-def _read_tree(tree: Any, weight: float, target: int = 0) -> Tree:
+def read_tree(tree: Any, weight: float, target: int = 0) -> Tree:
+    """Convert an estimator's `tree_`, and multiply its values by `weight`."""
     values, missing_left = weight * tree.value.reshape(tree.node_count, -1), tree.missing_go_to_left > 0
     return Tree(tree.children_left, tree.children_right, tree.feature, tree.threshold, missing_left, values, target)
 
