@@ -104,8 +104,13 @@ class Profiler:
             settings = member.model.format, can_be_fused(self.spec, member, DeviceKind.CPU)
             is_plain = want.partition is None and not want.known
             alike.setdefault((want.device_type, want.batch_sizes, settings) if is_plain else want, []).append(want)
-        count = len(self.devices)
-        return [own[first::count] for own in alike.values() for first in range(min(count, len(own)))]
+        # Each device gets a share of the similar requests, so that all devices work at once.
+        device_count = len(self.devices)
+        groups: list[_Group] = []
+        for requests in alike.values():
+            share_count = min(device_count, len(requests))
+            groups += [requests[first::device_count] for first in range(share_count)]
+        return groups
 
     def _estimate_group(self, group: _Group) -> Iterator[tuple[ProfileRequest, Iterable[Profile]]]:
         """Yield each request with its quick profiles. After a failure, each remaining one gets its own process."""
