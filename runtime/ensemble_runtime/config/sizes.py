@@ -163,8 +163,9 @@ def shared_memory_bound(config: RuntimeConfig) -> int:
     shapes = 4 * MAX_DIMENSIONS * (len(config.inputs) + members * len(config.outputs))
     table = slots * (40 + members + shapes) + rows * (16 + members)
     # Three queues per member (one of double size), a report ring per cell, and control and completion rings. Capacities
-    # are rounded up to a power of two.
-    rings = (4 * members + cells + 1) * (_RING + 2 * _ENTRY * rows)
+    # are rounded up to a power of two. The supervisor's ring holds the reports of a whole fused group.
+    largest_group = max(map(len, computed_cells(config)))
+    rings = (4 * members + cells + largest_group) * (_RING + 2 * _ENTRY * rows)
     rings += 2 * gateways * (_RING + 2 * 4 * _ENTRY * own_slots)
     others = (gateways - 1) * (_GATEWAY + 64 * members)
     if gateways > 1:

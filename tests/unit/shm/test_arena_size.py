@@ -68,19 +68,43 @@ def configs(draw: st.DrawFn) -> RuntimeConfig:
     )
 
 
-@settings(deadline=None)
-@given(configs())
-def test_size_bound_holds_and_is_tight(config: RuntimeConfig) -> None:
+def measure_layout(config: RuntimeConfig) -> int:
     fd = os.memfd_create("arena")
     try:
         os.ftruncate(fd, SPARSE)
-        size = Arena(expand_config(config), fd).size
+        return Arena(expand_config(config), fd).size
     finally:
         os.close(fd)
+
+
+@settings(deadline=None)
+@given(configs())
+def test_size_bound_holds_and_is_tight(config: RuntimeConfig) -> None:
+    size = measure_layout(config)
     bound = shared_memory_bound(config)
     assert size <= bound
     # In a very small arena, the allowance per member and cell outweighs the tensors.
     assert bound <= 2 * size + 4096 * (len(config.members) + len(expand_config(config).cells) + 4)
+
+
+@settings(deadline=None)
+@given(members=st.integers(2, 40), rows=st.sampled_from([1, 100, 4096, 4097, 5000, 8192]))
+def test_size_bound_holds_for_a_fused_group(members: int, rows: int) -> None:
+    names = [f"m{m}" for m in range(members)]
+    tensor = {"datatype": "FP32", "shape": [2]}
+    config = RuntimeConfig.model_validate(
+        {
+            "name": "e",
+            "members": [{"name": name, "model": {"uri": "file:///m.onnx", "format": "ONNX"}} for name in names],
+            "inputs": [tensor | {"name": "x"}],
+            "outputs": [tensor | {"name": "y"}],
+            "devices": [{"name": "d", "kind": "CPU", "type": "cpu-1", "memoryBytes": 1}],
+            "cells": [{"device": "d", "member": name, "batchSize": 8} for name in names],
+            "folds": [names],
+            "serving": {"queueRows": rows},
+        }
+    )
+    assert measure_layout(config) <= shared_memory_bound(config)
 
 
 def test_masks_of_many_classes_stay_under_a_gibibyte():
