@@ -187,6 +187,7 @@ _MODEL_FIELDS = {
     "inputs",
     "outputs",
     "classes",
+    "level",
     "rows_interact",
     "columns",
     "categories",

@@ -115,8 +115,7 @@ def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None) 
             point.seconds * math.ceil(objective.request_rows / point.batch_size) for point in profile.points
         )
     profiled_bytes = max(point.memory_bytes for point in profile.points)
-    steps = zip(transforms, derive_signatures(spec)[1:], strict=True)
-    largest_item_bytes = sum(transform.parse_options().estimate_item_bytes(parts) for transform, parts in steps)
+    largest_item_bytes = estimate_largest_item_bytes(spec)
     return TransformStage(
         name=format_transform_name(spec),
         seconds=seconds,
@@ -133,6 +132,17 @@ def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None) 
         item_bytes=facts.item_bytes,
         files=facts.files,
     )
+
+
+def estimate_largest_item_bytes(spec: EnsembleSpec) -> int:
+    """Return the memory that one worker needs for the largest item that the transforms accept."""
+    total = 0
+    for transform, parts in zip(spec.transforms or (), derive_signatures(spec)[1:], strict=True):
+        options = transform.parse_options()
+        total += options.estimate_item_bytes(parts)
+        if options.estimates_later_transforms:
+            break
+    return total
 
 
 def _compute_latency_budget(objective: Objective, request_seconds: float) -> float | None:

@@ -74,6 +74,7 @@ def test_probabilities_and_uncertainty_come_on_request(url: str, scan: Path, exp
         pytest.param(encode_header((30_000, 30_000, 30_000)), "maxVoxels", id="oversized header"),
         pytest.param(encode_volume(SMALL, spacing=1000), "millimetres", id="huge when resampled"),
         pytest.param(encode_volume(SMALL, spacing=0.001), "millimetres", id="empty when resampled"),
+        pytest.param(encode_volume(SMALL * 1e300), "infinite", id="infinite in FP32"),
         pytest.param(b"a photo", "not a NIfTI file", id="other format"),
     ],
 )

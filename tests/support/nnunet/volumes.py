@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 
 HEADER_BYTES = 352
-_DATATYPES = {2: "u1", 4: "i2", 16: "f4", 512: "u2"}
+_DATATYPES = {2: "u1", 4: "i2", 16: "f4", 64: "f8", 512: "u2"}
 
 
 def encode_header(size: Sequence[int], dtype: str = "i2", spacing: float = 1.0, order: str = "<") -> bytes:

@@ -46,8 +46,20 @@ def explain_shortfall(request: DeviceRequest, free: Ledger, capacity: Ledger, er
     enough, _, best = max((_describe_offer(kinds, size) for kinds in left), default=(0, 0, "no free device"))
     held = _count_offered(usable) - _count_offered(left)
     others = f"; {_format_devices(held)} that it may use {'is' if held == 1 else 'are'} taken" if held > 0 else ""
-    host_note = f"; {_HOST_CPU_NOTE}" if enough >= count and request.host.gpu_exclusive_millis else ""
+    host_note = _describe_host_needs(request) if enough >= count else ""
     return f"needs {_format_devices(count)} of {_format_gib(size)}, the best node has {best}{others}{host_note}{quota}"
+
+
+def _describe_host_needs(request: DeviceRequest) -> str:
+    """Return what else a pod needs, as the reason why it does not fit a node that has enough devices."""
+    notes = []
+    transform = request.problem.transform
+    if transform is not None:
+        size = _format_gib(transform.count_workers(transform.cores) * transform.worker_bytes)
+        notes.append(f"its transforms also need {size} of host memory and {transform.cores} CPU")
+    if request.host.gpu_exclusive_millis:
+        notes.append(_HOST_CPU_NOTE)
+    return "".join(f"; {note}" for note in notes)
 
 
 def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: int = 0, size: int = 0) -> str:

@@ -17,6 +17,7 @@ class AutoGluonOptions(TransformOptions):
     pickled_files = ("generator",)
     extra = "autogluon"
     preload = ("autogluon.features.generators", "ensemble_runtime.transforms.autogluon")
+    has_expensive_calls = True
 
     inputs: tuple[ItemSpec, ...] = Field(
         min_length=1, max_length=64, description="The inputs of a request, with `columns` and `columnTypes`."

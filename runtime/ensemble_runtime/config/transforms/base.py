@@ -75,6 +75,10 @@ class TransformOptions(Schema):
     """The extra of ensemblectl that installs the transform's libraries."""
     preload: ClassVar[tuple[str, ...]] = ()
     """Modules that the fork server imports, so that transform workers share them with CPU members."""
+    has_expensive_calls: ClassVar[bool] = False
+    """Whether a call of a `BatchTransform` takes milliseconds even for one row. Requests then wait to share it."""
+    estimates_later_transforms: ClassVar[bool] = False
+    """Whether its limits bound the work of the later transforms, so that `estimate_item_bytes` includes theirs."""
 
     def derive_signature(self, parts: ItemSignature) -> ItemSignature:
         """Return the signature of this transform's items, given that of its parts. This is a pure function.

@@ -26,6 +26,7 @@ class NnUNetOptions(TransformOptions):
     implementation = "ensemble_runtime.transforms.nnunet:NnUNet"
     required_files = (PLANS,)
     extra = "nnunet"
+    estimates_later_transforms = True
 
     file_ending: Literal[".nii.gz", ".nii"] = Field(".nii.gz", description="The format of the returned masks.")
     postprocessing: bool = Field(True, description="Apply the postprocessing that nnU-Net saved, if there is any.")

@@ -125,6 +125,11 @@ def is_batched(transforms: Sequence[TransformSpec]) -> bool:
     return all(transform.parse_options().is_batched for transform in transforms)
 
 
+def collects_requests(transforms: Sequence[TransformSpec]) -> bool:
+    """Return whether small requests wait briefly for each other, so that they share a call of the transforms."""
+    return is_batched(transforms) and any(transform.parse_options().has_expensive_calls for transform in transforms)
+
+
 def keeps_outputs(ensemble: Transformable) -> bool:
     """Return whether each item is one row, whose combined outputs are its result."""
     steps = zip(ensemble.transforms or (), derive_signatures(ensemble)[1:], strict=True)

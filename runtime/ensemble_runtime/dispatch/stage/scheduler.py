@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ensemble_runtime.config.transforms.spec import is_batched, keeps_outputs
+from ensemble_runtime.config.transforms.spec import collects_requests, is_batched, keeps_outputs
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
 from ensemble_runtime.dispatch.stage.chunks import (
     copy_result,
@@ -22,6 +22,7 @@ from ensemble_runtime.dispatch.stage.chunks import (
     describe_outputs,
     record_unknown_categories,
 )
+from ensemble_runtime.dispatch.stage.collector import RequestCollector
 from ensemble_runtime.dispatch.stage.leases import ItemLease, TaskResult
 from ensemble_runtime.dispatch.stage.tasks import Chunk, ChunkState, Job, Task, TaskState
 from ensemble_runtime.dispatch.stage.window import RowWindow
@@ -47,6 +48,7 @@ logger = logging.getLogger(__name__)
 _CAPACITY_POLL_SECONDS = 0.005
 """The rows of cancelled requests become free without a callback."""
 _EXIT_POLL_SECONDS = 0.5
+_TIMER_RESOLUTION_SECONDS = 0.001
 _MEMBER_TIMEOUT_GRACE = 0.15
 """The time that the row pipeline gets to report a timeout itself, with the names of the late members."""
 _VERDICTS: dict[type[EnsembleError], Verdict] = {
@@ -75,6 +77,8 @@ class StageScheduler:
         self._window = RowWindow(config, max_rows)
         self._max_offer_rows = max_rows if self._is_batched else self._window.chunk_rows
         self._queue = TaskQueue(is_batched=self._is_batched)
+        self._collector = RequestCollector() if collects_requests(config.transforms or ()) else None
+        self._collection_timer: asyncio.TimerHandle | None = None
         self._workers: list[WorkerConnection] = []
         self._connecting: set[asyncio.Task[None]] = set()
         self._worker_of: dict[Task, WorkerConnection] = {}
@@ -132,6 +136,8 @@ class StageScheduler:
     def _remove_job(self, job: Job) -> None:
         del self.jobs[job.lease]
         self._queue.remove(job)
+        if self._collector is not None:
+            self._collector.record_end(job, len(self.jobs), self._loop.time())
         if job.timer is not None:
             job.timer.cancel()
         for task in job.tasks:
@@ -206,10 +212,31 @@ class StageScheduler:
                 self._capacity_poll.cancel()
             self._capacity_poll = self._loop.call_later(_CAPACITY_POLL_SECONDS, self._request_step)
         else:
-            for task, worker in self._queue.assign(self._workers):
-                self._start_task(task, worker)
+            self._start_queued_tasks()
         for worker in self._workers:
             worker.flush()
+
+    def _start_queued_tasks(self) -> None:
+        if self._wait_for_larger_batch():
+            return
+        started = []
+        for task, worker in self._queue.assign(self._workers):
+            self._start_task(task, worker)
+            started.append(task)
+        if self._collector is not None:
+            self._collector.record_start(started)
+
+    def _wait_for_larger_batch(self) -> bool:
+        """Return whether the queued requests wait. A timer then ends the wait, unless another event does."""
+        if self._collector is None:
+            return False
+        if self._collection_timer is not None:
+            self._collection_timer.cancel()
+        seconds = self._collector.find_start_time(self._queue.list_jobs()) - self._loop.time()
+        if seconds < _TIMER_RESOLUTION_SECONDS:
+            return False
+        self._collection_timer = self._loop.call_later(seconds, self._request_step)
+        return True
 
     def _accept_offers(self) -> None:
         """Lease rows for the offers that the window allows.

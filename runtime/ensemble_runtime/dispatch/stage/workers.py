@@ -98,6 +98,10 @@ class TaskQueue:
         if not jobs:
             self._jobs.pop(job.options.priority, None)
 
+    def list_jobs(self) -> list[Job]:
+        """Return the jobs that have unstarted tasks."""
+        return [job for jobs in self._jobs.values() for job in jobs]
+
     def add_retry(self, task: Task) -> None:
         """Queue a task whose worker died. It gets a worker to itself, so that it cannot crash other tasks again."""
         self._retries.append(task)

@@ -109,6 +109,22 @@ def test_stated_workers_must_fit_the_node(workers: int, fits: bool) -> None:
     assert bool(decide(body, profile(), transform_profile(body, 0.1), node("node")).placement.plans) is fits
 
 
+@pytest.mark.parametrize(("scan_memory_mib", "fits"), [(1024, True), (2**20, False)])
+def test_scan_memory_covers_the_unlimited_windows_of_nnunet(scan_memory_mib: int, fits: bool) -> None:
+    plans = {"uri": "https://m/nnunet.json", "sha256": "c" * 64}
+    body = ensemble(
+        transforms=[
+            {"type": "NnUNet", "files": {"plans": plans}, "options": {"scanMemoryMib": scan_memory_mib}},
+            {"type": "SlidingWindows", "options": {"channels": "First", "maxOutputElements": 2**36}},
+        ],
+        inputs=[{"name": "patch", "datatype": "FP32", "shape": [1, 8, 8, 8]}],
+        outputs=[{"name": "logits", "datatype": "FP32", "shape": [3, 8, 8, 8], "kind": "Regression"}],
+    )
+    decision = decide(body, profile(), transform_profile(body, 0.001), node("node"))
+    assert bool(decision.placement.plans) == fits
+    assert ("its transforms also need" in repr(decision)) != fits
+
+
 def test_light_transform_shares_the_cores_of_cpu_members() -> None:
     body = with_transform(devices={"kinds": ["CPU"]})
     decision = decide(body, profile("cpu-1"), transform_profile(body, 0.0001, rowsPerItem=8), node("node", gpus=0))
