@@ -10,6 +10,7 @@ from ensemble_operator.planner.search.goals.context import SearchContext
 from ensemble_operator.planner.search.multi_start import initialize_search, multi_start_search
 from ensemble_operator.planner.search.nodes import embed_matrix, restrict_instance
 from ensemble_operator.planner.search.postprocess import permute_if_no_worse, prune_cells
+from ensemble_operator.planner.search.spread import spread_stages
 
 _FINALISTS_PER_RESULT = 4
 """More matrices are tidied than returned, because tidying changes their order and makes some of them equal."""
@@ -43,7 +44,11 @@ def solve_for_throughput(
     finalists = _sort_best_first(candidates)[: _FINALISTS_PER_RESULT * count]
     tidied = [permute_if_no_worse(instance, prune_cells(instance, finalist)) for finalist in finalists]
     distinct = {scored.matrix.tobytes(): scored for scored in (*tidied, baseline)}
-    return _sort_best_first(distinct.values())[:count], bound
+    best = _sort_best_first(distinct.values())[:count]
+
+    # 4. Keep the devices of a cascade busy. The score cannot see that gain, so this comes after the ranking.
+    spread = [spread_stages(instance, scored) for scored in best]
+    return list({scored.matrix.tobytes(): scored for scored in spread}.values()), bound
 
 
 def _sort_best_first(matrices: Iterable[ScoredMatrix]) -> list[ScoredMatrix]:
