@@ -37,3 +37,11 @@ class ScoreFormat(StrEnum):
     PARQUET = "parquet"
     CSV = "csv"
     JSONL = "jsonl"
+
+
+class SearchPart(StrEnum):
+    """The parts of a manifest that `optimize --search` may change."""
+
+    PRECISIONS = "precisions"
+    MEMBERS = "members"
+    CASCADE = "cascade"

@@ -68,6 +68,26 @@ def set_precisions(text: str, members: Sequence[Member]) -> str:
     return editor.apply()
 
 
+def remove_cascade(text: str) -> str:
+    """Return the manifest without its cascade."""
+    editor = _Editor(text)
+    _, combination = _entries(editor.spec)["combination"]
+    if len(combination.value) > 1:
+        editor.remove(combination, "cascade")
+    else:
+        editor.remove(editor.spec, "combination")
+    return editor.apply()
+
+
+def remove_member(text: str, name: str) -> str:
+    """Return the manifest without one of its several members."""
+    editor = _Editor(text)
+    sequence = _entries(editor.spec)["members"][1]
+    names = [_entries(node)["name"][1].value for node in sequence.value]
+    editor.remove_item(sequence, names.index(name))
+    return editor.apply()
+
+
 def set_verification(text: str, uri: str, sha256: str) -> str:
     """Return the manifest with a reference to a samples file."""
     editor = _Editor(text)
@@ -154,6 +174,17 @@ class _Editor:
         indent = self._text[self._text.rindex("\n", 0, dash) + 1 : dash]
         index = self._line_end(_end(after))
         self._edits.append((index, index, f"{self._newline}{indent}- {self._format(value)}  # {comment}"))
+
+    def remove_item(self, sequence: SequenceNode, index: int) -> None:
+        """Remove an item from a sequence that has others."""
+        item = sequence.value[index]
+        if not sequence.flow_style:
+            dash = self._text.rindex("-", 0, item.start_mark.index)
+            self._edits.append((self._text.rindex(self._newline, 0, dash), self._line_end(_end(item)), ""))
+        elif index:
+            self._edits.append((_end(sequence.value[index - 1]), _end(item), ""))
+        else:
+            self._edits.append((item.start_mark.index, sequence.value[1].start_mark.index, ""))
 
     def remove(self, mapping: MappingNode, name: str) -> None:
         """Remove a field from a mapping that has others."""

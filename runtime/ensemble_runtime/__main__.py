@@ -138,9 +138,14 @@ def _build_parser() -> argparse.ArgumentParser:
     evaluate.add_argument("document", metavar="REQUEST.json", type=Path)
     evaluate.set_defaults(command=_evaluate)
 
-    optimize = commands.add_parser("optimize", help="choose the members' precisions; prints progress, then a report")
+    optimize = commands.add_parser("optimize", help="find the cheapest way to serve; prints progress, then a report")
     optimize.add_argument("document", metavar="REQUEST.json", type=Path)
     optimize.set_defaults(command=_optimize)
+
+    recall = commands.add_parser("recall", help="write the outputs that `optimize` has stored; prints JSON records")
+    recall.add_argument("document", metavar="REQUEST.json", type=Path)
+    recall.add_argument("--cache", type=Path, default=default_cache(), help="folder for fetched models")
+    recall.set_defaults(command=_recall)
 
     verify = commands.add_parser("verify", help="compare served outputs with the libraries'; one record per member")
     verify.add_argument("document", metavar="REQUEST.json", type=Path)
@@ -419,9 +424,17 @@ def _evaluate(options: argparse.Namespace) -> int:
 
 def _optimize(options: argparse.Namespace) -> int:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
-    from ensemble_runtime.evaluation.precision import OptimizationRequest, optimize_precision
+    from ensemble_runtime.evaluation.optimizer import OptimizationRequest, optimize
 
-    _emit(optimize_precision(_read_document(options.document, OptimizationRequest), options.cache, _emit))
+    _emit(optimize(_read_document(options.document, OptimizationRequest), options.cache, _emit))
+    return 0
+
+
+def _recall(options: argparse.Namespace) -> int:
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
+    from ensemble_runtime.evaluation.recall import RecallRequest, recall_outputs
+
+    _emit(recall_outputs(_read_document(options.document, RecallRequest), options.cache, _emit))
     return 0
 
 

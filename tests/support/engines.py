@@ -25,4 +25,4 @@ def build_with(name: str, target: object) -> Any:
 
 def fake_timings(monkeypatch: pytest.MonkeyPatch, seconds: Callable[[], Sequence[float]]) -> None:
     """Make each comparison report `seconds()`: the time of the best model so far, and that of the challenger."""
-    monkeypatch.setattr(autotune, "time_calls", lambda _: seconds())
+    monkeypatch.setattr(autotune, "time_calls", lambda *_: seconds())

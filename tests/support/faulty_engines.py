@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from pathlib import Path
 
 from ensemble_runtime.engines.base import Engine
@@ -42,6 +43,15 @@ class CpuEngine(Engine):
         if (fault := _read_fault()) == "raise":
             raise RuntimeError("the engine is broken")
         return [output + (fault == "wrong") for output in self._model.predict(inputs)]
+
+
+class GatedEngine(CpuEngine):
+    """Does not finish its build while the fault is "wait"."""
+
+    def build(self, target):
+        while _read_fault() == "wait":
+            time.sleep(0.01)
+        return super().build(target)
 
 
 class LargeValuesEngine(CpuEngine):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -10,6 +12,7 @@ import pytest
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelSource, TensorSpec
 from ensemble_runtime.members import validation
+from ensemble_runtime.members.loader import list_needless_modules
 from ensemble_runtime.storage.artifacts import FOLDER_VARIABLE, ArtifactCache
 
 
@@ -37,3 +40,35 @@ def test_row_independence_is_probed_again_only_after_a_failure(
         found = validation.ensure_row_independence(member, model, inputs, device, artifacts=ArtifactCache(path))
         assert (found is not model) is mixes_rows
     assert first.calls and second.calls == (first.calls if mixes_rows else 0)
+
+
+@pytest.mark.parametrize(
+    ("formats", "hidden"),
+    [
+        (["LightGBM", "XGBoost", "ONNX"], ("sklearn",)),
+        (["LightGBM", "SKLearn"], ()),
+        (["XGBoost", "Python"], ()),
+        (["ONNX"], ()),
+    ],
+)
+def test_scikit_learn_is_hidden_only_from_plain_boosters(formats: list[str], hidden: tuple[str, ...]) -> None:
+    members = [Member.model_construct(model=ModelSource.model_construct(format=name)) for name in formats]
+    assert list_needless_modules(members) == hidden
+
+
+def test_boosters_predict_without_scikit_learn_which_can_be_imported_later() -> None:
+    program = """
+import sys
+import numpy as np
+from ensemble_runtime.util.optional_dependencies import preload
+
+preload(["lightgbm", "xgboost"], ["sklearn"])
+import lightgbm, xgboost
+
+rows = np.arange(100.0)[:, None]
+lightgbm.train({"verbose": -1, "num_threads": 1}, lightgbm.Dataset(rows, rows[:, 0]), 1).predict(rows)
+xgboost.train({"nthread": 1}, xgboost.DMatrix(rows, rows[:, 0]), 1).inplace_predict(rows)
+assert "sklearn" not in sys.modules
+import sklearn
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ensemble_operator.choices import Normalization, PixelRange, ScoreFormat
+from ensemble_operator.choices import Normalization, PixelRange, ScoreFormat, SearchPart
 from ensemble_operator.cli.options import (
     AddressArgument,
     ColumnsOption,
@@ -437,7 +437,8 @@ def up(
     ] = "127.0.0.1",
     profiles: ProfilesOption = None,
     wait_for_profiles: Annotated[
-        bool, typer.Option("--wait-for-profiles", help="Measure full profiles first, instead of a provisional plan.")
+        bool,
+        typer.Option("--wait-for-profiles", help="Measure full profiles and tune the engines before serving."),
     ] = False,
     watch: Annotated[
         bool, typer.Option("--watch", help="Apply changes of settings and models while serving, without a restart.")
@@ -457,7 +458,8 @@ def up(
     is ready. Uses the plan that `plan --measure` cached, if there is one.
 
     Members without a cached profile are measured briefly, which gives a provisional plan. Full profiles for the next
-    start are measured while a server on CPUs is idle, or by `ensemblectl profile`.
+    start are measured while a server on CPUs is idle, or by `ensemblectl profile`. Members on CPUs that have not been
+    autotuned serve on their reference models first.
 
     [bold]Examples[/]
 
@@ -919,7 +921,19 @@ def optimize(
     max_rows: Annotated[
         int | None, typer.Option(min=1, help="Use up to this many rows. Default: those that take a few minutes.")
     ] = None,
-    write: Annotated[bool, typer.Option("--write", help="Write the precisions to the manifest.")] = False,
+    search: Annotated[
+        str | None,
+        typer.Option(
+            metavar="PARTS",
+            help="What to search together, within one agreement: `all`, or some of `precisions`, `members` (to drop) "
+            "and `cascade`, separated by commas. Default: only precisions.",
+        ),
+    ] = None,
+    write: Annotated[
+        bool,
+        typer.Option("--write", help="Write the result to the manifest. With --search, also update its samples."),
+    ] = False,
+    html: Annotated[Path | None, _html_option("result")] = None,
     columns: ColumnsOption = "",
     decimal: DecimalOption = None,
     encoding: EncodingOption = None,
@@ -927,23 +941,35 @@ def optimize(
     resize: ResizeOption = False,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
-    """Find the fastest precisions at which the ensemble still agrees with FP32.
+    """Find the cheapest way to serve that still agrees with FP32.
 
-    Tries BF16, FP16 and calibrated INT8 for each member, and tests the combined output on held-out rows, with 95%
-    confidence.
+    Tries BF16, FP16 and calibrated INT8 for each member, and with --search also fewer members and a cascade. Tests the
+    combined output on held-out rows, with 95% confidence. The members' outputs are kept, so another target is fast.
 
     [bold]Examples[/]
 
-        ensemblectl optimize ensemble.yaml --data sample.npz --agreement 0.995 --write
+        ensemblectl optimize ensemble.yaml --data sample.npz --search all --agreement 0.99 --write
 
-        ensemblectl optimize photos.yaml --data photos/ --labels classes.csv --agreement 0.97
+        ensemblectl optimize photos.yaml --data photos/ --labels classes.csv --search precisions,cascade
     """
     from ensemble_operator.cli.commands.optimize import show_optimization
-    from ensemble_operator.evaluation.precisions import OptimizeOptions
+    from ensemble_operator.evaluation.optimization import OptimizeOptions
 
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
-    options = OptimizeOptions(data, labels, target, reading, agreement, tolerance, max_rows)
-    show_optimization(file, options, output, write=write)
+    options = OptimizeOptions(data, labels, target, reading, agreement, tolerance, max_rows, _parse_search(search))
+    show_optimization(file, options, html, output, write=write)
+
+
+def _parse_search(text: str | None) -> frozenset[SearchPart] | None:
+    if text is None:
+        return None
+    if text.strip().lower() == "all":
+        return frozenset(SearchPart)
+    try:
+        return frozenset(SearchPart(name.strip().lower()) for name in text.split(","))
+    except ValueError:
+        expected = f"all, or some of {', '.join(SearchPart)}, separated by commas"
+        raise typer.BadParameter(f"got '{text}', expected {expected}", param_hint="--search") from None
 
 
 @app.command(rich_help_panel=_TUNE)

@@ -224,6 +224,15 @@ def cascade_counts(server: ServedModel) -> tuple[int, int]:
         return 0, 0  # other servers may report different statistics
 
 
+def list_tuning_members(server: ServedModel) -> list[str]:
+    """Return the members whose engines the server is about to switch."""
+    status, body = _get(server.base, f"/v2/models/{quote(server.model)}/stats")
+    try:
+        return list(json.loads(body)["model_stats"][0]["update"]["tuning"]) if status == HTTPStatus.OK else []
+    except (LookupError, TypeError, ValueError):
+        return []  # nothing is postponed, or it is another kind of server
+
+
 def _parse_output(text: str | None) -> TensorSpec | None:
     for spec_class in (TensorSpec, ItemSpec):
         with suppress(ValueError):

@@ -457,10 +457,10 @@ class Reconciler:
             uid, own = record.uid, pods[record.namespace, record.uid]
             reports = {name: self._reports[pod.uid] for name, pod in own.items() if pod.uid in self._reports}
             rejected = self._states[uid].rejected_pods
-            existing = ObservedObjects(
-                own, children[uid], frozenset(edited[uid]), tuple(history[uid]), reports, rejected
-            )
             stats = self._states[uid].stats
+            existing = ObservedObjects(
+                own, children[uid], frozenset(edited[uid]), tuple(history[uid]), reports, rejected, stats.decisions
+            )
             scaling = self._scaling.get(uid, _NO_SCALING)
             snapshots.append(EnsembleSnapshot(record, decision, existing, stats, contested, scaling))
         return snapshots

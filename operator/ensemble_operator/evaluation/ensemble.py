@@ -29,6 +29,7 @@ from ensemble_operator.data.labels import (
 )
 from ensemble_operator.evaluation.items import explain_missing_subsets, predict_items
 from ensemble_operator.evaluation.manifest_updates import write_cascade, write_weights
+from ensemble_operator.evaluation.stored_outputs import recall_outputs
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 from ensemble_operator.local.measured_plans import load_measured_plan
 from ensemble_operator.local.models import dump_config, fetch_digests, fetch_missing, members_to_load
@@ -82,6 +83,8 @@ class _Predictions:
     outputs: _Outputs
     plan: Plan | None
     """The source of the members' costs, if they are needed."""
+    seconds: Mapping[str, float] | None = None
+    """Instead of a plan, each member's measured time per row."""
 
 
 @dataclass(frozen=True)
@@ -115,9 +118,8 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
         predictions, report = _evaluate_items(manifest, evaluated, options)
     elif isinstance(options.data, Path):
         held_out = read_held_out(ensemble, options.data, options.labels, options.reading, options.target)
-        prepared, plan = _plan_without_cascade(file, options.profiles)
-        predictions = _Predictions(held_out, _predict_with_members(prepared, plan, held_out), plan)
-        report = _evaluate(prepared.ensemble.spec, predictions, cascade, metric)
+        predictions = _predict_rows(file, ensemble, options.data, options.profiles, held_out)
+        report = _evaluate(_without_cascade(ensemble.spec), predictions, cascade, metric)
     else:
         # Only a cascade needs the members' costs, and profiling them would run the models.
         if not options.write and options.agreement is None:
@@ -162,6 +164,18 @@ def _parse_metric_option(options: EvaluateOptions) -> str | None:
     return None if options.metric is None else parse_metric(options.metric)
 
 
+def _predict_rows(
+    file: Path, ensemble: InferenceEnsemble, data: Path, profiles: Sequence[Path], held_out: HeldOutSet
+) -> _Predictions:
+    """Return the outputs that `optimize` has stored, or else serve the ensemble. Given profiles need a plan."""
+    uncascaded = ensemble.model_copy(update={"spec": _without_cascade(ensemble.spec)})
+    stored = None if profiles else recall_outputs(uncascaded, data, held_out)
+    if stored is not None:
+        return _Predictions(held_out, stored.outputs, None, stored.seconds)
+    prepared, plan = _plan_without_cascade(file, profiles)
+    return _Predictions(held_out, _predict_with_members(prepared, plan, held_out), plan)
+
+
 def _evaluate_items(
     manifest: Manifest, output: TensorSpec, options: EvaluateOptions
 ) -> tuple[_Predictions, dict[str, Any]]:
@@ -170,7 +184,7 @@ def _evaluate_items(
     if not isinstance(options.data, Path):
         raise DataError("--log: a log has no results of single members if a transform merges them; use --data")
     if options.agreement is not None or (options.write and _has_thresholds(spec.combination.cascade)):
-        raise DataError("cascade: it decides on rows; tune it on a copy of the manifest without `transforms`")
+        raise DataError("cascade: it decides on rows; tune it with `ensemblectl optimize --search cascade`")
     if any(item.is_file and item.name == output.name for item in spec.request_signature.outputs):
         raise DataError(f"cannot evaluate output '{output.name}', which is a file; choose another with --target")
     held_out = read_held_out(manifest.ensemble, options.data, options.labels, options.reading, options.target)
@@ -344,7 +358,7 @@ def _evaluate(
         **settings,
         **_skip_subsets_of_stack(spec),
         "combination": dump_config(combination),
-        "members": [{"name": m.name, "weight": m.weight} | _get_costs(predicted.plan, m.name) for m in members],
+        "members": [{"name": m.name, "weight": m.weight} | _get_costs(predicted, m.name) for m in members],
     }
     if requested is not None:
         under_load = requested.under_load.agreement if requested.under_load else None
@@ -358,10 +372,11 @@ def _evaluate(
     return {"output": output.name, **({"kind": output.kind.value} if output.kind else {}), **report}
 
 
-def _get_costs(plan: Plan | None, member: str) -> dict[str, Any]:
+def _get_costs(predicted: _Predictions, member: str) -> dict[str, Any]:
     """Return a member's time per row (0 without a plan), its largest batch size, and its time for a single row."""
+    plan = predicted.plan
     if plan is None:
-        return {"seconds": 0.0}
+        return {"seconds": 0.0 if predicted.seconds is None else predicted.seconds[member]}
     size, device_type = max((size, device.type) for device, name, size in plan.cells if name == member)
     known = next(m for m in plan.problem.members if m.name == member)
     profile = known.profiles.get(device_type) or known.pairs.get(device_type)

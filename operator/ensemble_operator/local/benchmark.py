@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 from typing import Any
 
 from ensemble_operator.client.inference import Arrays, is_ragged, validate_inputs
 from ensemble_operator.client.load_generator import PHOTO_SIZE, Load, generate_load
-from ensemble_operator.client.server import ServedModel, cascade_counts
+from ensemble_operator.client.server import ServedModel, cascade_counts, list_tuning_members
 from ensemble_operator.data.files import find_sources
 from ensemble_operator.data.inputs import DataOptions, read_inputs
 from ensemble_operator.data.items import list_items, to_file_inputs
 from ensemble_operator.messages import format_names, note, progress, warn
 from ensemble_runtime.errors import DataError
+
+_MAX_TUNING_SECONDS = 600.0
+_POLL_SECONDS = 0.2
 
 
 def benchmark_server(server: ServedModel, load: Load, data: Path | None = None) -> dict[str, Any]:
@@ -26,6 +30,7 @@ def benchmark_server(server: ServedModel, load: Load, data: Path | None = None) 
             f"--rows: got {load.rows}, expected at most {server.max_rows}, the server's limit for one request"
         )
     inputs = None if data is None else _read_rows(server, data, load)
+    _wait_for_tuning(server)
     rows_before, member_rows_before = cascade_counts(server)
     with progress() as bar:
         task = bar.add_task(
@@ -45,6 +50,20 @@ def benchmark_server(server: ServedModel, load: Load, data: Path | None = None) 
     if rows_after > rows_before:
         document["membersPerRow"] = (member_rows_after - member_rows_before) / (rows_after - rows_before)
     return document
+
+
+def _wait_for_tuning(server: ServedModel) -> None:
+    """Wait until the server has its final engines, so that the whole run measures those."""
+    members = list_tuning_members(server)
+    if not members:
+        return
+    note(f"waiting for the server to finish autotuning {format_names(members)}")
+    deadline = time.monotonic() + _MAX_TUNING_SECONDS
+    while list_tuning_members(server):
+        if time.monotonic() > deadline:
+            warn(f"the server is still autotuning after {_MAX_TUNING_SECONDS:g} s, so the result will be too low")
+            return
+        time.sleep(_POLL_SECONDS)
 
 
 def _read_rows(server: ServedModel, data: Path, load: Load) -> Arrays:

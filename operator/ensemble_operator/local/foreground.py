@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from ensemble_operator.data.sample import SampleFile
+from ensemble_operator.errors import ServerRefusedError, ServerUnreachableError
 from ensemble_operator.local.measured_plans import load_measured_plan
 from ensemble_operator.local.models import fetch_missing, members_to_load
 from ensemble_operator.local.planning import PlanningInput, find_best_plans, prepare_planning
@@ -16,11 +18,13 @@ from ensemble_operator.local.serving import (
     RuntimeProcess,
     Terminated,
     local_runtime_config,
+    prestart_runtime,
     raise_on_sigterm,
     require_free_port,
 )
-from ensemble_operator.local.watching import watch_manifest
-from ensemble_operator.messages import note
+from ensemble_operator.local.startup_times import Stage, StartupTimer
+from ensemble_operator.local.watching import ManifestWatcher, create_update_file
+from ensemble_operator.messages import format_names, note
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Listen, RuntimeConfig
 
@@ -34,6 +38,7 @@ class Deployment:
     """The plan's rows per second, if `plan --measure` cached it."""
     config: RuntimeConfig
     is_provisional: bool
+    startup_seconds: Mapping[Stage, float] = field(default_factory=dict)
 
 
 def serve_manifest(
@@ -50,37 +55,51 @@ def serve_manifest(
 ) -> None:
     """Serve a manifest until Ctrl-C, SIGTERM or the runtime's exit. `on_ready` also receives the server's URL.
 
-    With `quick`, missing profiles are only estimated. With `watch`, changes of the manifest are applied live.
+    With `quick`, missing profiles are only estimated, and engines are tuned while the server runs. With `watch`,
+    changes of the manifest are applied live.
 
     Raises:
         EnsembleError: The manifest, a model or a device is invalid or missing, or the runtime failed to start.
     """
+    timer = StartupTimer()
+    timer.end(Stage.IMPORTS)
     require_free_port(listen.host, listen.port)
-    with raise_on_sigterm(), suppress(Terminated):
+    with (
+        raise_on_sigterm(),
+        suppress(Terminated),
+        create_update_file() if watch else nullcontext() as updates,
+        prestart_runtime("INFO" if verbose else "WARNING", updates, postpones_tuning=quick) as process,
+    ):
         prepared = prepare_planning(file, profiles, quick=quick, data=data)
+        timer.end(Stage.PROFILING)
         deployment = _plan_deployment(prepared, listen)
         on_planned(deployment)
+        timer.end(Stage.PLANNING)
         plan = deployment.plan
         fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
-        with (
-            watch_manifest(file, prepared, plan, deployment.config) if watch else nullcontext() as watcher,
-            RuntimeProcess(
-                deployment.config,
-                log_level="INFO" if verbose else "WARNING",
-                is_provisional=deployment.is_provisional,
-                updates=watcher.updates if watcher else None,
-            ) as runtime,
-        ):
-            runtime.wait_until_ready()
+        watcher = None if updates is None else ManifestWatcher(file, prepared, plan, deployment.config, updates)
+        with RuntimeProcess(deployment.config, process=process) as runtime:
+            runtime.wait_until_ready(on_loading=partial(timer.end, Stage.RUNTIME))
+            timer.end(Stage.LOADING)
             refines = deployment.is_provisional and can_refine(prepared, plan)
-            if deployment.is_provisional:
-                later = ", or leave the server idle" if refines else ""
-                note(f"the plan is provisional; to refine it for the next start, run `ensemblectl profile`{later}")
-            on_ready(deployment, runtime.url)
+            note(timer.describe())
+            _report_pending_work(runtime, is_provisional=deployment.is_provisional, refines=refines)
+            on_ready(replace(deployment, startup_seconds=timer.seconds), runtime.url)
             with refine_when_idle(prepared, runtime.group) if refines else nullcontext():
                 if watcher is not None:
                     watcher.run(runtime)
                 runtime.wait()
+
+
+def _report_pending_work(runtime: RuntimeProcess, *, is_provisional: bool, refines: bool) -> None:
+    """Report what the start has left for later: autotuning, and full profiles."""
+    with suppress(ServerUnreachableError, ServerRefusedError):  # it may require an API key
+        untuned = runtime.read_statistics().get("update", {}).get("tuning")
+        if untuned:
+            note(f"autotuning {format_names(untuned)} in the background; the reference models serve until then")
+    if is_provisional:
+        later = ", or leave the server idle" if refines else ""
+        note(f"the plan is provisional; to refine it for the next start, run `ensemblectl profile`{later}")
 
 
 def _plan_deployment(prepared: PlanningInput, listen: Listen) -> Deployment:

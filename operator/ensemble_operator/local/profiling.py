@@ -11,8 +11,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.data.sample import Sample
@@ -35,6 +37,19 @@ _Group = Sequence[ProfileRequest]
 def _parse_profile(want: ProfileRequest, record: dict[str, Any]) -> Profile:
     labels = record.get("architecture"), record.get("engine")
     return Profile(want.digest, want.device_type, want.precision, (parse_point(record),), None, *labels)
+
+
+def _estimate_model_bytes(member: MemberSpec) -> int:
+    """Return the size of a local model file and of its external data, such as `model.onnx.data`; 1 if unknown."""
+    uri = urlsplit(member.model.uri)
+    if uri.scheme != "file":
+        return 1
+    path = Path(unquote(uri.path))
+    size = 1
+    for file in (path, path.with_name(f"{path.name}.data"), path.with_name(f"{path.name}_data")):
+        with suppress(OSError):  # most models have no external data, and profiling reports a missing model
+            size += file.stat().st_size
+    return size
 
 
 @dataclass(frozen=True)
@@ -104,13 +119,16 @@ class Profiler:
             settings = member.model.format, can_be_fused(self.spec, member, DeviceKind.CPU)
             is_plain = want.partition is None and not want.known
             alike.setdefault((want.device_type, want.batch_sizes, settings) if is_plain else want, []).append(want)
-        # Each device gets a share of the similar requests, so that all devices work at once.
-        device_count = len(self.devices)
-        groups: list[_Group] = []
-        for requests in alike.values():
-            share_count = min(device_count, len(requests))
-            groups += [requests[first::device_count] for first in range(share_count)]
-        return groups
+        return [share for requests in alike.values() for share in self._divide_by_size(requests)]
+
+    def _divide_by_size(self, requests: _Group) -> list[_Group]:
+        """Give each device a share of the requests with about the same bytes of models, so that all end together."""
+        sizes = {want: _estimate_model_bytes(self._find_member(want)) for want in requests}
+        shares: list[list[ProfileRequest]] = [[] for _ in self.devices]
+        for want in sorted(requests, key=sizes.__getitem__, reverse=True):
+            smallest = min(shares, key=lambda share: sum(sizes[other] for other in share))
+            smallest.append(want)
+        return [share for share in shares if share]
 
     def _estimate_group(self, group: _Group) -> Iterator[tuple[ProfileRequest, Iterable[Profile]]]:
         """Yield each request with its quick profiles. After a failure, each remaining one gets its own process."""

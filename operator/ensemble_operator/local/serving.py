@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -44,6 +44,39 @@ _MAX_TRIAL_ROWS = 256
 _TRIAL_CONNECTIONS = (4, 64)
 
 
+def _spawn_runtime(
+    log_level: str = "WARNING", updates: Path | None = None, *, postpones_tuning: bool = False, log: int = 2
+) -> subprocess.Popen[bytes]:
+    """Start a runtime that imports its modules, and then reads its configuration from stdin."""
+    command = [sys.executable, "-P", "-m", "ensemble_runtime", "--log-level", log_level, "serve", "/dev/stdin"]
+    return subprocess.Popen(
+        command if updates is None else [*command, "--updates", str(updates)],
+        stdin=subprocess.PIPE,
+        stdout=log,  # in a notebook, `sys.stderr` may have no descriptor
+        stderr=log,
+        env=os.environ | ({PROVISIONAL_VARIABLE: "1"} if postpones_tuning else {}),
+        process_group=0,
+        preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGTERM),
+    )
+
+
+@contextmanager
+def prestart_runtime(
+    log_level: str, updates: Path | None, *, postpones_tuning: bool
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Start the process for a `RuntimeProcess` early, so that it imports its modules during planning.
+
+    Args:
+        updates: The file that will hold an `Update`.
+        postpones_tuning: Start on the reference models, and switch engines while serving.
+    """
+    with _spawn_runtime(log_level, updates, postpones_tuning=postpones_tuning) as process:
+        try:
+            yield process
+        finally:
+            process.kill()  # it still waits for its configuration if planning has failed
+
+
 class RuntimeProcess:
     """Context manager that runs `python -m ensemble_runtime serve`.
 
@@ -51,33 +84,18 @@ class RuntimeProcess:
     reaches only the CLI, which then shuts it down gracefully.
     """
 
-    def __init__(
-        self,
-        config: RuntimeConfig,
-        *,
-        log_level: str = "WARNING",
-        is_provisional: bool = False,
-        updates: Path | None = None,
-        log: int = 2,
-    ) -> None:
+    def __init__(self, config: RuntimeConfig, *, log: int = 2, process: subprocess.Popen[bytes] | None = None) -> None:
         """Start the runtime without waiting for readiness. The port must not be 0.
 
-        `updates` holds an `Update`, and `log` is the file descriptor for the runtime's output.
+        Args:
+            log: The file descriptor for the runtime's output.
+            process: The result of `prestart_runtime`, instead of a new process.
         """
         self._config = config
         host = config.listen.host
         scheme = "http" if config.serving.tls is None else "https"
         self.url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{config.listen.port}"
-        command = [sys.executable, "-P", "-m", "ensemble_runtime", "--log-level", log_level, "serve", "/dev/stdin"]
-        self._process = subprocess.Popen(
-            command if updates is None else [*command, "--updates", str(updates)],
-            stdin=subprocess.PIPE,
-            stdout=log,  # in a notebook, `sys.stderr` may have no descriptor
-            stderr=log,
-            env=os.environ | ({PROVISIONAL_VARIABLE: "1"} if is_provisional else {}),
-            process_group=0,
-            preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGTERM),
-        )
+        self._process = process or _spawn_runtime(log=log)
         assert self._process.stdin is not None
         with suppress(BrokenPipeError), self._process.stdin:  # it exited early; the exit code gives the cause
             self._process.stdin.write(config.model_dump_json(by_alias=True).encode())
@@ -95,8 +113,10 @@ class RuntimeProcess:
         """Stop the runtime."""
         self.stop()
 
-    def wait_until_ready(self, *, quiet: bool = False) -> None:
+    def wait_until_ready(self, *, quiet: bool = False, on_loading: Callable[[], None] = lambda: None) -> None:
         """Wait until every member has a worker, showing the number of ready cells unless `quiet`.
+
+        `on_loading` is called at each poll once a cell has begun to load its model.
 
         Raises:
             RuntimeEndedError: The runtime exited first.
@@ -107,7 +127,10 @@ class RuntimeProcess:
             while not is_ready(self.url, own=True):
                 if (code := self._process.poll()) is not None:
                     raise RuntimeEndedError(code)
-                ready = _count_ready_cells(self.url)
+                states = _list_cell_states(self.url)
+                if any(state != "Starting" for state in states):
+                    on_loading()
+                ready = states.count("Ready")
                 bar.update(task, completed=ready, detail=f"{ready} of {total} cells")
                 time.sleep(_POLL_SECONDS)
 
@@ -173,12 +196,12 @@ def _raise_terminated(*_: Any) -> None:
     raise Terminated
 
 
-def _count_ready_cells(url: str) -> int:
+def _list_cell_states(url: str) -> list[str]:
     try:
         model = get_json(url, "/v2/models/stats", own=True)["model_stats"][0]
-        return sum(cell["state"] == "Ready" for cell in model["cells"])
+        return [cell["state"] for cell in model["cells"]]
     except (ServerUnreachableError, ServerRefusedError, LookupError, TypeError):  # it may require an API key
-        return 0
+        return []
 
 
 def local_runtime_config(prepared: PlanningInput, plan: Plan, listen: Listen) -> RuntimeConfig:

@@ -61,8 +61,15 @@ class ManifestWatcher:
     """Turns edits into versions of the runtime's configuration, and decides their analyses."""
 
     def __init__(self, file: Path, prepared: PlanningInput, plan: Plan, config: RuntimeConfig, updates: Path) -> None:
-        """Write the first version to `updates`, which the runtime must watch."""
-        self.updates = updates
+        """Write the first version to `updates`, which the runtime must watch.
+
+        Raises:
+            DataError: The server requires an API key, and there is none to read its state with.
+        """
+        if config.serving.api_keys and config.serving.metrics_port is None and not auth_headers():
+            remedy = f"set {API_KEY_VARIABLE}, or `serving.metricsPort`"
+            raise DataError(f"--watch: the server requires an API key; {remedy}")
+        self._updates = updates
         self._file, self._prepared, self._plan, self._config = file, prepared, plan, config
         self._planned = _list_planning_fields(prepared.ensemble.spec)
         self._ids = map(str, itertools.count(1))
@@ -212,20 +219,14 @@ class ManifestWatcher:
             update = Update(current=self._current, candidate=change.version, analysis=change.analysis)
         else:
             update = Update(current=change.version if change else self._current)
-        replace_file(self.updates, update.model_dump_json(by_alias=True))
+        replace_file(self._updates, update.model_dump_json(by_alias=True))
 
 
 @contextmanager
-def watch_manifest(file: Path, prepared: PlanningInput, plan: Plan, config: RuntimeConfig) -> Iterator[ManifestWatcher]:
-    """Create a watcher with a temporary update file.
-
-    Raises:
-        DataError: The server requires an API key, and there is none to read its state with.
-    """
-    if config.serving.api_keys and config.serving.metrics_port is None and not auth_headers():
-        raise DataError(f"--watch: the server requires an API key; set {API_KEY_VARIABLE}, or `serving.metricsPort`")
+def create_update_file() -> Iterator[Path]:
+    """Yield a temporary path for a watcher's updates."""
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder:
-        yield ManifestWatcher(file, prepared, plan, config, Path(folder, "update.json"))
+        yield Path(folder, "update.json")
 
 
 def _read_state(runtime: RuntimeProcess) -> UpdateState | None:

@@ -27,6 +27,7 @@ from ensemble_operator.manifests.resources import Resources, format_memory
 from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.config import DeviceKind, Serving
+from ensemble_runtime.config.shared_decisions import DECISIONS_VARIABLE
 from ensemble_runtime.config.updates import UPDATE_FILE_VARIABLE
 
 CONFIG_FOLDER = "/etc/ensemble"
@@ -174,6 +175,12 @@ def add_update_volume(spec: Object) -> None:
     mount = {"name": "update", "mountPath": _UPDATE_FOLDER, "readOnly": True}
     add_volume(spec, {"downwardAPI": {"items": [item]}}, mount)
     spec["containers"][0]["env"].append({"name": UPDATE_FILE_VARIABLE, "value": f"{_UPDATE_FOLDER}/{_UPDATE_FILE}"})
+
+
+def add_shared_decisions(spec: Object, decisions: Mapping[str, str]) -> None:
+    """Give a new pod the autotuning results of the running ones. They enter no hash, and older runtimes ignore them."""
+    if decisions:
+        spec["containers"][0]["env"].append({"name": DECISIONS_VARIABLE, "value": json.dumps(dict(decisions))})
 
 
 def add_shard_settings(spec: Object, ensemble: str, pod: str) -> None:

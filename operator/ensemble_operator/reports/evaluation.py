@@ -172,6 +172,8 @@ def _describe_cascades(report: Report) -> Iterator[str]:
         )
         if "refused" in cascade:
             yield f"This manifest does not allow a cascade: {cascade['refused']}."
+        else:
+            yield "`ensemblectl optimize --search all` tunes a cascade together with precisions and members to drop."
     if (wanted := report.get("wanted")) is None:
         return
     if "rowsNeeded" in wanted:

@@ -27,7 +27,7 @@ from ensemble_operator.verification.members import (
 from ensemble_operator.verification.reduced_decoding import check_reduced_decoding, try_reduced_decoding
 from ensemble_operator.verification.references import find_reference
 from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, select_rows, take_rows
-from ensemble_operator.verification.samples import record_samples
+from ensemble_operator.verification.samples import record_samples, store_samples
 from ensemble_operator.verification.served_items import ServedItems
 from ensemble_operator.verification.transforms import (
     check_members_on_rows,
@@ -79,6 +79,20 @@ def verify_manifest(file: Path, options: VerifyOptions) -> Verification:
     if spec.combination.cascade is not None or has_patch_cascade:
         note("the cascade is switched off, so that every member runs on every row")
     return _verify(manifest, options)
+
+
+def update_samples(file: Path, source: RowSource) -> Path:
+    """Verify a manifest that has just been changed, record its samples again, and return their file.
+
+    Raises:
+        EnsembleError: The ensemble does not start, or differs from its libraries. The old samples then stay.
+    """
+    note_if_no_tty("verifying the new manifest, and recording its samples")
+    verification = _verify(read_manifest(file), VerifyOptions(source, expected=None, tolerance=None, write=True))
+    if verification.samples is None:
+        mismatches = "; ".join(verification.report.describe_mismatches())
+        raise VerificationError(f"{file} keeps its old samples: {mismatches}; `ensemblectl verify` shows the details")
+    return store_samples(file, verification.samples)
 
 
 def _verify(manifest: Manifest, options: VerifyOptions) -> Verification:

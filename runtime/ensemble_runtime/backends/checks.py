@@ -40,11 +40,18 @@ _OUT_OF_MEMORY_PHRASES = (
 
 
 def warm_up(
-    member: str, model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec], batch_size: int
+    member: str,
+    model: Model,
+    inputs: Sequence[TensorSpec],
+    outputs: Sequence[TensorSpec],
+    batch_size: int,
+    *,
+    once: bool = False,
 ) -> None:
     """Run a model on synthetic inputs and check its outputs.
 
     Batch sizes 1 and `batch_size` each run twice, because JIT compilers specialize on the second call with a shape.
+    With `once`, they run only once.
 
     Raises:
         ModelInvalidError: The model fails, or an output does not match the manifest.
@@ -52,7 +59,7 @@ def warm_up(
     """
     length = find_working_length(model, inputs, _WARM_UP_LENGTH)
     for rows in sorted({1, batch_size}):
-        for value in (0, 1):
+        for value in (1,) if once else (0, 1):
             batch = [_constant_rows(spec, _batch_shape(spec, rows, length), value) for spec in inputs]
             try:
                 results = model.predict(batch)

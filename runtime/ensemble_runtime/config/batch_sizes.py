@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from ensemble_runtime.config.runtime_config import LONG_BATCH_SECONDS
 
 PROVISIONAL_VARIABLE = "ENSEMBLES_PROVISIONAL"
-"""Set for a quick profile and for a server with a provisional plan, which postpone the autotuning of large models."""
+"""Set for a server that may start on its reference models, and autotune them while it serves."""
 
 _MIN_FLAT_SECONDS = 0.02
 """Shorter batches still gain from a larger size, which spreads the cost of queues and wake-ups."""

@@ -36,10 +36,14 @@ class Calibration(BaseModel, frozen=True):
     model: str
     """The model's SHA-256 digest."""
     tensors: dict[str, TensorRange] = Field(min_length=1)
+    weight_bits: Literal[7, 8] = 8
+    """With 7 bits, the sum of two products fits into the 16 bits in which x86 CPUs without VNNI add them."""
 
     def encode(self) -> str:
         """Return the value of the manifest field: JSON, compressed with zlib, in base64."""
-        return base64.b64encode(zlib.compress(self.model_dump_json().encode(), 9)).decode()
+        # The text is part of the member's digest, so it stays as it was before `weight_bits` existed.
+        content = self.model_dump_json(exclude={"weight_bits"} if self.weight_bits == 8 else None)
+        return base64.b64encode(zlib.compress(content.encode(), 9)).decode()
 
     @classmethod
     def decode(cls, text: str) -> Calibration:

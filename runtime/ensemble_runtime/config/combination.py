@@ -47,6 +47,8 @@ _OUTPUT_FIELDS = (
 _DEFAULT_AUDIT_RATIO = 0.01
 """The default of `Cascade.audit` when rows exit by thresholds."""
 
+_DEFAULT_LABEL_THRESHOLD = 0.5
+
 _EXPENSIVE_FACTOR = 1.3
 """The last member gets its own stage if it costs more than this multiple of the second stage's mean."""
 
@@ -259,14 +261,7 @@ def check_cascade(
     cascade, place = combination.cascade, ("combination", "cascade")
     if cascade is None:
         return
-    rule = (outputs[0].rule if len(outputs) == 1 else None) or combination.rule
-    if is_installed(rule) and not rule_traits(rule).supports_cascade:
-        yield place, f"rule {rule} has no bound on the effect of the remaining members; remove the cascade"
-    fitting = [output for output in outputs if _has_cascade_scores(combination, output)]
-    if len(outputs) != 1 or not fitting:
-        others = ", ".join(repr(spec.name) for spec in outputs if spec not in fitting)
-        hint = f"; remove {others} from `outputs`" if len(fitting) == 1 else ""
-        yield place, f"expected one output of fixed shape, with scores of two or more classes on its last axis{hint}"
+    yield from ((place, message) for message in _check_cascade_outputs(combination, outputs))
     if shadow := next((member.name for member in members if member.shadow), None):
         yield place, f"'{shadow}' is a shadow, which predicts every row; remove one of them"
     staged = [name for stage in cascade.stages for name in stage]
@@ -280,7 +275,35 @@ def check_cascade(
     yield from (((*place, "reached"), message) for message in _check_reached(cascade, len(members)))
 
 
+def _check_cascade_outputs(combination: Combination, outputs: Sequence[TensorSpec]) -> Iterator[str]:
+    """Yield the reasons why the rule or the outputs do not support a cascade."""
+    # A label without a rule of its own follows from the combined scores, and so needs no member.
+    combined = [spec for spec in outputs if not spec.is_derived or spec.rule is not None]
+    rule = (combined[0].rule if len(combined) == 1 else None) or combination.rule
+    if is_installed(rule) and not rule_traits(rule).supports_cascade:
+        yield f"rule {rule} has no bound on the effect of the remaining members; remove the cascade"
+    fitting = [spec for spec in combined if _has_cascade_scores(combination, spec)]
+    if len(combined) != 1 or not fitting:
+        others = ", ".join(repr(spec.name) for spec in combined if spec not in fitting)
+        hint = f"; remove {others} from `outputs`" if len(fitting) == 1 else ""
+        yield (
+            "expected one output of fixed shape, with scores of two or more classes on its last axis or of kind "
+            f"Binary, and only labels that are derived from it{hint}"
+        )
+    yield from _check_label_thresholds(rule, outputs)
+
+
+def _check_label_thresholds(rule: str, outputs: Sequence[TensorSpec]) -> Iterator[str]:
+    thresholds = {spec.threshold or _DEFAULT_LABEL_THRESHOLD for spec in outputs if spec.kind is OutputKind.LABEL}
+    if len(thresholds) > 1:
+        yield f"the labels have the thresholds {sorted(thresholds)}, expected one for all; remove the other labels"
+    elif thresholds - {_DEFAULT_LABEL_THRESHOLD} and is_installed(rule) and not rule_traits(rule).linear:
+        yield f"rule {rule} has no bound for a label with a `threshold`; use SoftVote, or remove the cascade"
+
+
 def _has_cascade_scores(combination: Combination, output: TensorSpec) -> bool:
+    if output.kind is OutputKind.BINARY:
+        return True
     return output.scores and output.fixed and combination.of(output).predictions is not Predictions.VALUES
 
 

@@ -120,7 +120,7 @@ def explain_unsupported_system() -> str | None:
     if system == "linux":
         return None
     name = {"darwin": "macOS", "win32": "Windows"}.get(system, system)
-    return f"{name} is not supported; serve on Linux, for example in a container or a virtual machine"
+    return f"{name} is not supported; serve on Linux, or in a container as in docs/how-to/containers.md"
 
 
 @dataclass(frozen=True, slots=True)

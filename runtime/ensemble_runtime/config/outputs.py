@@ -199,14 +199,12 @@ def _check_shape(spec: TensorSpec, _: Declarations) -> Iterator[tuple[str, str]]
         yield "quantiles", f"got {list(spec.quantiles)}, expected distinct levels"
 
 
-def _check_calibration(spec: TensorSpec, ensemble: Declarations) -> Iterator[tuple[str, str]]:
+def _check_calibration(spec: TensorSpec, _: Declarations) -> Iterator[tuple[str, str]]:
     if spec.temperature is not None and not spec.scores:
         yield "temperature", f"got shape {list(spec.shape)}, expected two or more classes on the last axis"
     size = spec.shape[-1] if spec.shape else 1
     if spec.offsets is not None and (len(spec.offsets) != size or not spec.datatype.fractions):
         yield "offsets", f"got {len(spec.offsets)}, expected one for each entry of a floating-point last axis, {size}"
-    if spec.temperature is not None and ensemble.combination.cascade is not None:
-        yield "temperature", "a cascade does not apply it; remove one of them"
 
 
 def _check_source(spec: TensorSpec, ensemble: Declarations) -> Iterator[tuple[str, str]]:

@@ -144,6 +144,7 @@ class UpdateState(Schema):
     reason: str = Field("", description="The cause of the phase Failed.")
     needs_restart: bool = Field(False, description="The version failed only because it was to be loaded in place.")
     analysis: AnalysisSums | None = Field(None, description="The sums of the candidate's analysis in this runtime.")
+    tuning: tuple[Name, ...] | None = optional("The members that serve on their reference models until they are tuned.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,6 +184,16 @@ def check_in_place(running: RuntimeConfig, desired: RuntimeConfig, *, is_startin
     if reasons:
         return InPlaceChange(reasons[0])
     return InPlaceChange(loads=expand_fused_groups(desired, (member.name for member in replaced)))
+
+
+def list_postponable_members(config: RuntimeConfig) -> set[str]:
+    """Return the members that can be tuned while they serve: those that run only on local CPUs, and whole.
+
+    A model that is loaded in place on a GPU would run without CUDA graphs.
+    """
+    cpus = {device.name for device in config.devices if device.kind is DeviceKind.CPU}
+    excluded = {cell.member for cell in config.cells if cell.device not in cpus or cell.second_device is not None}
+    return {member.name for member in config.members} - excluded
 
 
 def model_identity(member: Member) -> tuple[str, str | None]:

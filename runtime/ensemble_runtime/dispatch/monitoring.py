@@ -154,6 +154,7 @@ class HealthReader:
             observed_device=arena.observed[process].get(),
             engines=tuple(caches[0].list_active()) if index in self._real_cells else (),
             demoted_engines=tuple(dict.fromkeys(name for cache in caches for name in cache.list_demoted())),
+            decisions=tuple(caches[1].read_shared_decisions().items()),
             verification=caches[1].get_verification() if arena.versions.read().current.config.verification else None,
         )
 

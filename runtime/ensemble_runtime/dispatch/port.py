@@ -183,6 +183,8 @@ class CellStatus:
     demoted_engines: tuple[str, ...] = ()
     verification: str | None = None
     """Verified or Unverified; None without a samples file, or if the cell runs in another pod."""
+    decisions: tuple[tuple[str, str], ...] = ()
+    """The key and the engines of each result of autotuning that other pods may reuse."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
@@ -110,7 +111,8 @@ def autotune(
         cache: Records the decision, and the engine to blame for a crash. Its demoted engines are not tried.
         key: The name of the decision in the cache.
         reuse: Whether to rebuild a cached decision without verification or timing.
-        known: The engine that an earlier process selected. It counts as a cached decision.
+        known: The engine that an earlier process selected, or one for each batch size, separated by commas. It counts
+            as a cached decision.
         on_reject: Called with the name of a candidate that fails, and the mismatch or the exception. It may raise.
 
     Returns:
@@ -124,7 +126,8 @@ def autotune(
     demoted = cache.list_demoted()
     candidates = (candidate for candidate in candidates if candidate.name not in demoted)
     choices = None
-    if reuse and (cached := cache[key] or (known and ",".join(known for _ in benchmark.sizes))):
+    cached = cache[key] or _expand_to_all_sizes(known, benchmark.sizes)
+    if reuse and cached:
         candidates = list(candidates)
         try:
             choices = _rebuild(str(cached).split(","), baseline, candidates, benchmark, cache)
@@ -262,6 +265,27 @@ def _close(choices: Iterable[Choice[ResultT]]) -> None:
             choice.close(choice.result)
 
 
+def _expand_to_all_sizes(engines: str | None, sizes: Sequence[int]) -> str | None:
+    """Return a decision with one engine for each batch size, if it names a single engine."""
+    if not engines or "," in engines:
+        return engines
+    return ",".join(engines for _ in sizes)
+
+
+def is_beside_serving() -> bool:
+    """Return whether this thread loads a model while the main thread serves requests."""
+    return threading.current_thread() is not threading.main_thread()
+
+
+def read_cpu_time() -> float:
+    """Return the CPU seconds of this process, including the threads of engines, but not those spent on requests."""
+    if not is_beside_serving():
+        return time.process_time()
+    main_clock = time.pthread_getcpuclockid(threading.main_thread().ident or 0)
+    serving_seconds = time.clock_gettime(main_clock)
+    return time.process_time() - serving_seconds
+
+
 def time_calls(calls: Sequence[Callable[[], object]], clock: Callable[[], float] = time.perf_counter) -> list[float]:
     """Return the seconds per call of each callable: the best of interleaved samples, since the machine may be busy."""
     best = [math.inf for _ in calls]
@@ -320,6 +344,8 @@ class ModelBenchmark(Benchmark[Model]):
     """The largest value of each output. `guard` measures it unless it is known."""
     make_rows: MakeRows | None = None
     """Replaces the synthetic inputs, to which a model may hardly respond."""
+    uses_cpu_time: bool = False
+    """Whether to time by CPU time, which excludes requests, and other members that load on the same core."""
     _max_tolerance: float = field(default=math.inf, init=False)
     """`NARROW_TOLERANCE`, if the rows are distinct only at that tolerance."""
     _cases: list[tuple[list[Array], list[Array]]] = field(default_factory=list, init=False)
@@ -336,7 +362,8 @@ class ModelBenchmark(Benchmark[Model]):
 
     def time(self, best: Model, challenger: Model, size: int) -> Sequence[float]:
         batch = synthetic_inputs(best, self.inputs, size)
-        return time_calls([partial(model.predict, batch) for model in (best, challenger)])
+        calls = [partial(model.predict, batch) for model in (best, challenger)]
+        return time_calls(calls, read_cpu_time) if self.uses_cpu_time else time_calls(calls)
 
     def record_cases(self, tolerance: float | None = None) -> None:
         """Record the reference's outputs, unless that is done. Verification does so when it first needs them."""

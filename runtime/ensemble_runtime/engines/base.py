@@ -50,6 +50,8 @@ OtherT = TypeVar("OtherT")
 
 SMALL_MODEL_BYTES = 2**20
 """Smaller models are dominated by call overhead and are tuned in milliseconds, so the result is not stored."""
+LARGE_MODEL_BYTES = 2**25
+"""On a CPU, each row that such a model runs at the start delays the first response noticeably."""
 
 
 class UnstackableError(Exception):

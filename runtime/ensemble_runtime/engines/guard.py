@@ -51,9 +51,9 @@ class EngineGuard:
             scales: The largest value of each output at load time. One row alone may be too near 0 to set the scale.
         """
         self._subject, self._engines, self._cache = subject, engines, cache
-        self._allows_outliers = tolerance >= _INT8.relative
+        self.is_quantized = tolerance >= _INT8.relative
         widened = min(_TOLERANCE_FACTOR * tolerance, max(_MAX_TOLERANCE, 2 * tolerance))
-        self._tolerance = tolerance if self._allows_outliers else widened
+        self._tolerance = tolerance if self.is_quantized else widened
         self._excess_outliers = 0.0
         self._scales = dict(enumerate(scales))
         self._failures = 0
@@ -79,7 +79,7 @@ class EngineGuard:
         for output, values, _ in compared:
             if values.dtype.kind == "f":
                 self._scales[output] = max(self._scales.get(output, 0.0), max_magnitude(values))
-        if self._allows_outliers:
+        if self.is_quantized:
             self._count_outliers(compared)
             matches = self._excess_outliers <= _MAX_EXCESS_OUTLIERS
         else:
@@ -145,7 +145,7 @@ class GuardedModel:
         try:
             outputs = self.model.predict(inputs)
         except UnsupportedBatchError:
-            return self.reference.predict(inputs)
+            return self._predict_unsupported(inputs)
         except Exception as error:  # an engine may raise anything
             outputs = self.reference.predict(inputs)
             guard.record_failure(error)
@@ -162,6 +162,19 @@ class GuardedModel:
         expected = self.reference.predict(inputs)
         guard.compare(expected, outputs, finished)
         return expected if guard.is_demoted else outputs
+
+    def _predict_unsupported(self, inputs: Sequence[Array]) -> list[Array]:
+        """Use the reference. INT8 differs visibly from it, so there one row's NaN must not change the other rows."""
+        outputs = self.reference.predict(inputs)
+        non_finite = find_non_finite_rows(inputs) if self._guard.is_quantized else None
+        if non_finite is None or non_finite.all():
+            return outputs
+        outputs = [output.copy() for output in outputs]  # the two models may share buffers
+        others = self.predict([values[~non_finite] for values in inputs])
+        if all(a.shape[1:] == b.shape[1:] for a, b in zip(outputs, others, strict=True)):
+            for output, values in zip(outputs, others, strict=True):
+                output[~non_finite] = values
+        return outputs
 
 
 class PaddedModel:

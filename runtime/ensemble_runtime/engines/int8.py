@@ -1,16 +1,19 @@
-"""The engine that runs an ONNX member in static INT8, derived at load time from its FP32 file and its `calibration`."""
+"""The engines that run an ONNX member in static INT8, derived at load time from its FP32 file and its `calibration`."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
-from ensemble_runtime.backends.base import Model
+from ensemble_runtime.backends.attributes import read_attributes
+from ensemble_runtime.backends.base import Array, Model
+from ensemble_runtime.backends.checks import find_non_finite_rows
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.calibration import Calibration
 from ensemble_runtime.config.tolerances import get_tolerance
-from ensemble_runtime.engines.base import ModelTarget
+from ensemble_runtime.engines.base import Engine, ModelTarget, UnsupportedBatchError
 from ensemble_runtime.engines.openvino import OpenVinoEngine, compile_session, native_precisions
 
 _TOLERANCE = get_tolerance(Precision.INT8).relative
@@ -21,6 +24,9 @@ class Int8Engine(OpenVinoEngine):
     """Quantizes the calibrated layers, and runs the others in BF16 if the CPU can. Without VNNI, all run in FP32."""
 
     precisions = (Precision.INT8,)
+
+    def applies(self, target: ModelTarget) -> bool:
+        return super().applies(target) and _read_calibration(target).weight_bits == 8
 
     def tolerance(self, target: ModelTarget) -> float | None:
         return _TOLERANCE if Precision.INT8 in native_precisions() else None
@@ -43,13 +49,60 @@ class Int8Engine(OpenVinoEngine):
         return cast(Model, model)
 
 
-def _quantize(target: ModelTarget) -> bytes:
-    """Return the serialized INT8 graph."""
+class SevenBitEngine(Engine[ModelTarget, Model]):
+    """Runs matrix multiplications with 7-bit weights in ONNX Runtime, whose kernels are then exact on every CPU."""
+
+    def applies(self, target: ModelTarget) -> bool:
+        member = target.member
+        if member.precision is not Precision.INT8 or member.dropout or not read_attributes(target.model).runs_file:
+            return False
+        return _read_calibration(target).weight_bits == 7
+
+    def tolerance(self, target: ModelTarget) -> float | None:
+        return _TOLERANCE
+
+    def build(self, target: ModelTarget) -> Model | None:
+        from ensemble_runtime.backends.onnx.model import create_session, session_options
+        from ensemble_runtime.backends.onnx.quantization import use_integer_matmuls
+
+        target.require_memory(2)
+        graph = _read_quantized_graph(target)
+        use_integer_matmuls(graph)
+        session = create_session(graph.SerializeToString(), target.device, session_options(target.device))
+        model = cast(Any, target.model).with_session(_FiniteInputSession(session), is_converted=True)
+        model.emulate = partial(_emulate, target)
+        return cast(Model, model)
+
+
+class _FiniteInputSession:
+    """Leaves NaN and infinity to the reference model, because quantization would turn them into numbers."""
+
+    def __init__(self, session: Any) -> None:
+        self._session = session
+
+    def run(self, names: Sequence[str], inputs: Mapping[str, Array], _options: object = None) -> list[Array]:
+        if find_non_finite_rows(list(inputs.values())) is not None:
+            raise UnsupportedBatchError("an input has NaN or infinity")
+        outputs: list[Array] = self._session.run(names, inputs)
+        return outputs
+
+
+def _read_calibration(target: ModelTarget) -> Calibration:
+    return Calibration.decode(str(target.member.calibration))
+
+
+def _read_quantized_graph(target: ModelTarget) -> Any:
     from ensemble_runtime.backends.onnx.quantization import quantize_graph  # imports onnx
 
     graph = cast(Any, target.model).read_graph()
-    quantize_graph(graph, Calibration.decode(str(target.member.calibration)).tensors)
-    return bytes(graph.SerializeToString())
+    calibration = _read_calibration(target)
+    quantize_graph(graph, calibration.tensors, calibration.weight_bits)
+    return graph
+
+
+def _quantize(target: ModelTarget) -> bytes:
+    """Return the serialized INT8 graph."""
+    return bytes(_read_quantized_graph(target).SerializeToString())
 
 
 def _emulate(target: ModelTarget) -> Model:

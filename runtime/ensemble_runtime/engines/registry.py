@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import fnmatch
-import json
 import logging
-import os
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
-from time import process_time
 from typing import Any
 
 import numpy as np
@@ -22,16 +18,14 @@ from ensemble_runtime.backends.checks import (
     random_rows,
     relative_difference,
     summarize_error,
-    synthetic_inputs,
 )
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.devices.binding import thread_count
-from ensemble_runtime.devices.resources import available_memory
-from ensemble_runtime.engines.autotune import NARROW_TOLERANCE, ModelBenchmark, are_outputs_close, autotune, time_calls
-from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget, Tuner
+from ensemble_runtime.engines.autotune import NARROW_TOLERANCE, ModelBenchmark, are_outputs_close, autotune
+from ensemble_runtime.engines.base import LARGE_MODEL_BYTES, SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget, Tuner
+from ensemble_runtime.engines.decisions import StoredDecision
 from ensemble_runtime.engines.guard import PaddedModel
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.errors import ModelInvalidError
@@ -44,8 +38,7 @@ ENGINES: Registry[type[Engine[Any, Any]]] = Registry("ensembles.engines")
 
 _VERIFIED_SHAPES = ((1, 8), (3, 5), (3, 5), (2, 8))
 """Batch sizes and variable lengths. One repeats, because JIT compilers specialize on the second call of a shape."""
-_LARGE_MODEL_BYTES, _SLOW_MODEL_SHAPES = 2**25, ((1, 8), (2, 8))
-_AMPLE_MEMORY_FACTOR = 16
+_SLOW_MODEL_SHAPES = ((1, 8), (2, 8))
 _CPU_SIZES, _GPU_SIZES = (1, 8), (8,)
 _LONG_BATCH_SECONDS = 0.02
 """If one row takes longer than this, a larger batch takes no less per row, and timing it only delays the start."""
@@ -114,37 +107,24 @@ def optimize_model(
     return PaddedModel(model) if kind == "gpu" and not isinstance(model, FixedBatchModel) else model
 
 
-def open_artifacts(member: Member, path: Path, tensors: Sequence[TensorSpec], device: Device) -> ArtifactCache:
+def open_artifacts(
+    member: Member, path: Path, tensors: Sequence[TensorSpec], device: Device, extra_key: str = ""
+) -> ArtifactCache:
     """Return the cache for a member's model file with these inputs and outputs, on this type of device."""
     settings = member.model_dump_json(exclude={"name", "model", "prepare", "weight", "shadow", "engines"})
     context = device.type, thread_count(device), settings, [spec.model_dump_json() for spec in tensors]
-    return ArtifactCache(path, repr(context))
+    return ArtifactCache(path, repr(context) + extra_key)
 
 
 def _select_engine(target: ModelTarget, candidates: Sequence[Candidate[Model]], cache: TuningCache) -> Model:
     """Autotune a member, or repeat the decision that an earlier start on the same kind of CPU has stored."""
-    member, subject, size = target.member, f"member '{target.member.name}'", target.file_bytes
-    benchmark = _create_benchmark(target)
-    # Engines skip a model if memory is short, so such a decision does not apply to a process with more memory.
-    name = repr(("decision", [each.name for each in candidates], available_memory() >= _AMPLE_MEMORY_FACTOR * size))
-    is_pinned = any(member.is_engine_pinned(each.name) for each in candidates)
-    persists = target.device.kind is DeviceKind.CPU and size >= SMALL_MODEL_BYTES and not is_pinned
-    known = None
-    if persists and (stored := target.artifacts.read(name)) is not None:
-        known, benchmark.scales = json.loads(bytes(stored))
-    elif persists and size >= _LARGE_MODEL_BYTES and member.precision.full and PROVISIONAL_VARIABLE in os.environ:
-        logger.info("%s: autotuning is postponed until the full profile", subject)
+    subject = f"member '{target.member.name}'"
+    stored = StoredDecision(target.artifacts, target.member, target.device, candidates, target.file_bytes)
+    if stored.try_postponing(subject, cache):
         return target.model
-    building: set[str] = set()  # an engine whose build raises stays here, and gets another chance at the next start
-
-    def build(candidate: Candidate[Model]) -> Model | None:
-        building.add(candidate.name)
-        result = candidate.build()
-        building.remove(candidate.name)
-        return result
-
-    watched = [replace(each, build=partial(build, each)) for each in candidates]
-    choices = autotune(subject, target.model, watched, benchmark, cache=cache, known=known)
+    benchmark = _create_benchmark(target)
+    benchmark.scales = stored.scales
+    choices = autotune(subject, target.model, stored.candidates, benchmark, cache=cache, known=stored.engines)
     choice = next(iter(choices.values()))
     model = benchmark.guard(subject, [choice], choice.result, target.model, cache)
     if choice.engine != REFERENCE and target.artifacts.is_enabled:
@@ -152,14 +132,13 @@ def _select_engine(target: ModelTarget, candidates: Sequence[Candidate[Model]], 
             load_engine(choice.engine).store(target, choice.result)
         except Exception as error:  # the engine serves all the same
             logger.info("%s: cannot cache the compiled model: %s", subject, summarize_error(error))
-    if persists and known is None and not building and not cache.list_demoted():
-        target.artifacts.write(name, json.dumps([choice.engine, benchmark.scales]).encode())
+    stored.save(choices, benchmark.scales, cache)
     return model
 
 
 def _create_benchmark(target: ModelTarget) -> _MemberBenchmark:
     on_cpu, is_fixed = target.device.kind is DeviceKind.CPU, all(spec.fixed for spec in target.inputs)
-    is_slow = on_cpu and is_fixed and target.file_bytes >= _LARGE_MODEL_BYTES
+    is_slow = on_cpu and is_fixed and target.file_bytes >= LARGE_MODEL_BYTES
     shapes = _SLOW_MODEL_SHAPES if is_slow else _VERIFIED_SHAPES
     lengths = {length: find_working_length(target.model, target.inputs, length) for length in dict(shapes).values()}
     benchmark = _MemberBenchmark(
@@ -177,9 +156,6 @@ def _create_benchmark(target: ModelTarget) -> _MemberBenchmark:
 
 
 class _MemberBenchmark(ModelBenchmark):
-    uses_cpu_time = False
-    """Whether to time by CPU time, which excludes other members that load on the same core."""
-
     def verify(self, result: Model, tolerance: float | None) -> str | None:
         """See `Benchmark.verify`. With a wide tolerance, labels are not compared."""
         emulate = read_attributes(result).emulate
@@ -190,12 +166,6 @@ class _MemberBenchmark(ModelBenchmark):
         is_wide = tolerance is not None and tolerance > _HALF_TOLERANCE
         self.matches = _are_scores_close if is_wide else are_outputs_close
         return super().verify(result, tolerance)
-
-    def time(self, best: Model, challenger: Model, size: int) -> Sequence[float]:
-        if not self.uses_cpu_time:
-            return super().time(best, challenger, size)
-        batch = synthetic_inputs(best, self.inputs, size)
-        return time_calls([partial(model.predict, batch) for model in (best, challenger)], process_time)
 
     def warm_up(self, result: Model) -> None:
         """Run the verification shapes, so that a JIT compiler specializes as it did when it was timed."""

@@ -12,6 +12,10 @@ CACHE_BYTES = 2048
 
 _DEMOTED, _ON_TRIAL = "demoted", "on trial"
 _VERIFICATION = "verification"
+_POSTPONED = "postponed"
+_SHARED = "shared"
+_MAX_SHARED = 2
+"""A cell has one decision for its member, and one for its fused group."""
 
 
 class TextStore(Protocol):
@@ -32,6 +36,8 @@ class TuningCache:
         self._store = store
         self.is_serving = False
         """Whether this process has finished loading, so that its batches hold real requests."""
+        self.may_postpone = False
+        """Whether this process may load the reference model alone, if autotuning would delay it."""
 
     def __getitem__(self, key: str) -> str | int | None:
         """Return the cached value, or None."""
@@ -67,6 +73,24 @@ class TuningCache:
         """Return all engines that were selected and not demoted, including those of the fallbacks."""
         selected = dict.fromkeys(name for key in ("fusion", "engine", "stream") for name in self._list(key))
         return [name for name in selected if name not in (REFERENCE, *self.list_demoted())]
+
+    def mark_postponed(self) -> None:
+        """Record that the cell runs its reference model only because it has not been tuned."""
+        self[_POSTPONED] = 1
+
+    def is_postponed(self) -> bool:
+        """Return whether `mark_postponed` was called for the cell's model."""
+        return bool(self[_POSTPONED])
+
+    def share_decision(self, key: str, engines: str) -> None:
+        """Record a decision for other pods; see `config.shared_decisions`."""
+        entries = [entry for entry in str(self[_SHARED] or "").split() if not entry.startswith(key)]
+        self[_SHARED] = " ".join([*entries, f"{key}={engines}"][-_MAX_SHARED:])
+
+    def read_shared_decisions(self) -> dict[str, str]:
+        """Return the decisions for other pods by key, or none once an engine has been demoted."""
+        entries = [] if self.list_demoted() else str(self[_SHARED] or "").split()
+        return {key: engines for key, _, engines in (entry.partition("=") for entry in entries)}
 
     def get_verification(self) -> str | None:
         """Return the cell's `VerificationState`, if it has one."""

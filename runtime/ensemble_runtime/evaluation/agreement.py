@@ -8,15 +8,20 @@ from pathlib import Path
 
 import numpy as np
 
+from ensemble_runtime.combine.class_scores import ClassScores
 from ensemble_runtime.combine.outputs import OutputRules, combine_outputs
 from ensemble_runtime.combine.rules.base import ALL_ROWS, Mask, member_shares
 from ensemble_runtime.combine.rules.registry import make_row_rule
 from ensemble_runtime.config import OutputKind, Predictions, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.combination import default_stages
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.evaluation.cascade_search import cascade_outputs, max_disagreements, simulate_cascade
+from ensemble_runtime.evaluation.cascade_search import (
+    cascade_outputs,
+    encode_members,
+    max_disagreements,
+    simulate_cascade,
+)
 from ensemble_runtime.evaluation.metrics import Array, Metric, mean_per_row
-from ensemble_runtime.evaluation.selection import MemberOutputs
 from ensemble_runtime.evaluation.tasks import make_task
 from ensemble_runtime.members.postprocess import to_unit_length
 
@@ -56,9 +61,10 @@ class OfflineCombiner:
             return results, loads
         if (cascade := config.combination.cascade) is None:
             return combine_outputs(config.outputs, config.combination, self._weights, values), loads
-        scores = MemberOutputs(values[0], self._weights, config.combination.of(config.outputs[0], config.outputs))
-        ran, last = simulate_cascade(scores, self._stages, cascade.thresholds, cascade.thresholds_of)
-        return [cascade_outputs(scores, self._stages, last)], ran.mean(axis=1)
+        scores = ClassScores(config.outputs, config.combination)
+        encoded = encode_members(scores, values[scores.index], self._weights)
+        ran, last = simulate_cascade(encoded, self._stages, cascade.thresholds, cascade.thresholds_of)
+        return scores.to_outputs(cascade_outputs(encoded, self._stages, last)), ran.mean(axis=1)
 
 
 def select_measure(config: RuntimeConfig, spec: TensorSpec) -> str | None:

@@ -20,6 +20,7 @@ from itertools import combinations, product
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.combine.class_scores import ClassScores
 from ensemble_runtime.combine.early_exit import ExitThreshold, StagedSum
 from ensemble_runtime.combine.rules.base import ALL_ROWS, Array
 from ensemble_runtime.config import Certainty
@@ -63,6 +64,12 @@ class MemberCost:
     def of(self, share: float) -> float:
         """Return the cost per incoming row if `share` of the rows reach the member, in smaller batches."""
         return share * self.row + self.batch * (share / max(1.0, share * self.size)) if share else 0.0
+
+
+def encode_members(scores: ClassScores, values: Array, weights: Sequence[float]) -> MemberOutputs:
+    """Return the members' values, (members, rows, *shape), as the scores that a cascade sums."""
+    encoded = np.stack([scores.encode(own) for own in values]) if scores.is_converted else values
+    return MemberOutputs(encoded, tuple(weights), scores.combination)
 
 
 def simulate_cascade(

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from pydantic import Field
 
+from ensemble_runtime.combine.class_scores import ClassScores
 from ensemble_runtime.combine.links import apply_link
 from ensemble_runtime.combine.outputs import combine_outputs
 from ensemble_runtime.config import Combination, OutputKind, Predictions, Schema, TensorSpec
@@ -22,6 +24,7 @@ from ensemble_runtime.evaluation.cascade_search import (
     CascadeSearch,
     MemberCost,
     cascade_outputs,
+    encode_members,
     rows_needed,
     simulate_cascade,
 )
@@ -93,6 +96,7 @@ def evaluate(request: EvaluationRequest) -> dict[str, Any]:
 class _Evaluation:
     def __init__(self, request: EvaluationRequest, arrays: Mapping[str, Array]) -> None:
         self._names = [member.name for member in request.members]
+        self._dependents = request.dependents
         self._are_items = request.are_items
         self._subsets_skipped = request.subsets_skipped
         self._costs = [member.seconds for member in request.members]
@@ -133,7 +137,7 @@ class _Evaluation:
             found["frontier"] = self._frontier()
         if has_costs and self._can_cascade():
             found["cascade"] = self._cascade()
-            search = CascadeSearch(self._members, self._member_costs, self._truth)
+            search = CascadeSearch(self._encoded_members, self._member_costs, self._truth)
             staged = (self._describe_cascade(search.find(agreement), agreement) for agreement in _AGREEMENTS)
             found["cascades"] = [cascade for cascade in staged if cascade]
             if self._targets is not None:
@@ -143,6 +147,15 @@ class _Evaluation:
     def _can_cascade(self) -> bool:
         # The stages of a cascade see rows, so the results of items cannot calibrate it.
         return len(self._names) > 1 and not self._are_items and can_cascade(self._rule, self._outputs[0])
+
+    @cached_property
+    def _class_scores(self) -> ClassScores:
+        derived = [spec for spec in self._dependents if spec.rule is None]
+        return ClassScores([self._outputs[0], *derived], self._rule)
+
+    @cached_property
+    def _encoded_members(self) -> MemberOutputs:
+        return encode_members(self._class_scores, self._members.values, self._members.weights)
 
     def _choose_metric(self, name: str | None) -> Metric:
         valid = {metric.name: metric for metric in self._metrics if metric.higher_is_better is not None}
@@ -226,7 +239,8 @@ class _Evaluation:
         weights = dict(zip(self._names, self._members.weights, strict=True))
         costs = dict(zip(self._names, self._costs, strict=True))
         stages = default_stages(self._members.combination.rule, weights, costs)
-        ran, _ = simulate_cascade(self._members, [[self._names.index(name) for name in stage] for stage in stages])
+        positions = [[self._names.index(name) for name in stage] for stage in stages]
+        ran, _ = simulate_cascade(self._encoded_members, positions)
         seconds = float(ran.mean(axis=1) @ np.array(self._costs))
         return {"membersPerRow": float(ran.sum(axis=0).mean()), "secondsPerRow": seconds}
 
@@ -234,7 +248,8 @@ class _Evaluation:
         """Describe the cascade that was found for an agreement."""
         if found is None:
             return None
-        predictions = cascade_outputs(self._members, found.stages, found.last)
+        scores = cascade_outputs(self._encoded_members, found.stages, found.last)
+        predictions = self._class_scores.to_outputs(scores)[0]
         seconds = sum(
             self._member_costs[member].of(share)
             for stage, share in zip(found.stages, found.reached, strict=True)

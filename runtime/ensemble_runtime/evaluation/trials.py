@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any
@@ -34,11 +35,13 @@ from ensemble_runtime.profiling.processes import (
     read_process_memory,
 )
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
+from ensemble_runtime.util.cpu_features import select_weight_bits
 from ensemble_runtime.util.process import die_with_spawner
 from ensemble_runtime.util.unknown_categories import Reports, collect_unknown_categories, find_unknown_rows
 
 _BATCH_SIZE, _LARGE_ROW_BATCH_SIZE, _LARGE_ROW_BYTES = 32, 8, 2**16
 """Larger batches of large rows, such as images, take no less time per row."""
+_RETIMED_TEXT_BATCHES = 4
 _PROGRESS_SECONDS = 0.2
 _MIN_TIMED_SECONDS = 0.1
 """Shorter trials are repeated, because one interruption could otherwise decide between two precisions."""
@@ -146,8 +149,7 @@ def _run_trial(
 ) -> TrialResult:
     gpu_meter = GpuMemoryMeter(device).begin() if device.kind is DeviceKind.GPU else None
     before, member, recorder = _read_resident_bytes(), trial.member, _ActivationRecorder(device)
-    size = _LARGE_ROW_BATCH_SIZE if sum(x.row_bytes for x in config.inputs) >= _LARGE_ROW_BYTES else _BATCH_SIZE
-    size = min(size, next(cell.batch_size for cell in config.cells if cell.member == member.name))
+    size = _select_batch_size(config, member)
     if trial.calibrates:  # single rows have no padding
         member, size = member.model_copy(update={"engines": Engines(disable=("*",))}), 1
     outputs = config.combination.to_member_outputs(config.outputs)
@@ -179,17 +181,45 @@ def _run_trial(
         if time.monotonic() - reported_at > _PROGRESS_SECONDS or len(order) == len(trial.rows):
             on_rows(len(order) - reported)
             reported, reported_at = len(order), time.monotonic()
-    spent = sum(times)
-    while spent < _MIN_TIMED_SECONDS and not trial.calibrates:
-        began = clock()
-        for index, (_, batch) in enumerate(read_batches()):
+    seconds = sum(times)
+    has_varying_lengths = _tokenizes_text(config, member)
+    if not trial.calibrates and (has_varying_lengths or seconds < _MIN_TIMED_SECONDS):
+        limit = _RETIMED_TEXT_BATCHES if has_varying_lengths else None
+        batches = [batch for _, batch in islice(read_batches(), limit)]
+        seconds = len(trial.rows) * _time_warm_rows(model, batches, times, clock)
+    joined = [join_rows(own)[np.argsort(order)] for own in zip(*parts, strict=True)]
+    memory = _read_resident_bytes() - before if gpu_meter is None else gpu_meter.peak_bytes()
+    return TrialResult(joined, seconds, max(0, memory), recorder.fit(), unknown_categories)
+
+
+def _select_batch_size(config: RuntimeConfig, member: Member) -> int:
+    row_bytes = sum(spec.row_bytes for spec in config.inputs)
+    limit = _LARGE_ROW_BATCH_SIZE if row_bytes >= _LARGE_ROW_BYTES else _BATCH_SIZE
+    planned = next(cell.batch_size for cell in config.cells if cell.member == member.name)
+    return min(limit, planned)
+
+
+def _tokenizes_text(config: RuntimeConfig, member: Member) -> bool:
+    return member.prepare is not None and any(spec.text for spec in config.inputs)
+
+
+def _time_warm_rows(
+    model: Model, batches: Sequence[list[Array]], first_times: Sequence[float], clock: Callable[[], float]
+) -> float:
+    """Repeat a trial's first batches, and return the seconds per row of their fastest runs.
+
+    OpenVINO compiles INT8 kernels for each new number of tokens. That doubles the time of a short trial, but a server
+    pays it only once.
+    """
+    times = list(first_times[: len(batches)])
+    deadline = clock() + _MIN_TIMED_SECONDS - sum(first_times)
+    while True:
+        for index, batch in enumerate(batches):
             start = clock()
             model.predict(batch)
             times[index] = min(times[index], clock() - start)
-        spent += clock() - began
-    joined = [join_rows(own)[np.argsort(order)] for own in zip(*parts, strict=True)]
-    memory = _read_resident_bytes() - before if gpu_meter is None else gpu_meter.peak_bytes()
-    return TrialResult(joined, sum(times), max(0, memory), recorder.fit(), unknown_categories)
+        if clock() >= deadline:
+            return sum(times) / sum(len(batch[0]) for batch in batches)
 
 
 def _count_unknown_rows(reports: Reports, rows: int) -> Counter[str]:
@@ -229,7 +259,7 @@ def _read_batches(folder: Path, inputs: int, rows: Array, size: int) -> Iterator
         values = np.load(folder / f"{i}.npy", mmap_mode="r")  # unmapped again, so that it counts as no memory
         return np.array([values[starts[i][row] : starts[i][row + 1]].reshape(shapes[i][row]) for row in chosen])
 
-    # One NaN sends its whole batch to the FP32 reference, which would hide the errors of the other rows.
+    # In 16 bits, one NaN sends its whole batch to the FP32 reference, which would hide the errors of the other rows.
     incomplete = np.logical_or.reduce([np.load(folder / f"{i}.nan.npy") for i in range(inputs)])
     groups: dict[tuple[bool, bytes], list[int]] = {}
     for position, row in enumerate(rows):
@@ -254,7 +284,10 @@ class _ActivationRecorder:
         if not read_attributes(model).runs_file:
             return model  # type: ignore[no-any-return]
         graph = model.read_graph()
-        self._statistics = {name: ChannelStatistics(layers) for name, layers in find_layers(graph).items()}
+        can_convolve = select_weight_bits() == 8  # the engine for 7 bits quantizes only matrix multiplications
+        for name, layers in find_layers(graph).items():
+            if can_convolve or not layers[0].is_convolution:
+                self._statistics[name] = ChannelStatistics(layers)
         for name in self._statistics.keys() - {value.name for value in graph.graph.output}:
             graph.graph.output.add().name = name
         self._session = create_session(graph.SerializeToString(), self._device, session_options(self._device))

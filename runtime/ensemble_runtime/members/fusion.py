@@ -10,14 +10,18 @@ from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import find_working_length, relative_difference
 from ensemble_runtime.backends.wrappers import PostprocessedFusedModel, strip_postprocessing
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.engines.autotune import ModelBenchmark, Policy, autotune
-from ensemble_runtime.engines.base import Candidate
+from ensemble_runtime.devices.binding import thread_count
+from ensemble_runtime.engines.autotune import ModelBenchmark, Policy, autotune, is_beside_serving
+from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate
+from ensemble_runtime.engines.decisions import StoredDecision
 from ensemble_runtime.engines.fusion.group import FusionGroup, tuning_batch_sizes
 from ensemble_runtime.engines.guard import PaddedModel, unwrap_engine, unwrap_reference
-from ensemble_runtime.engines.registry import find_candidates
+from ensemble_runtime.engines.registry import find_candidates, open_artifacts
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.members.postprocess import read_outputs
 from ensemble_runtime.members.preprocess import PreprocessedModel
+from ensemble_runtime.storage.artifacts import ArtifactCache
+from ensemble_runtime.storage.cache import get_model_digest
 
 _PROBE_LENGTH = 32
 _FP32_TOLERANCE, _HALF_TOLERANCE = 1e-3, 5e-2
@@ -72,27 +76,47 @@ def fusion_candidates(group: FusionGroup) -> list[Candidate[Model]]:
 
 def _autotune_group(group: FusionGroup, batch_size: int, cache: TuningCache | None) -> Model:
     reference: Model = SequentialModel(group.models)
-    sizes, length = tuning_batch_sizes(batch_size), find_working_length(reference, group.inputs, _PROBE_LENGTH)
-    tolerance = _FP32_TOLERANCE if group.members[0].precision.full else _HALF_TOLERANCE
+    cache = cache or TuningCache()
     subject = f"fusion group of '{group.members[0].name}'"
+    sizes = tuning_batch_sizes(batch_size)
+    stored = _read_decision(group, sizes)
+    if stored.try_postponing(subject, cache):
+        return reference
+    length = find_working_length(reference, group.inputs, _PROBE_LENGTH)
+    tolerance = _FP32_TOLERANCE if group.members[0].precision.full else _HALF_TOLERANCE
     shapes, on_cpu = [(size, length) for size in sizes], group.device.kind is DeviceKind.CPU
     benchmark = ModelBenchmark(reference, group.inputs, shapes, sizes, tolerance, _is_within, checks_indices=on_cpu)
+    benchmark.scales = stored.scales
+    benchmark.uses_cpu_time = on_cpu and is_beside_serving() and thread_count(group.device) == 1
     choices = autotune(
         subject,
         reference,
-        fusion_candidates(group),
+        stored.candidates,
         benchmark,
         policy=Policy.PER_SIZE if group.is_small else Policy.BEST,
         reference_ratio=1.0 if group.is_small else _LARGE_GROUP_TIME_RATIO,
         cache=cache,
         key="fusion",
+        known=stored.engines,
     )
     fused = choices[batch_size].result
     if len(set(choices.values())) > 1:
         fused = BatchSizeRouter({size: choice.result for size, choice in choices.items()})
     fallback = SequentialModel(list(map(unwrap_reference, group.models)))
     fused = benchmark.guard(subject, choices.values(), fused, fallback, cache)
+    stored.save(choices, benchmark.scales, cache)
     return PaddedModel(fused) if group.device.kind is DeviceKind.GPU else fused
+
+
+def _read_decision(group: FusionGroup, sizes: Sequence[int]) -> StoredDecision:
+    """Open the group's entry in the engine cache. It depends on the files of all members."""
+    leader = group.members[0]
+    candidates = fusion_candidates(group)
+    if not candidates or group.device.kind is not DeviceKind.CPU or group.file_bytes < SMALL_MODEL_BYTES:
+        return StoredDecision(ArtifactCache(), leader, group.device, candidates, file_bytes=0)
+    key = repr(("fused", [get_model_digest(path) for path in group.paths], sizes))
+    artifacts = open_artifacts(leader, group.paths[0], (*group.inputs, *group.outputs), group.device, key)
+    return StoredDecision(artifacts, leader, group.device, candidates, group.file_bytes)
 
 
 def _is_within(expected: Sequence[Array], actual: Sequence[Array], tolerance: float) -> bool:

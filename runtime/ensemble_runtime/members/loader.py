@@ -25,6 +25,7 @@ from ensemble_runtime.config import (
     DeviceKind,
     Engines,
     Member,
+    ModelFormat,
     ModelSource,
     Precision,
     Predictions,
@@ -32,6 +33,7 @@ from ensemble_runtime.config import (
 )
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.devices.resources import available_memory
+from ensemble_runtime.engines.base import LARGE_MODEL_BYTES
 from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.engines.openvino import explain_fp32_fallback
 from ensemble_runtime.engines.registry import open_artifacts, optimize_model
@@ -56,6 +58,7 @@ from ensemble_runtime.members.validation import (
     find_max_length,
     limit_length,
 )
+from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.storage.external_data import total_model_bytes
 
 logger = logging.getLogger(__name__)
@@ -64,6 +67,7 @@ __all__ = ["Model", "format_modules", "load_cpu_reference", "load_member", "prel
 
 _MAX_LENGTH_KEY = "max length"
 """Tuning cache key of the length that a GPU member accepts on a CPU."""
+_BOOSTER_FORMATS = {ModelFormat.LIGHTGBM, ModelFormat.XGBOOST}
 _CPU_MEMORY_FACTOR = 2
 """Loading a model on a CPU needs about this multiple of its file's size."""
 
@@ -82,6 +86,22 @@ def format_modules(formats: Iterable[str]) -> tuple[str, ...]:
     """Return the modules that loading files in these formats imports."""
     modules = [module for name in sorted(formats) for module in format_info(name).preload]
     return tuple(dict.fromkeys([*modules, "numpy.random"]))  # for synthetic inputs
+
+
+def list_needless_modules(members: Iterable[Member]) -> tuple[str, ...]:
+    """Return the optional dependencies that a process may hide from the libraries, if it loads only these members.
+
+    LightGBM and XGBoost spend most of their import on scikit-learn, which a booster in their own format does not use.
+    """
+    formats = {source.format for member in members for source in member.sources}
+    has_boosters = bool(formats & _BOOSTER_FORMATS)
+    return ("sklearn",) if has_boosters and formats <= {*_BOOSTER_FORMATS, ModelFormat.ONNX} else ()
+
+
+def is_slow_to_warm_up(member: Member, path: Path, device: Device) -> bool:
+    """Return whether a member is a large ONNX model on a CPU, which no JIT compiler makes faster on a second call."""
+    is_onnx_on_cpu = member.model.format == ModelFormat.ONNX and device.kind is DeviceKind.CPU
+    return is_onnx_on_cpu and total_model_bytes(path) >= LARGE_MODEL_BYTES
 
 
 def load_member(
@@ -138,12 +158,20 @@ def load_member(
             preprocessed.use_cache(shared)
         model = _decode_outputs(model, detector, cropper)
         model = limit_length(member.name, model, inputs) if predictions else model
-        return add_postprocessing(predictions, member, model, inputs, outputs)
+        probe_cache = _select_probe_cache(member, path, device, artifacts)
+        return add_postprocessing(predictions, member, model, inputs, outputs, probe_cache)
     except (ModelInvalidError, OutOfMemoryError, DeviceUnavailableError) as error:
         raise type(error)(f"member '{member.name}': {error}") from error
     except ImportError as error:
         message = describe_missing_package(member.model.format, error)
         raise ModelInvalidError(f"member '{member.name}': `model.format` {message}") from error
+
+
+def _select_probe_cache(
+    member: Member, path: Path, device: Device, artifacts: ArtifactCache | None
+) -> ArtifactCache | None:
+    """Return the cache for the results of the output probe, if repeating the probe would delay a start."""
+    return artifacts if is_slow_to_warm_up(member, path, device) else None
 
 
 def _list_model_outputs(outputs: Specs, detector: Detector | None, cropper: PaddingCropper | None) -> Specs:

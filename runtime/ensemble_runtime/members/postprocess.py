@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -17,6 +18,7 @@ from ensemble_runtime.config.outputs import source_index
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.labels import make_derivation
+from ensemble_runtime.storage.artifacts import ArtifactCache
 
 logger = logging.getLogger(__name__)
 
@@ -62,6 +64,7 @@ def add_postprocessing(
     model: Model,
     inputs: Sequence[TensorSpec],
     outputs: Sequence[TensorSpec],
+    artifacts: ArtifactCache | None = None,
 ) -> Model:
     """Wrap a model so that it returns all outputs in the ensemble's form and class order, unless it already does.
 
@@ -69,6 +72,7 @@ def add_postprocessing(
         predictions: The ensemble's `combination.predictions`. None, for measuring speed, skips the checks.
         member: The member, which may declare another form and other classes.
         model: A model that returns the `read_outputs`.
+        artifacts: Keeps the model's results for the synthetic rows, so that the next start need not compute them.
 
     Raises:
         ModelInvalidError: The results contradict the `kind` of an output.
@@ -78,7 +82,7 @@ def add_postprocessing(
         spec.has_probabilities or (spec.scores and predictions is not Predictions.VALUES) for spec in read
     )
     needs_samples = is_checked or any(spec.kind is OutputKind.BINARY for spec in read)
-    samples = _probe(model, inputs) if needs_samples else None
+    samples = _read_or_probe(member, model, inputs, artifacts) if needs_samples else None
     steps: list[list[_Step]] = []
     for spec, sample in zip_longest(read, samples or ()):
         declared = member.predictions or spec.predictions or predictions
@@ -172,6 +176,25 @@ def _log_probabilities(probabilities: Array) -> Array:
     """Return finite logits whose softmax is `probabilities`."""
     logits: Array = np.log(np.maximum(probabilities, np.finfo(probabilities.dtype).tiny))
     return logits
+
+
+def _read_or_probe(
+    member: Member, model: Model, inputs: Sequence[TensorSpec], artifacts: ArtifactCache | None
+) -> list[Array] | None:
+    """Return the result of `_probe`, from the engine cache if it is there."""
+    if artifacts is None:
+        return _probe(model, inputs)
+    name = repr(("probe results", member.prepare))
+    stored = artifacts.read(name)
+    if stored is not None:
+        with np.load(io.BytesIO(stored)) as arrays:
+            return list(arrays.values())
+    results = _probe(model, inputs)
+    if results is not None and not any(values.dtype.hasobject for values in results):
+        file = io.BytesIO()
+        np.savez(file, *results)
+        artifacts.write(name, file.getvalue())
+    return results
 
 
 def _probe(model: Model, inputs: Sequence[TensorSpec]) -> list[Array] | None:

@@ -61,6 +61,11 @@ class VariedBatches(SyntheticBatches):
         """Make another copy of the model take turns with the first, as the members that share a device do."""
         self._adapters.append(replace(self.adapter, model=model))
 
+    def skip_warm_up(self, size: int) -> None:
+        """Time a batch size from its first call, for a model that has already run it."""
+        self._warm.add(size)
+        self._warm_copies.add((0, size))
+
     def batch(self, size: int) -> Callable[[], object]:
         """Return a warmed-up function that runs the next batch of this size on the next copy."""
         pool = max(size, self._pool_rows)

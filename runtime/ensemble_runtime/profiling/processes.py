@@ -6,7 +6,6 @@ As in serving, CPU processes are forked from one that has imported the model lib
 from __future__ import annotations
 
 import contextlib
-import importlib
 import logging
 import multiprocessing
 import os
@@ -27,11 +26,12 @@ from ensemble_runtime.devices.resources import available_memory, retain_freed_me
 from ensemble_runtime.engines.fusion.group import MAX_SMALL_GROUP_BYTES, FusionGroup
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TextStore, TuningCache
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.loader import Model, load_member, preload_modules
+from ensemble_runtime.members.loader import Model, is_slow_to_warm_up, load_member, preload_modules
 from ensemble_runtime.members.validation import check_length
 from ensemble_runtime.profiling.batches import Sample, VariedBatches
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.storage.external_data import total_model_bytes
+from ensemble_runtime.util.optional_dependencies import preload
 from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_spawner
 
 logger = logging.getLogger(__name__)
@@ -253,6 +253,7 @@ def profiling_processes(
 def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copies: int, store: TextStore) -> None:
     """Load the member, then run commands: a batch size, whether to time it or to keep running it, and the turns."""
     name, cache = subject.member.name, TuningCache(store)
+    cache.may_postpone = subject.is_quick
     with reporting_errors(pipe, subject.member, device):
         bind(device)
         import_libraries(subject.member)
@@ -263,6 +264,8 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
         model, loaded = load(cache=cache), 1
         check_length(name, model, subject.inputs)
         rows = VariedBatches(name, model, subject.inputs, subject.outputs, subject.largest, subject.rows)
+        if subject.is_quick and is_slow_to_warm_up(subject.member, path, device):
+            rows.skip_warm_up(1)  # the server checks the outputs
         if copies == 1:
             costs = _batch_timer(subject, device, rows, cache)
         else:
@@ -403,6 +406,4 @@ def read_process_memory(process: int | str = "self") -> dict[str, int]:
 
 def import_libraries(member: Member) -> None:
     """Import the libraries of the member's format. Loading the member reports any that are missing."""
-    for module in preload_modules([member]):
-        with contextlib.suppress(ImportError, OSError):  # OSError: a shared library is missing
-            importlib.import_module(module)
+    preload(preload_modules([member]))

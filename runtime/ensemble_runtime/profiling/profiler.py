@@ -31,12 +31,14 @@ from pydantic.alias_generators import to_camel
 
 from ensemble_runtime.backends.registry import ARCHITECTURE_DIGITS, architecture_hash
 from ensemble_runtime.config import BatchSize, Device, DeviceKind, Member, Schema, TensorSpec
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, find_largest_useful_size
+from ensemble_runtime.config.batch_sizes import find_largest_useful_size
 from ensemble_runtime.config.fusion import can_gain_from_fusion
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError
+from ensemble_runtime.members.loader import list_needless_modules, preload_modules
 from ensemble_runtime.profiling.batches import read_sample
 from ensemble_runtime.profiling.processes import BackgroundLoad, ProfiledMember, ProfilingProcess, profiling_processes
 from ensemble_runtime.storage.cache import fetch_member, is_available_locally, verified_path
+from ensemble_runtime.util.optional_dependencies import preload
 from ensemble_runtime.util.process import die_with_parent
 
 logger = logging.getLogger(__name__)
@@ -166,12 +168,11 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
             raise ManifestError(
                 f"devices[{device.name}]: cannot profile a simulated device, whose latency is configured"
             )
-    if request.quick:
-        os.environ[PROVISIONAL_VARIABLE] = "1"
     if request.background:
         os.nice(19)
     if request.background or request.quick:  # the caller's thread may exit without ending this process
         die_with_parent(os.getppid())
+    _preload_boosters(request.members)
     known = {point.batch_size: point.model_dump(by_alias=True) for point in request.known}
     sizes = tuple(sorted(set(request.batch_sizes) - known.keys()))
     total = len(request.members) * len(request.devices) * len(sizes)
@@ -214,6 +215,13 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
                 )
             done += len(sizes)
             yield {**labels, "batchSize": 0, "done": done, "total": total}
+
+
+def _preload_boosters(members: Sequence[Member]) -> None:
+    """Import the members' libraries as their server does, if it leaves out some of their dependencies."""
+    hidden = list_needless_modules(members)
+    if hidden:
+        preload(preload_modules(members), hidden)
 
 
 def _disjoint_peers(device: Device, peers: tuple[Device, ...]) -> tuple[Device, ...]:

@@ -16,13 +16,11 @@ import os
 import secrets
 import shutil
 import zlib
-from collections.abc import Hashable
-from functools import cache, cached_property, lru_cache
+from functools import cache, cached_property
 from importlib import metadata
 from pathlib import Path
 
-from ensemble_runtime.storage.cache import ARTIFACT_FOLDER, trim_cache
-from ensemble_runtime.storage.external_data import identify_content, list_model_files
+from ensemble_runtime.storage.cache import ARTIFACT_FOLDER, get_model_digest, trim_cache
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +28,10 @@ FOLDER_VARIABLE, LIMIT_VARIABLE = "ENSEMBLES_ENGINE_CACHE", "ENSEMBLES_ENGINE_CA
 _DEFAULT_LIMIT_MIB = 4096
 _MIN_FREE_BYTES = 2**30
 _CHECKSUM_BYTES = 4
-_LIBRARIES = ("ensemblectl", "onnx", "onnxruntime", "onnxruntime-gpu", "onnxscript", "openvino", "torch")
+_LIBRARIES = (
+    *("ensemblectl", "onnx", "onnxruntime", "onnxruntime-gpu", "onnxscript", "openvino", "torch"),
+    *("catboost", "lightgbm", "scikit-learn", "xgboost", "xgboost-cpu"),
+)
 _CPU_FIELDS = ("model name", "flags", "CPU part", "Features")
 
 
@@ -95,21 +96,19 @@ class ArtifactCache:
         """Whether `write` may store anything."""
         return self._root is not None
 
+    def compute_key(self, name: str) -> str:
+        """Return the hash of an artifact's name and of all that it depends on. This requires `is_enabled`."""
+        return hashlib.sha256("\n".join((self._digest, self._context, _describe_machine(), name)).encode()).hexdigest()
+
     def _locate(self, name: str) -> Path:
         assert self._root is not None
-        key = hashlib.sha256("\n".join((self._digest, self._context, _describe_machine(), name)).encode()).hexdigest()
+        key = self.compute_key(name)
         return self._root / "sha256" / key[:2] / key[2:]
 
     @cached_property
     def _digest(self) -> str:
         assert self._model is not None
-        return " ".join(_hash_file(path, identify_content(path)) for path in list_model_files(self._model))
-
-
-@lru_cache(maxsize=256)
-def _hash_file(path: Path, _content: Hashable) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+        return get_model_digest(self._model)
 
 
 def _checksum(content: bytes | memoryview, path: Path) -> bytes:

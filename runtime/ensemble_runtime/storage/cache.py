@@ -82,6 +82,10 @@ class FetchedModel:
                 model.lease.close()
 
 
+_verified: dict[Path, FetchedModel] = {}
+"""The models that this process has passed to `verified_path`."""
+
+
 def fetch_member(member: Member, cache: Path) -> FetchedModel:
     """Fetch all files of a member; see `fetch`."""
     model = fetch(member.model, cache)
@@ -136,26 +140,47 @@ def verified_path(model: FetchedModel) -> Path:
         ModelUnavailableError: The file is gone.
         DigestMismatchError: Its content changed.
     """
-    if model.stamps is None:
-        return model.path
+    _verified[model.path] = model.without_lease()
     try:
-        files = list_model_files(model.path, model.modules)
-        if {str(file): file_stamp(file.stat()) for file in files} == model.stamps:
+        if _is_unchanged(model):
             return model.path
-        hasher = hashlib.sha256()
-        for path in files:
-            with path.open("rb") as file:
-                while block := file.read(_BLOCK):
-                    hasher.update(block)
+        digest = _hash_files(list_model_files(model.path, model.modules))
     except OSError as error:
         raise ModelUnavailableError(f"model {model.path}: {error.strerror}; it existed at startup") from error
-    digest = hasher.hexdigest()
     if digest != model.sha256:
         raise DigestMismatchError(
             f"model {model.path}: its sha256 is {digest}, it was {model.sha256} at the start; "
             "the file was overwritten: restore it, or restart the server"
         )
     return model.path
+
+
+def get_model_digest(path: Path) -> str:
+    """Return the digest of a model's files. They are hashed only if `verified_path` does not vouch for them.
+
+    Raises:
+        OSError: A file cannot be read.
+    """
+    model = _verified.get(path)
+    if model is not None and _is_unchanged(model):
+        return model.sha256
+    return _hash_files(list_model_files(path))
+
+
+def _is_unchanged(model: FetchedModel) -> bool:
+    if model.stamps is None:
+        return True
+    files = list_model_files(model.path, model.modules)
+    return {str(file): file_stamp(file.stat()) for file in files} == model.stamps
+
+
+def _hash_files(paths: list[Path]) -> str:
+    hasher = hashlib.sha256()
+    for path in paths:
+        with path.open("rb") as file:
+            while block := file.read(_BLOCK):
+                hasher.update(block)
+    return hasher.hexdigest()
 
 
 def verified_prepare_path(model: FetchedModel) -> Path | None:

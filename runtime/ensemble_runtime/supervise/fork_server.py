@@ -9,15 +9,14 @@ no pages with the running prediction processes.
 
 from __future__ import annotations
 
-import contextlib
 import gc
-import importlib
 import os
 import socket
 from collections.abc import Callable
 from functools import partial
 
 from ensemble_runtime.supervise.processes import run_child
+from ensemble_runtime.util.optional_dependencies import preload
 
 READY = b"ready"
 """The message that the fork server sends once it can fork."""
@@ -26,7 +25,11 @@ SPARE = "spare"
 
 
 def run_fork_server(
-    channel: socket.socket, modules: tuple[str, ...], parent: int, run_worker: Callable[[str], int]
+    channel: socket.socket,
+    modules: tuple[str, ...],
+    parent: int,
+    run_worker: Callable[[str], int],
+    hidden: tuple[str, ...] = (),
 ) -> int:
     """Import the modules, then fork a worker for each role received on the channel.
 
@@ -35,10 +38,9 @@ def run_fork_server(
         modules: Modules to preload. Import errors are left for the member that needs the module to report.
         parent: The supervisor's pid.
         run_worker: Runs the worker of a role in the forked child, and returns its exit code.
+        hidden: See `preload`.
     """
-    for module in modules:
-        with contextlib.suppress(ImportError, OSError):  # OSError: a shared library is missing
-            importlib.import_module(module)
+    preload(modules, hidden)
     gc.collect()
     gc.freeze()  # the collector would otherwise write into pages that all children share
     channel.send(READY)

@@ -20,12 +20,13 @@ from pathlib import Path
 from ensemble_runtime.combine.combiner import run_combination
 from ensemble_runtime.combine.rules.registry import COMBINATION_MODEL, check_rules
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.transforms.spec import list_transform_files
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.errors import StartupError
-from ensemble_runtime.members.loader import preload_modules
+from ensemble_runtime.members.loader import list_needless_modules, preload_modules
 from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
 from ensemble_runtime.shm.codes import FAILED, STARTING
 from ensemble_runtime.shm.doorbells import Doorbells
@@ -97,7 +98,8 @@ def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain, updates: Path 
     Raises:
         EnsembleError: The runtime could not start; no process is left behind.
     """
-    updater = None if updates is None else Updater(UpdateFile(updates, config), cache)
+    changes_in_place = updates is not None or PROVISIONAL_VARIABLE in os.environ
+    updater = Updater(UpdateFile(updates, config), cache) if changes_in_place else None
     config = expand_config(config if updater is None else updater.config)
     check_rules(config)
     for peer in (*config.remotes, config.shard):
@@ -335,7 +337,9 @@ class Supervisor:
         names = {cell.member for cell in config.cells if cell.device in cpu_devices}
         modules = preload_modules(member for member in config.members if member.name in names)
         modules += tuple(module for spec in config.transforms or () for module in spec.parse_options().preload)
-        return fork_server.run_fork_server(channel, modules, parent, self._run_worker)
+        runs_only_members = not config.transforms and config.combination.model is None
+        hidden = list_needless_modules(config.members) if runs_only_members else ()
+        return fork_server.run_fork_server(channel, modules, parent, self._run_worker, hidden)
 
     def _run_worker(self, role: str) -> int:
         for model in self.models.values():
@@ -485,5 +489,7 @@ class Supervisor:
         members = range(self.arena.geometry.members)
         self._unserved = sum(recovery.skip_abandoned(self.arena, self.doorbells, member) for member in members) > 0
         if not self._started and has_started(self.arena):
+            if self.updater is not None:
+                self.updater.schedule_tuning()  # first, so that a ready server reports it
             self.arena.starting[0] = 0
             logger.info("ready", extra={"port": self._port})

@@ -1,4 +1,7 @@
-"""Applies the update file to a running runtime: downloads models, waits for the cells, and switches versions."""
+"""Applies the update file to a running runtime: downloads models, waits for the cells, and switches versions.
+
+Postponed autotuning is an update too: a version with the same settings and files, whose members are loaded again.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from multiprocessing import Pipe
 from pathlib import Path
 
 from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig
+from ensemble_runtime.config.fusion import expand_fused_groups
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.updates import (
     MAX_UPDATE_BYTES,
@@ -47,6 +51,8 @@ _MAX_EXITS = 2
 """Exits of the processes that hold a new model, after which its version has failed."""
 _LOAD_FACTOR = 2
 """Loading a model needs about this multiple of its file's size."""
+_TUNING_DELAY_SECONDS = 1.0
+"""Clients that have waited for the start are served before autotuning takes half of their cores."""
 
 
 def fetch_samples(verification: Verification, cache: Path) -> FetchedModel:
@@ -66,7 +72,7 @@ def fetch_samples(verification: Verification, cache: Path) -> FetchedModel:
 class UpdateFile:
     """The desired state. If the file is missing, empty or invalid, the last valid `Update` stays in force."""
 
-    def __init__(self, path: Path, base: RuntimeConfig) -> None:
+    def __init__(self, path: Path | None, base: RuntimeConfig) -> None:
         self._path = path
         self._text: bytes | None = None
         self.base = base
@@ -74,7 +80,9 @@ class UpdateFile:
         self.error = ""
 
     def poll(self) -> None:
-        """Read the file again."""
+        """Read the file again, if there is one."""
+        if self._path is None:
+            return
         try:
             with self._path.open("rb") as file:
                 text = file.read(MAX_UPDATE_BYTES + 1)
@@ -169,7 +177,8 @@ class _Download:
 class _Attempt:
     """The progress of the version that is to be loaded next."""
 
-    version: Version
+    version: Version | None
+    """None if the attempt only tunes the members of the current version."""
     config: RuntimeConfig | None = None
     loads: tuple[str, ...] = ()
     download: _Download | None = None
@@ -195,6 +204,9 @@ class Updater:
         """Keeps the files of the live versions in the cache."""
         self._downloaded: set[Path] = set()
         """The files that updates added to the cache. They are deleted after use, as nothing trims a pod's cache."""
+        self._postponed: set[str] = set()
+        """The members that started on their reference models."""
+        self._tuning_due = 0.0
 
     def attach(
         self, arena: Arena, doorbells: Doorbells, models: Mapping[str, FetchedModel], close_sockets: Callable[[], None]
@@ -205,6 +217,13 @@ class Updater:
             arena.versions.read().current, id=self._serving.id if self._serving else None, models=_unleased(models)
         )
         self._versions = Versions(first)
+        self._publish()
+
+    def schedule_tuning(self) -> None:
+        """Find the members whose autotuning was postponed. Call this once all cells have loaded."""
+        pairs = zip(self._arena.config.cells, self._arena.tuning_caches, strict=True)
+        self._postponed = {cell.member for cell, cache in pairs if cache.is_postponed()}
+        self._tuning_due = time.monotonic() + _TUNING_DELAY_SECONDS
         self._publish()
 
     def step(self) -> None:
@@ -220,12 +239,10 @@ class Updater:
         update = self._file.update
         wanted = (update.current, update.candidate) if update else (None, None)
         target = next((version for version in wanted if version not in (None, self._serving)), None)
-        if target != (self._attempt and self._attempt.version):
-            self.abandon()
-            self._attempt = _Attempt(target) if target else None
+        self._select_attempt(target)
         if self._attempt is not None and self._attempt.error is None:
             try:
-                self._advance(self._attempt, should_serve=target == wanted[0])
+                self._advance(self._attempt, should_serve=target in (None, wanted[0]))
             except EnsembleError as error:
                 self._fail(self._attempt, error)
         self._publish()
@@ -238,7 +255,9 @@ class Updater:
             return
         attempt.exits, attempt.started_at = attempt.exits + 1, time.monotonic()
         self._versions = replace(self._versions, is_ready=False)
-        if attempt.exits >= _MAX_EXITS:
+        if attempt.version is None:  # a second crash could fail the requests that were requeued after the first
+            self._fail(attempt, StartupError(f"a process {describe_status(status)} meanwhile"))
+        elif attempt.exits >= _MAX_EXITS:
             change = f"the new model of {', '.join(attempt.loads)}" if attempt.loads else "the new samples"
             self._fail(attempt, StartupError(f"a process with {change} {describe_status(status)} again"))
         self._publish()
@@ -251,13 +270,39 @@ class Updater:
             retired = (*self._versions.retired, pending)
             self._versions = replace(self._versions, pending=None, is_ready=False, retired=retired)
 
+    def _select_attempt(self, target: Version | None) -> None:
+        """Work on the version that is to be loaded next. Postponed autotuning runs only if there is none."""
+        attempted = None if self._attempt is None else self._attempt.version
+        if target != attempted:
+            self.abandon()
+            self._attempt = _Attempt(target) if target else None
+        if self._attempt is None:
+            self._attempt = self._create_tuning_attempt()
+
+    def _list_untuned(self) -> tuple[str, ...]:
+        """Return the postponed members, with their fused groups, that no version has loaded again."""
+        pairs = zip(self.config.members, self._versions.current.origins, strict=True)
+        names = [member.name for member, origin in pairs if member.name in self._postponed and origin == 0]
+        return expand_fused_groups(self.config, names)
+
+    def _create_tuning_attempt(self) -> _Attempt | None:
+        members = self._list_untuned()
+        if not members or time.monotonic() < self._tuning_due:
+            return None
+        return _Attempt(None, self.config, members)
+
     def _fail(self, attempt: _Attempt, error: EnsembleError) -> None:
-        logger.error("update failed", extra={"version": attempt.version.id, "error": str(error)})
+        if attempt.version is None:
+            remedy = "`ensemblectl up --wait-for-profiles` tunes before it serves"
+            logger.warning("autotuning failed, and the reference models keep serving: %s; %s", error, remedy)
+        else:
+            logger.error("update failed", extra={"version": attempt.version.id, "error": str(error)})
         attempt.error, attempt.models = error, {}
         self.abandon()
 
     def _advance(self, attempt: _Attempt, *, should_serve: bool) -> None:
         if attempt.config is None:
+            assert attempt.version is not None, "a tuning attempt has its configuration from the start"
             attempt.config, attempt.loads = self._file.resolve(attempt.version, self.config)
             attempt.download = self._start_download(attempt.config)
         if attempt.download is not None:
@@ -277,8 +322,9 @@ class Updater:
         if is_ready and should_serve:
             current = replace(versions.pending, has_served=True)
             self._versions = Versions(current, retired=(*versions.retired, versions.current))
-            self._serving, self.config, self._attempt = attempt.version, attempt.config, None
-            logger.info("serving a new version", extra={"version": current.id, "loaded": attempt.loads})
+            self._serving, self.config, self._attempt = attempt.version or self._serving, attempt.config, None
+            message = "serving a new version" if attempt.version else "serving on tuned engines"
+            logger.info(message, extra={"version": current.id, "loaded": attempt.loads})
 
     def _start_download(self, config: RuntimeConfig) -> _Download | None:
         """Start fetching the files of a version that are new or have moved, if there are any."""
@@ -305,7 +351,8 @@ class Updater:
         self._leases |= {model.path: model for model in attempt.models.values()}
         pairs = zip(config.members, current.origins, strict=True)
         origins = tuple(number if member.name in attempt.loads else origin for member, origin in pairs)
-        pending = LiveVersion(number, attempt.version.id, expanded, origins, models, has_served=False)
+        version_id = attempt.version.id if attempt.version else current.id
+        pending = LiveVersion(number, version_id, expanded, origins, models, has_served=False)
         self._versions = replace(self._versions, pending=pending)
         has_new_samples = SAMPLES_KEY in attempt.models  # then the other cells check the models that they keep
         affected = _list_local_cells(expanded) if has_new_samples else list(cells)
@@ -322,7 +369,8 @@ class Updater:
                 if int(code) == NEEDS_RESTART:
                     raise RestartRequiredError(message)
                 raise error_from_exit_code(int(code), message)
-        if waiting and time.monotonic() - attempt.started_at > seconds:
+        # Autotuning has no deadline: it is slow under load, and not worth the end of a process that serves.
+        if waiting and attempt.version is not None and time.monotonic() - attempt.started_at > seconds:
             for pid in filter(None, (self._arena.pids[process] for process in waiting)):
                 kill(pid)  # nothing else ends the thread that loads the model
             names = ", ".join(attempt.loads) or "verification"
@@ -331,17 +379,23 @@ class Updater:
 
     def _publish(self) -> None:
         table, update = self._arena.versions, self._file.update
-        versions = replace(self._versions, analysis=update.analysis if update else None, state=self._describe())
+        state = self._describe().model_copy(update={"tuning": self._describe_tuning()})
+        versions = replace(self._versions, analysis=update.analysis if update else None, state=state)
         if replace(versions, sequence=table.sequence[0]) != table.read():
             table.publish(versions)
             for doorbell in self._doorbells.workers:
                 ring(doorbell)
 
+    def _describe_tuning(self) -> tuple[str, ...] | None:
+        """Return the members whose engines are about to change, or None. A failed attempt holds them back."""
+        has_failed = self._attempt is not None and self._attempt.error is not None
+        return None if has_failed else self._list_untuned() or None
+
     def _describe(self) -> UpdateState:
         current, attempt = self._versions.current.id, self._attempt
         if self._file.error:
             return UpdateState(current=current, phase=UpdatePhase.FAILED, reason=self._file.error)
-        if attempt is None:
+        if attempt is None or attempt.version is None:
             return UpdateState(current=current)
         phase = UpdatePhase.READY if self._versions.is_ready else UpdatePhase.LOADING
         return UpdateState(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import cache
 from pathlib import Path
+from typing import Literal
 
 _INSTRUCTIONS = {
     "BF16": {"avx512_bf16", "amx_bf16", "bf16"},
@@ -16,6 +17,11 @@ _INSTRUCTIONS = {
 def list_accelerated_precisions() -> list[str]:
     """Return the names of the precisions that this CPU accelerates."""
     return [name for name, needed in _INSTRUCTIONS.items() if needed.intersection(read_cpu_flags())]
+
+
+def select_weight_bits() -> Literal[7, 8]:
+    """Return the size of INT8 weights that this CPU multiplies exactly with its fast instructions."""
+    return 8 if "INT8" in list_accelerated_precisions() else 7
 
 
 @cache

@@ -5,7 +5,8 @@ from __future__ import annotations
 import gc
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from importlib import import_module
 
 from ensemble_runtime.util.installation import suggest_extras
@@ -45,6 +46,24 @@ def install_hint(error: ImportError) -> str | None:
     module = (error.name or "").partition(".")[0]
     extra = next((extra for extra, modules in EXTRAS.items() if module in modules), None)
     return f"{module} is not installed; {suggest_extras(extra)}" if extra else None
+
+
+def preload(modules: Iterable[str], hidden: Iterable[str] = ()) -> None:
+    """Import modules for forked processes to share. Errors are left for the member that needs the module to report.
+
+    Args:
+        hidden: Packages that appear not to be installed meanwhile, unless they are imported already.
+    """
+    blocked = [name for name in hidden if name not in sys.modules]
+    for name in blocked:
+        sys.modules[name] = None  # type: ignore[assignment]  # None makes an import fail
+    try:
+        for module in modules:
+            with suppress(ImportError, OSError):  # OSError: a shared library is missing
+                import_module(module)
+    finally:
+        for name in blocked:
+            del sys.modules[name]
 
 
 def reduce_garbage_collection() -> None:

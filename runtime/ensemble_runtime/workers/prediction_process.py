@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import os
 from collections.abc import Mapping, Sequence
 from functools import partial
 
@@ -15,8 +16,10 @@ from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.backends.simulated import SimulatedFusedModel, SimulatedModel
 from ensemble_runtime.combine.partial_sums import fused_sum_terms
 from ensemble_runtime.config import Device, DeviceKind, Engines
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.sizes import input_mirror_bytes
+from ensemble_runtime.config.updates import list_postponable_members
 from ensemble_runtime.devices.binding import SchedBatchPolicy, bind, reclaim_cores, release_cores
 from ensemble_runtime.devices.resources import limit_device, limit_torch, trim_heap
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, FusedSums
@@ -28,6 +31,7 @@ from ensemble_runtime.errors import EnsembleError, VerificationError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import FAILED, LOADING, WARMING
 from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, spin_wait
+from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.util.unknown_categories import collect_unknown_categories
 from ensemble_runtime.workers.instances import (
@@ -41,7 +45,7 @@ from ensemble_runtime.workers.instances import (
 from ensemble_runtime.workers.overlapping import OverlappingWorker, serve_overlapping
 from ensemble_runtime.workers.self_check import CellCheck
 from ensemble_runtime.workers.unknown_categories import add_recording
-from ensemble_runtime.workers.versions import VersionLoader, claim_tuning_caches
+from ensemble_runtime.workers.versions import VersionLoader, claim_tuning_caches, find_origin
 from ensemble_runtime.workers.worker import Worker, wait_for_work
 
 logger = logging.getLogger(__name__)
@@ -235,7 +239,7 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
         return SimulatedModel(device, member.name, config.outputs, arena.geometry.member_of[cell])
     second, batch_size = config.second_device(cell), config.cells[cell].batch_size
     # Imported here, so that simulated devices need no model library.
-    from ensemble_runtime.members.loader import load_member
+    from ensemble_runtime.members.loader import is_slow_to_warm_up, load_member
     from ensemble_runtime.members.postprocess import add_postprocessing, check_class_axis
 
     path = verified_path(models[member.name])
@@ -265,7 +269,9 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
         model = ensure_row_independence(member, model, config.inputs, device)
         model = add_postprocessing(combined, member, model, config.inputs, outputs)
     arena.state[cell] = WARMING
-    warm_up(member.name, model, config.inputs, config.outputs, batch_size)
+    warm_up(
+        member.name, model, config.inputs, config.outputs, batch_size, once=is_slow_to_warm_up(member, path, device)
+    )
     check_class_axis(member.name, model, config.inputs, config.outputs, config.combination)
     return model
 
@@ -310,6 +316,7 @@ def _run_workers(
     cells = [cell for cell in arena.geometry.processes[process] if arena.geometry.computed[cell]]
     for cell in cells:
         claim_tuning_caches(arena, current, cell)
+        _allow_postponing(arena, current, cell)
     instance = create_instance(arena, arena.geometry.processes[process], device, current.models or models, doorbells)
 
     def load(view: Arena, changed: Sequence[int], files: Mapping[str, FetchedModel]) -> ModelInstance:
@@ -328,6 +335,17 @@ def _run_workers(
         workers = [Worker(arena, cell, doorbells, instance) for cell in cells]
         mark_ready(workers)
         _serve_sequentially(arena, process, doorbells.workers[process], workers, spins=doorbells.spins)
+
+
+def _allow_postponing(arena: Arena, version: LiveVersion, cell: int) -> None:
+    """Let a cell of the first version start on its reference models. The supervisor then has it load them again."""
+    if PROVISIONAL_VARIABLE not in os.environ or find_origin(arena, version, cell) != 0:
+        return
+    postponable = list_postponable_members(arena.config)
+    for each in arena.geometry.computed[cell]:
+        cache = arena.tuning_caches[each]
+        is_announced = bool(arena.starting[0]) or cache.is_postponed()  # the supervisor reads the marks only once
+        cache.may_postpone = is_announced and arena.config.cells[each].member in postponable
 
 
 def _serve_sequentially(arena: Arena, process: int, doorbell: Doorbell, workers: list[Worker], *, spins: bool) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -16,6 +17,7 @@ import pytest
 import yaml
 from onnx import TensorProto, helper, numpy_helper
 
+from ensemble_runtime.config.calibration import Calibration
 from ensemble_runtime.util.cpu_features import list_accelerated_precisions
 
 WIDTH, POSITIONS, ROWS = 512, 64, 500
@@ -86,6 +88,18 @@ def test_int8_is_chosen_and_written(tmp_path: Path) -> None:
     assert read_precisions(tmp_path) == ["INT8"] and "calibrating" in done.stderr
 
 
+@needs_int8
+@pytest.mark.extended
+def test_cpu_without_vnni_is_offered_7_bit_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the CPU's flags are hidden, so that ONNX Runtime's integer kernel is certain to be faster."""
+    patch = "from ensemble_runtime.util import cpu_features\ncpu_features.read_cpu_flags = frozenset\n"
+    (tmp_path / "sitecustomize.py").write_text(patch)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    write_ensemble(tmp_path, members="a")
+    (member,) = read_report(tmp_path, "optimize", "--agreement", "0.9", "--search", "all")["members"]
+    assert member["precision"] == "INT8" and Calibration.decode(member["calibration"]).weight_bits == 7
+
+
 @pytest.mark.extended
 def test_too_few_rows_are_rejected_with_the_number_needed(tmp_path: Path) -> None:
     write_ensemble(tmp_path, members="a")
@@ -100,8 +114,12 @@ def test_written_manifest_serves_and_a_stricter_run_restores_fp32(tmp_path: Path
     report = read_report(tmp_path, "optimize", "--agreement", "0.9", "--write")
     assert report["agreement"] > report["agreementLowerBound"] >= 0.9 and report["speedup"] > 1.15
     assert read_precisions(tmp_path) == ["INT8", "INT8"]
-    served = read_report(tmp_path, "evaluate", "--labels", "y.npy")["ensemble"]["score"]
+    shutil.copy(tmp_path / "x.npy", tmp_path / "copy.npy")  # `evaluate` looks for stored outputs only for x.npy
+    served = read_report(tmp_path, "evaluate", "--labels", "y.npy", "--data", "copy.npy")["ensemble"]["score"]
     assert report["agreementLowerBound"] <= served < 1
+    recalled = run_cli(tmp_path, "evaluate", "--labels", "y.npy", "-o", "json")
+    assert "has stored" in recalled.stderr
+    assert json.loads(recalled.stdout)["ensemble"]["score"] == pytest.approx(served, abs=0.01)
     manifest = yaml.safe_load((tmp_path / "m.yaml").read_text())
     manifest["spec"]["outputs"][0]["kind"] = "Regression"
     (tmp_path / "m.yaml").write_text(yaml.safe_dump(manifest))

@@ -437,4 +437,8 @@ def test_classifier_is_evaluated_profiled_and_optimized(classifier: Path, detect
     assert run_json("evaluate", classifier, *labelled)["ensemble"]["score"] == 1
     assert run_json("profile", classifier, "--data", "plain")
     assert run_json("optimize", classifier, *labelled, "--agreement", 0.6)["members"]
+    searched = run_json("optimize", classifier, *labelled, "--agreement", 0.6, "--search", "all", "--write")
+    assert searched["rows"]["given"] == len(classes)
+    code, output, messages = run("evaluate", classifier, *labelled, "-o", "json")
+    assert code == 0 and json.loads(output)["ensemble"]["score"] == 1 and "`optimize` has stored" in messages
     assert "whole items" in run("optimize", detector, *labelled)[2]

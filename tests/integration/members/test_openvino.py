@@ -14,7 +14,7 @@ from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.backends.onnx.graph import read_graph_with_weights
 from ensemble_runtime.config import Datatype, ModelFormat, Precision
-from ensemble_runtime.engines import autotune, base, openvino, registry
+from ensemble_runtime.engines import autotune, base, openvino
 from ensemble_runtime.engines.guard import GuardedModel, unwrap_engine, unwrap_reference
 from ensemble_runtime.storage.artifacts import FOLDER_VARIABLE
 
@@ -49,8 +49,7 @@ def dense(tmp_path, loaded, spec):
 def timings(monkeypatch):
     """Make the challenger twice as fast. A test may change the first entry; each comparison appends one."""
     found = [(2.0, 1.0)]
-    for module in (autotune, registry):
-        monkeypatch.setattr(module, "time_calls", lambda *_: found.append(found[0]) or found[0])
+    monkeypatch.setattr(autotune, "time_calls", lambda *_: found.append(found[0]) or found[0])
     return found
 
 

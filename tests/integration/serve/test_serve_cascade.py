@@ -249,3 +249,50 @@ def test_quorum_responds_while_member_hangs(serve: Callable[..., Any], cascade: 
 
     server.until(lambda: used() == {"m0,m1,m4", "m0,m1,m2,m4", "all"})
     client.close()
+
+
+BINARY = {"name": "y", "datatype": "FP32", "kind": "Binary", "predictions": "Logits", "classes": ["no", "yes"]}
+LABEL = {"name": "label", "datatype": "BYTES", "shape": [], "kind": "Label", "of": "y"}
+
+
+@pytest.mark.parametrize(
+    "outputs",
+    [
+        [LABEL, BINARY | {"shape": [2]}],
+        [BINARY | {"shape": [1]}, LABEL | {"threshold": 0.2}],
+        pytest.param([BINARY | {"shape": [2], "temperature": 2}, LABEL | {"threshold": 0.7}], marks=pytest.mark.slow),
+    ],
+    ids=["label first", "one column and threshold", "temperature"],
+)
+def test_derived_label_is_that_of_the_full_ensemble(
+    serve: Callable[..., Any], cascade: dict[str, Any], outputs: list[dict[str, Any]], tmp_path: Path
+) -> None:
+    (width,) = next(output["shape"] for output in outputs if output["name"] == "y")
+    for member in cascade["members"]:
+        model = onnx.load(member["model"]["uri"].removeprefix("file://"))
+        matrix = numpy_helper.to_array(model.graph.initializer[0])[:, :width]
+        model.graph.initializer[0].CopyFrom(numpy_helper.from_array(matrix, "w"))
+        model.graph.output[0].type.tensor_type.shape.dim[1].dim_value = width
+        path = tmp_path / f"{member['name']}.onnx"
+        onnx.save(model, path)
+        member["model"]["uri"] = path.as_uri()
+    cascade["combination"]["cascade"]["audit"] = 0
+    server = serve(cascade | {"outputs": outputs})
+    client = server.client()
+    whole = ask(client, ROWS, cascade=False)
+    labels = whole.as_numpy("label").tolist()
+    assert set(labels) == {b"no", b"yes"}
+
+    begun = computed(server)
+    assert ask(client, ROWS).as_numpy("label").tolist() == labels
+    assert computed(server) - begun < 0.9 * MEMBERS * len(ROWS)
+
+    ran_all = []
+    for row, label, scores in zip(ROWS, labels, whole.as_numpy("y"), strict=True):
+        single = ask(client, row[None])
+        assert single.as_numpy("label").tolist() == [label]
+        ran_all.append("parameters" not in single.get_response())
+        if ran_all[-1]:
+            np.testing.assert_allclose(single.as_numpy("y")[0], scores, atol=1e-5)
+    assert any(ran_all)
+    client.close()

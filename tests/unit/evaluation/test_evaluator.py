@@ -204,7 +204,10 @@ def test_binary_metrics_match_scikit_learn(shape: list[int], tmp_path: Path) -> 
     weights = found["weights"]
     assert weights["objective"] == "logLoss" and not weights["withinChance"]
     assert weights["members"]["m0"] > weights["members"]["m1"] + weights["members"]["m2"]
-    assert ("cascade" in found) is (shape == [2])
+    exact = found["cascade"]["membersPerRow"]
+    assert 2 <= exact < 3 and all(
+        x["score"] == pytest.approx(found["ensemble"]["score"], abs=0.05) for x in found["cascades"]
+    )
 
 
 def test_multi_label_metrics_match_scikit_learn(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import zlib
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,9 @@ import pytest
 import yaml
 from pydantic import ValidationError
 
-from ensemble_operator.evaluation.precisions import write_precisions
+from ensemble_operator.choices import SearchPart
+from ensemble_operator.evaluation.optimized_manifest import write_optimization
+from ensemble_operator.evaluation.search_scope import find_scope
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.manifests.revision import hash_pod_revision
 from ensemble_operator.manifests.runtime_config import to_runtime_member
@@ -49,14 +52,84 @@ def test_precisions_can_be_written_replaced_and_undone(tmp_path: Path, text: str
     revisions, digests = set(), set()
     for precision, calibration in [("INT8", encode()), ("INT8", encode(2)), ("BF16", None), ("FP32", None)]:
         members = [to_runtime_member(member, DIGEST) for member in read_manifest(file).ensemble.spec.members]
-        report = {"members": [{"name": name, "precision": precision, "calibration": calibration} for name in "ab"]}
-        write_precisions(file, report, members)
+        choice = {"variant": precision, "precision": precision, "calibration": calibration}
+        write_optimization(file, {"members": [{"name": name} | choice for name in "ab"]}, members)
         spec = read_manifest(file).ensemble.spec
         written = [to_runtime_member(member, DIGEST) for member in spec.members]
         assert [(m.precision, m.calibration) for m in written] == [(precision, calibration)] * 2
         revisions.add(hash_pod_revision(spec, dict.fromkeys("ab", DIGEST)))
         digests.add(spec.members[0].digest)
     assert len(revisions) == 4 and len(digests) == 3
+
+
+def make_manifest(**spec: Any) -> dict[str, Any]:
+    members = [{"name": name, "model": dict(MODEL)} for name in "abc"]
+    return MANIFEST | {"spec": {"members": members, **TENSORS, **spec}}
+
+
+def write_search(file: Path, kept: str, stages: list[list[str]] | None = None) -> Any:
+    members = [to_runtime_member(member, DIGEST) for member in read_manifest(file).ensemble.spec.members]
+    choice = {"precision": "BF16", "calibration": None}
+    report = {
+        "members": [{"name": m.name, "variant": "BF16" if m.name in kept else None} | choice for m in members],
+        "searched": ["precisions", "members", "cascade"],
+        "targetAgreement": 0.98,
+        "rows": {"test": 400},
+    }
+    if stages:
+        report["cascade"] = {"stages": stages, "thresholds": [1e-5], "reached": [1, 0.2]}
+    write_optimization(file, report, members)
+    return read_manifest(file).ensemble.spec
+
+
+@pytest.mark.parametrize("kept", ["ab", "ac", "bc"])
+@pytest.mark.parametrize(
+    "dump",
+    [yaml.safe_dump, partial(yaml.safe_dump, default_flow_style=None, line_break="\r\n"), json.dumps],
+    ids=["block", "mixed with CRLF", "JSON"],
+)
+def test_members_and_cascade_can_be_replaced_and_removed(tmp_path: Path, dump: Any, kept: str) -> None:
+    file = tmp_path / "m.yaml"
+    old = {"sameAnswer": "Always", "stages": [["a", "b"], ["c"]], "audit": 0.5}
+    file.write_bytes(dump(make_manifest(combination={"cascade": old})).encode())
+    spec = write_search(file, kept, [[kept[1]], [kept[0]]])
+    assert [(member.name, member.precision) for member in spec.members] == [(name, "BF16") for name in kept]
+    cascade = spec.combination.cascade
+    assert (cascade.agreement, cascade.same_answer, cascade.audit, cascade.thresholds) == (0.98, None, 0.5, (1e-5,))
+    spec = write_search(file, kept[1])
+    assert [member.name for member in spec.members] == [kept[1]] and spec.combination.cascade is None
+
+
+def test_exact_cascade_stays_if_no_other_is_found(tmp_path: Path) -> None:
+    file = tmp_path / "m.yaml"
+    file.write_text(yaml.safe_dump(make_manifest(combination={"cascade": {"sameAnswer": "Always"}})))
+    assert write_search(file, "abc").combination.cascade.same_answer == "Always"
+
+
+UNDER_LOAD = {"sameAnswer": "Always", "stages": [["a"]], "underLoad": {"agreement": 0.9, "thresholds": [0.1]}}
+
+
+@pytest.mark.parametrize(
+    ("spec", "requested", "searched", "min_members"),
+    [
+        ({}, "precisions members cascade", "precisions members cascade", 1),
+        ({}, "cascade", "cascade", 3),
+        ({"combination": {"rule": "Median"}}, "members cascade", "members", 1),
+        ({"serving": {"quorum": {"minMembers": 2, "deadlineMs": 50}}}, "members", "members", 2),
+        ({"serving": {"quorum": {"minMembers": 3, "deadlineMs": 50}}}, "members cascade", "cascade", 3),
+        ({"combination": {"cascade": {"sameAnswer": "Always"}}}, "precisions members", "precisions", 3),
+        ({"combination": {"cascade": UNDER_LOAD}}, "precisions members cascade", "precisions", 3),
+        ({"combination": {"rule": "Stacking", "model": MODEL}}, "precisions members cascade", "precisions", 3),
+    ],
+)
+def test_parts_that_do_not_apply_are_skipped_with_a_reason(
+    tmp_path: Path, spec: dict[str, Any], requested: str, searched: str, min_members: int
+) -> None:
+    file = tmp_path / "m.yaml"
+    file.write_text(json.dumps(make_manifest(**spec)))
+    scope = find_scope(read_manifest(file).ensemble.spec, set(map(SearchPart, requested.split())))
+    assert (" ".join(scope.searched), scope.min_members) == (searched, min_members)
+    assert scope.skipped.keys() == set(requested.split()) - set(searched.split())
 
 
 @pytest.mark.parametrize(
@@ -83,7 +156,7 @@ def test_invalid_calibration_is_rejected(fields: dict[str, Any], reason: str) ->
     [
         ("avx512_vnni avx512_bf16", "FP32", 10, "INT8"),
         ("avx512_bf16", "FP32", 10, "BF16"),
-        ("avx2 avx512f", "FP32", 10, None),
+        ("avx2 avx512f", "FP32", 10, "may be faster in INT8"),
         ("avx512_vnni", "BF16", 10, None),
         ("avx512_vnni", "FP32", 1e5, None),
     ],

@@ -10,25 +10,10 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.evaluation.agreement import Agreement, OfflineCombiner, find_lower_bound, is_established
 from ensemble_runtime.evaluation.precision import count_test_rows_needed, order_choices, split_rows
-
-
-def make_config(*outputs: dict[str, Any], members: str = "a", **combination: Any) -> RuntimeConfig:
-    model = {"uri": "file:///model.onnx", "format": "ONNX"}
-    return RuntimeConfig.model_validate(
-        {
-            "name": "test",
-            "members": [{"name": name, "model": model} for name in members],
-            "inputs": [{"name": "x", "datatype": "FP32", "shape": [1]}],
-            "outputs": [{"name": "y", "datatype": "FP32"} | output for output in outputs],
-            "combination": combination,
-            "devices": [{"name": "cpu", "kind": "CPU", "type": "cpu-1", "memoryBytes": 1}],
-            "cells": [{"device": "cpu", "member": name, "batchSize": 8} for name in members],
-        }
-    )
+from support.evaluation import make_config
 
 
 @pytest.mark.parametrize(("disagreeing", "rows"), [(0, 598), (3, 1000), (40, 500), (9, 10)])

@@ -8,7 +8,7 @@ import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
-from ensemble_operator.local.serving import _count_ready_cells
+from ensemble_operator.local.serving import _list_cell_states
 from support.testbed.certificates import certificate
 
 
@@ -25,4 +25,4 @@ def test_ready_cells_are_counted_with_a_self_signed_certificate(tmp_path: Path) 
     with HTTPServer(("127.0.0.1", 0), Statistics) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.handle_request, daemon=True).start()
-        assert _count_ready_cells(f"https://127.0.0.1:{server.server_port}") == 1
+        assert _list_cell_states(f"https://127.0.0.1:{server.server_port}") == ["Ready", "Loading"]

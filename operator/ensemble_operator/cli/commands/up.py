@@ -44,6 +44,9 @@ def serve(
     def print_address(deployment: Deployment, url: str) -> None:
         if output is not OutputFormat.TABLE:
             document = {"url": url, "plan": deployment.plan.document(), "provisional": deployment.is_provisional}
+            document["startupSeconds"] = {
+                stage.value: round(seconds, 2) for stage, seconds in deployment.startup_seconds.items()
+            }
             if deployment.measured_rate:
                 document["measuredRate"] = deployment.measured_rate
             emit(output, document, lambda: "")

@@ -1,7 +1,7 @@
 """The autoscaling policy: from load samples to the size and the number of replicas.
 
 `observe` folds a sample into a `LoadHistory`, and `choose_scale` maps that history to a `Scale`. Both are pure, so the
-operator and `benchmarks/autoscale.py` run the same code. Rates are in rows per second, and times in seconds.
+operator and `benchmarks/cluster/autoscale.py` run the same code. Rates are in rows per second, and times in seconds.
 """
 
 from __future__ import annotations

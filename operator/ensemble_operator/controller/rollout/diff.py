@@ -55,6 +55,7 @@ from ensemble_operator.controller.rollout.traffic import (
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.exposure import build_token_secret, with_default_ports
 from ensemble_operator.manifests.objects import Object, Owner, hash_json, make_config_map_name, make_pod_name
+from ensemble_operator.manifests.pod import add_shared_decisions
 from ensemble_operator.manifests.replica import build_replica_objects, spans_nodes
 from ensemble_operator.manifests.resources import split_plan_by_pod
 from ensemble_operator.manifests.revision import hash_replica, hash_spec_revision
@@ -89,6 +90,8 @@ class ObservedObjects:
     """By name, the reports of the pods that an in-place update waits for."""
     rejected_pods: Mapping[str, RejectedPod] = field(default_factory=dict)
     """By name, the pods that the last attempt failed to create."""
+    decisions: Mapping[str, str] = field(default_factory=dict)
+    """The results of autotuning that the pods have reported."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,6 +276,7 @@ def _build_missing_objects(
                 continue
             name = body["metadata"]["name"]
             if name in step.create:
+                add_shared_decisions(body["spec"], existing.decisions)
                 objects |= {_get_key(one): one for one in (*dependencies, body)}
             elif damaged[name]:
                 mounted = [_rename_for_pod(ensemble.metadata.name, one, existing.pods[name]) for one in dependencies]

@@ -150,6 +150,8 @@ class RuntimeStats:
     """Whether a cascade's thresholds no longer achieve the required agreement."""
     engines: Mapping[tuple[str, str], Mapping[str, Any]] = field(default_factory=dict)
     """The engine fields of `PlacedMember`, by pod and ``MEMBER@DEVICE``."""
+    decisions: Mapping[str, str] = field(default_factory=dict)
+    """The results of autotuning that new pods may reuse."""
 
 
 @dataclass(frozen=True, slots=True)

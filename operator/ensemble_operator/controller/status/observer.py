@@ -1,6 +1,7 @@
 """Polls serving pods for GPU UUIDs, engines, throughput, cascade statistics and the state of in-place updates.
 
-Of the statistics, stage ratios feed into planning, and the rest only into the status. Nothing waits for them.
+Of the statistics, stage ratios feed into planning, the results of autotuning into new pods, and the rest only into the
+status. Nothing waits for them.
 Unreachable pods, e.g. behind a NetworkPolicy, are polled for them with exponential backoff.
 """
 
@@ -26,6 +27,7 @@ from ensemble_operator.controller.rollout.in_place import PodReport
 from ensemble_operator.controller.status.conditions import RuntimeStats
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.runtime_config import PORT
+from ensemble_runtime.config.shared_decisions import select_valid_decisions
 from ensemble_runtime.config.updates import UpdateState
 from ensemble_runtime.config.verification import VerificationState
 
@@ -110,6 +112,8 @@ class PodSample:
     """Whether the pod has widened its cascade's thresholds."""
     engines: dict[str, dict[str, Any]] = field(default_factory=dict)
     """The engine fields of the status, by ``MEMBER@DEVICE``."""
+    decisions: dict[str, str] = field(default_factory=dict)
+    """See `RuntimeStats.decisions`."""
 
 
 class PodObserver:
@@ -184,6 +188,7 @@ class PodObserver:
             model = pod.labels.get(labels.ENSEMBLE, "")
             stats = await fetch_pod_json(session, f"{root}/models/{model}/stats")
             engines = {cell["name"]: _read_engines(cell) for x in stats["model_stats"] for cell in x.get("cells", ())}
+            decisions = _read_decisions(stats)
             stats = stats if pod.is_head else {"model_stats": []}  # a shard's rows are also its head's
             rows = float(sum(entry["inference_count"] for entry in stats["model_stats"]))
             stages = [int(one["inference_count"]) for entry in stats["model_stats"] for one in entry.get("stages", ())]
@@ -201,7 +206,7 @@ class PodObserver:
         moment = time.monotonic()
         grown = before is not None and pod.is_head and moment > before.moment and rows >= before.rows
         rate = (rows - before.rows) / (moment - before.moment) if before is not None and grown else None
-        self._samples[pod.uid] = PodSample(name, uuids, rows, moment, rate, drifted, engines)
+        self._samples[pod.uid] = PodSample(name, uuids, rows, moment, rate, drifted, engines, decisions)
 
 
 def aggregate_samples(samples: Iterable[tuple[ManagedPod, PodSample]]) -> RuntimeStats:
@@ -211,13 +216,24 @@ def aggregate_samples(samples: Iterable[tuple[ManagedPod, PodSample]]) -> Runtim
     rates = [sample.rate for _, sample in found if sample.rate is not None]
     rate = float(f"{sum(rates):.{_RATE_DIGITS}g}") if rates else None
     engines = {(sample.pod, cell): names for _, sample in found for cell, names in sample.engines.items() if names}
-    return RuntimeStats(uuids, rate, drifted=any(sample.drifted for _, sample in found), engines=engines)
+    drifted = any(sample.drifted for _, sample in found)
+    decisions = select_valid_decisions(dict(sorted(entry for _, x in found for entry in x.decisions.items())))
+    return RuntimeStats(uuids, rate, drifted=drifted, engines=engines, decisions=decisions)
 
 
 def damp_rate(published: float | None, rate: float | None) -> float | None:
     """Keep the published rate while the new one is close, so that the noise of steady traffic writes no status."""
     is_close = published is not None and rate is not None and abs(rate - published) <= _RATE_TOLERANCE * published
     return published if is_close else rate
+
+
+def _read_decisions(stats: dict[str, Any]) -> dict[str, str]:
+    """Return the results of autotuning that a pod's cells report, up to the limit for an ensemble."""
+    decisions: dict[str, str] = {}
+    for model in stats["model_stats"]:
+        for cell in model.get("cells", ()):
+            decisions |= select_valid_decisions(cell.get("decisions"))
+    return select_valid_decisions(decisions)
 
 
 def _read_engines(cell: dict[str, Any]) -> dict[str, Any]:

@@ -7,7 +7,7 @@ import math
 from ensemble_runtime.config.serving import MAX_GATEWAYS
 
 GATEWAY_REQUESTS = 30_000
-"""Small requests per second of one gateway, measured by `benchmarks/gateway_floor.py`."""
+"""Small requests per second of one gateway, measured by `benchmarks/serving/gateway_floor.py`."""
 GATEWAY_BYTES = 3.9e9
 """Bytes per second of large request bodies that one gateway reads, from the same benchmark."""
 

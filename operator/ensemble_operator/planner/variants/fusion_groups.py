@@ -16,7 +16,7 @@ Columns = Mapping[str, frozenset[tuple[str, str, int]]]
 _DISPATCH_SECONDS = 300e-6
 """Per-member overhead of a single-row request in seconds: wake-up, dequeue and completion.
 
-`benchmarks/folds.py` measures it as the CPU time of tiny unfused members.
+`benchmarks/serving/folds.py` measures it as the CPU time of tiny unfused members.
 """
 
 

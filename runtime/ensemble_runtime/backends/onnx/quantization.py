@@ -19,6 +19,7 @@ from ensemble_runtime.backends.onnx.graph import get_attribute, node_subgraphs
 from ensemble_runtime.config.calibration import TensorRange
 
 _MIN_OPSET = 10
+_CONTRIB_DOMAIN = "com.microsoft"
 _MIN_INPUTS = 16
 """A layer whose outputs each sum fewer products, such as a depthwise convolution, gains nothing."""
 _MIGRATION_STRENGTHS = (0.25, 0.5, 0.75, 1.0)
@@ -132,13 +133,14 @@ class ChannelStatistics:
         return TensorRange(low=next(bounds), high=next(bounds), smoothing=smoothing), estimate_error(best)
 
 
-def quantize_graph(model: Any, ranges: Mapping[str, TensorRange]) -> None:
+def quantize_graph(model: Any, ranges: Mapping[str, TensorRange], weight_bits: int = 8) -> None:
     """Rewrite a model in place, with QuantizeLinear and DequantizeLinear nodes before the layers that take `ranges`.
 
     Raises:
         ValueError: A range does not belong to this model.
     """
     graph, layers = model.graph, find_layers(model)
+    max_weight = 2 ** (weight_bits - 1) - 1
     inserted: dict[str, list[Any]] = {}
     """New nodes, by the output of the node that they precede."""
 
@@ -168,8 +170,8 @@ def quantize_graph(model: Any, ranges: Mapping[str, TensorRange]) -> None:
         for layer in layers[name]:
             weights, own = layer.read_weights(), f"{layer.node.output[0]}:int8/weights"
             weights = weights * scales if found.smoothing else weights
-            steps = np.abs(weights).max(axis=tuple(range(1, weights.ndim)), keepdims=True).clip(_TINY) / 127
-            values = _round_weights(weights / steps)
+            steps = np.abs(weights).max(axis=tuple(range(1, weights.ndim)), keepdims=True).clip(_TINY) / max_weight
+            values = _round_weights(weights / steps, max_weight)
             values, steps = (values, steps) if layer.has_outputs_first else (values.T, steps.T)
             # DequantizeLinear has scales per channel only from opset 13 on.
             inserted.setdefault(layer.node.output[0], []).extend(
@@ -185,7 +187,51 @@ def quantize_graph(model: Any, ranges: Mapping[str, TensorRange]) -> None:
     _replace_nodes(graph, nodes)
 
 
-def _round_weights(weights: Array) -> Array:
+def use_integer_matmuls(model: Any) -> None:
+    """Make the matrix multiplications that `quantize_graph` has rewritten call ONNX Runtime's integer kernel.
+
+    Its own optimizer would fuse them only if their outputs were quantized too.
+    """
+    nodes = []
+    for node in model.graph.node:
+        is_quantized = node.op_type in ("Gemm", "MatMul") and node.input[1].endswith(":int8/weights")
+        nodes += _make_integer_matmul(model.graph, node) if is_quantized else [node]
+    _replace_nodes(model.graph, nodes)
+    if all(opset.domain != _CONTRIB_DOMAIN for opset in model.opset_import):
+        model.opset_import.append(helper.make_opsetid(_CONTRIB_DOMAIN, 1))
+
+
+def _make_integer_matmul(graph: Any, node: Any) -> list[Any]:
+    """Return the nodes that compute a Gemm or MatMul from the quantized forms of its input and its weights."""
+    source, weights = node.input[:2]
+    nodes: list[Any] = []
+
+    def add_node(operator: str, inputs: Sequence[str], **attributes: Any) -> str:
+        output = f"{weights}/{len(nodes)}"
+        nodes.append(helper.make_node(operator, inputs, [output], **attributes))
+        return output
+
+    def scale(values: str, attribute: str) -> str:
+        factor = get_attribute(node, attribute)
+        if factor in (None, 1):
+            return values
+        graph.initializer.append(numpy_helper.from_array(np.array(factor, np.float32), f"{weights}/{attribute}"))
+        return add_node("Mul", [values, f"{weights}/{attribute}"])
+
+    # ONNX Runtime folds the nodes that have only constant inputs.
+    matrix = add_node("Transpose", [f"{weights}/q"]) if get_attribute(node, "transB") else f"{weights}/q"
+    graph.initializer.append(numpy_helper.from_array(np.array([-1], np.int64), f"{weights}/flat"))
+    steps = scale(add_node("Reshape", [f"{weights}/scale", f"{weights}/flat"]), "alpha")
+    inputs = [f"{source}/values", matrix, f"{source}/scale", steps, f"{source}/zero"]
+    product = add_node("MatMulIntegerToFloat", inputs, domain=_CONTRIB_DOMAIN)
+    has_bias = any(node.input[2:])
+    if has_bias:
+        add_node("Add", [product, scale(node.input[2], "beta")])
+    nodes[-1].output[0] = node.output[0]
+    return nodes
+
+
+def _round_weights(weights: Array, max_weight: int) -> Array:
     """Round to INT8, for a convolution so that the errors of each kernel and each filter add up to nearly 0.
 
     Inputs of a convolution are mostly positive and alike between neighbours, so plain rounding would shift its outputs
@@ -199,7 +245,7 @@ def _round_weights(weights: Array) -> Array:
             order, changes = np.argsort(-errors * np.sign(excess), axis=-1)[..., :most], np.zeros_like(errors)
             np.put_along_axis(changes, order, np.sign(excess) * (np.arange(most) < np.abs(excess)), axis=-1)
             rounded -= changes.reshape(weights.shape)
-    return rounded.clip(-127, 127).astype(np.int8)
+    return rounded.clip(-max_weight, max_weight).astype(np.int8)
 
 
 def _replace_nodes(graph: Any, nodes: Sequence[Any]) -> None:

@@ -35,6 +35,7 @@ from ensemble_runtime.config.model_description import (
 )
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.storage.external_data import external_data_folder
 from ensemble_runtime.util.process import describe_exit
 
@@ -42,6 +43,7 @@ MAX_FEATURES = 65536
 _MAX_MESSAGE_BYTES = 1024
 _TRIAL_BYTES, _THREAD_BYTES, _MAX_EXPANSION = 2**29, 2**24, 200
 """The memory of a trial load: a fixed part, a stack for each CPU, and a multiple of the file's size."""
+_TRIAL_PASSED = "passed the trial load"
 _SOURCE_LOCATION = re.compile(r"(\[[\d:]+\] )?\S+\.(cc|cpp|h):\d+: ")
 
 
@@ -160,10 +162,18 @@ class TabularBackend(ModelBackend):
         key = (path, status.st_size, status.st_mtime_ns, allowed)
         with import_from(external_data_folder(path), allowed) as finder:
             if key not in self._tried:
-                _try_in_child(self.name, lambda: self._try(path))
+                self._try_once(path, is_pickled=is_pickled)
                 self._tried.add(key)
             estimator = self.parse(path, threads)
         return estimator, tuple(sorted(filter(None, finder.files.values())))
+
+    def _try_once(self, path: Path, *, is_pickled: bool) -> None:
+        """Load a file in a child process, unless the engine cache records that the same content has passed."""
+        # The outcome for a pickle also depends on the modules that it imports.
+        artifacts = ArtifactCache(None if is_pickled else path, self.name)
+        if artifacts.read(_TRIAL_PASSED) is None:
+            _try_in_child(self.name, lambda: self._try(path))
+            artifacts.write(_TRIAL_PASSED, b"")
 
     def _try(self, path: Path) -> None:
         _limit_memory(_TRIAL_BYTES + _THREAD_BYTES * (os.cpu_count() or 1) + _MAX_EXPANSION * path.stat().st_size)

@@ -4,8 +4,8 @@ A detection is a row of x1, y1, x2, y2, score and class. Results are sorted by d
 
 Both algorithms are defined as a greedy loop over the boxes in score order, which is slow in Python. Here every box
 decides at once, based on the current decisions of the boxes before it, until no decision changes. A decision depends
-only on earlier boxes, so that fixed point is unique and equals the result of the loop. `benchmarks/combination.py`
-compares this with the loop in ensemble-boxes.
+only on earlier boxes, so that fixed point is unique and equals the result of the loop.
+`benchmarks/serving/combination.py` compares this with the loop in ensemble-boxes.
 """
 
 from __future__ import annotations

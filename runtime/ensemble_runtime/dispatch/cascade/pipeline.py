@@ -139,7 +139,7 @@ class CascadePipeline:
         else:
             share = self._spec.audited
             is_audited = share > 0 and self._random.random() < share
-            exits = ExitRecord(self.stages.rule.empty(lease.output(0).shape)) if is_audited else None
+            exits = ExitRecord(self.stages.empty_total(lease.rows)) if is_audited else None
             _CascadeRequest(self, lease, options, done, self.loop.time(), exits).submit()
 
     def _submit_to_all(self, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
@@ -338,19 +338,20 @@ class _CascadeRequest:
 
     def _finish_partial(self, known: PartialSum) -> None:
         """Complete the request with a partial response from the members that are present."""
-        stages, output = self.cascade.stages, self.lease.output(0)
+        stages = self.cascade.stages
         answers = stages.rule.answers(known.total, stages.share_of(known.present))
         if self.outputs is None:
             self.outputs = answers
         else:
             self.outputs[self.rows] = answers
-        output[...] = self.outputs
+        stages.write_outputs(self.lease, self.outputs)
         absent = [name for name in chain(*stages.names) if name not in known.present]
         self.done(Outcome(Verdict.PARTIAL, {name: known.missing.get(name, REASONS[0]) for name in absent}))
 
     def _finish(self) -> None:
         cascade, lease = self.cascade, self.lease
-        lease.output(0)[...] = self.outputs
+        assert self.outputs is not None
+        cascade.stages.write_outputs(lease, self.outputs)
         if self.exits is not None:
             self.exits.relaxed = self.relaxed
             cascade.schedule_audit(lease, self.exits)

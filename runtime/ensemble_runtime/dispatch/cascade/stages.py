@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.combine.class_scores import ClassScores
 from ensemble_runtime.combine.early_exit import ExitThreshold, StagedSum
 from ensemble_runtime.combine.rules.base import ALL_ROWS, Array, Rows
 from ensemble_runtime.config import Datatype, RuntimeConfig
@@ -31,12 +32,15 @@ class CascadeStages:
         self.names = (*staged, rest) if rest else staged
         self._members = members
         weights = [member.weight for member in config.members]
-        self.rule = StagedSum(config.combination.of(config.outputs[0]), weights, cascade.thresholds_of)
+        self._scores = ClassScores(config.outputs, config.combination)
+        self._output = self._scores.index
+        self._output_count = len(config.outputs)
+        self.rule = StagedSum(self._scores.combination, weights, cascade.thresholds_of)
         """The combination rule as a sum, from which undecided rows and outputs are derived."""
         self.shares = list(accumulate(self.share_of(stage) for stage in self.names))
         """Cumulative fraction of the total weight after each stage."""
-        streams = config.outputs[0].datatype in (Datatype.FP32, Datatype.FP64)
-        self.summed_already = self.rule.plain and streams and not config.remotes
+        streams = config.outputs[self._output].datatype in (Datatype.FP32, Datatype.FP64)
+        self.summed_already = self.rule.plain and streams and self._scores.is_final and not config.remotes
         """Whether the combiner leaves a stage's sum in the output, so that per-member outputs need not be read."""
         self._needed = _required_per_stage(self.names, config.serving.quorum)
         self.first = self.options(0, None)
@@ -90,7 +94,7 @@ class CascadeStages:
     def prepare(self, lease: Lease, rows: int) -> None:
         """Prepare a lease for a stage of `rows` rows. A single row is accumulated in place, so it is zeroed."""
         if rows == 1 and self.summed_already:
-            lease.output(0)[:1] = 0
+            lease.output(self._output)[:1] = 0
 
     def stage_sum(self, lease: Lease, stage: int, rows: Rows | None, *, summed: bool) -> Array:
         """Return a stage's weighted sum, as a view if the output already holds it.
@@ -102,14 +106,22 @@ class CascadeStages:
             summed: Whether the output holds the sum.
         """
         every = ALL_ROWS if rows is None else rows
-        return lease.output(0)[every] if summed else self.sum_of(lease, self.names[stage], every)
+        return lease.output(self._output)[every] if summed else self.sum_of(lease, self.names[stage], every)
 
     def sum_of(self, lease: Lease, names: Sequence[str], rows: Rows) -> Array:
         """Return the weighted sum of these members' outputs for these rows."""
         if not names:
-            return self.rule.empty(lease.output(0)[rows].shape)
-        own = [lease.member_output(name, 0)[rows] for name in names]
+            return self.empty_total(len(lease.output(self._output)[rows]))
+        own = [self._scores.encode(lease.member_output(name, self._output)[rows]) for name in names]
         return self.rule.sum_of([self._members.index(name) for name in names], own)
+
+    def empty_total(self, rows: int) -> Array:
+        """Return the sum of no members."""
+        return self.rule.empty((rows, *self._scores.row_shape))
+
+    def write_outputs(self, lease: Lease, scores: Array) -> None:
+        """Write the response's outputs, given the combined scores of all rows."""
+        self._scores.write_outputs(scores, [lease.output(index) for index in range(self._output_count)])
 
     def share_of(self, names: Sequence[str]) -> float:
         """Return these members' fraction of the total weight."""

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import cycle
-from time import perf_counter, process_time
+from time import perf_counter
 from typing import Any
 
 import numpy as np
@@ -18,14 +18,17 @@ from ensemble_runtime.backends.checks import max_magnitude, random_rows
 from ensemble_runtime.backends.tables import flatten_inputs
 from ensemble_runtime.backends.trees.model import Forest, TabularModel, Transform
 from ensemble_runtime.devices.binding import thread_count
-from ensemble_runtime.engines.autotune import Benchmark, Policy, are_outputs_close, autotune, time_calls
+from ensemble_runtime.engines.autotune import Benchmark, Policy, are_outputs_close, autotune, read_cpu_time, time_calls
 from ensemble_runtime.engines.base import Candidate, Engine, ModelTarget
+from ensemble_runtime.engines.decisions import StoredDecision
 from ensemble_runtime.engines.guard import EngineGuard, GuardedModel
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 
 _MAX_NODES = 2_000_000
 """Building an engine takes several hundred bytes per node."""
 _MAX_TABLE_ENTRIES = 2**25
+MIN_CACHED_BYTES = 2**16
+"""The engines of a smaller file are not cached. Even a small forest is timed at four batch sizes, so this is low."""
 
 
 class Nodes:
@@ -145,16 +148,28 @@ _MISSING_RATE = 0.1
 def tune_trees(target: ModelTarget, candidates: Sequence[Candidate[Model]], cache: TuningCache) -> Model:
     """Return a model that runs each batch on the fastest engine for its size, with the library as the fallback."""
     reference, subject = target.model, f"member '{target.member.name}'"
+    stored = StoredDecision(
+        target.artifacts, target.member, target.device, candidates, target.file_bytes, min_bytes=MIN_CACHED_BYTES
+    )
+    if stored.try_postponing(subject, cache):
+        return reference
     benchmark = ThresholdBenchmark(target)
-    choices = autotune(subject, reference, candidates, benchmark, policy=Policy.PER_SIZE, cache=cache)
+    choices = autotune(
+        subject, reference, stored.candidates, benchmark, policy=Policy.PER_SIZE, cache=cache, known=stored.engines
+    )
     engines = list(dict.fromkeys(choice.engine for choice in choices.values() if choice.engine != REFERENCE))
     if not engines:
+        stored.save(choices, None, cache)
         return reference
     assert isinstance(reference, TabularModel)
     predictors = [_get_predictor(choice.result) for choice in choices.values()]
     model = reference.with_predictor(lambda matrix: predictors[bisect_left(_SIZES[:-1], len(matrix))](matrix))
-    scale = max(max_magnitude(reference.predictor(benchmark.ordinary_rows[:16])), float(reference.is_classifier))
-    return GuardedModel(model, reference, EngineGuard(subject, engines, _TOLERANCE, cache, [scale]))
+    scales = stored.scales
+    if scales is None:
+        largest = max_magnitude(reference.predictor(benchmark.ordinary_rows[:16]))
+        scales = [max(largest, float(reference.is_classifier))]
+    stored.save(choices, scales, cache)
+    return GuardedModel(model, reference, EngineGuard(subject, engines, _TOLERANCE, cache, scales))
 
 
 def _get_predictor(model: Model) -> Transform:
@@ -245,4 +260,4 @@ class ThresholdBenchmark(Benchmark[Model]):
         starts = range(0, len(rows) - size + 1, size)
         calls = [partial(run, _get_predictor(model), cycle(starts)) for model in (best, challenger)]
         # CPU time excludes other members that load on the same core.
-        return time_calls(calls, process_time if thread_count(self._target.device) == 1 else perf_counter)
+        return time_calls(calls, read_cpu_time if thread_count(self._target.device) == 1 else perf_counter)

@@ -10,7 +10,7 @@ from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.onnx.model import session_options
 from ensemble_runtime.backends.trees.model import Transform
 from ensemble_runtime.engines.base import ModelTarget
-from ensemble_runtime.engines.trees.nodes import Nodes, TreeEngine, match_categories
+from ensemble_runtime.engines.trees.nodes import MIN_CACHED_BYTES, Nodes, TreeEngine, match_categories
 
 
 class OnnxTreeEngine(TreeEngine):
@@ -20,7 +20,8 @@ class OnnxTreeEngine(TreeEngine):
 
     def compile(self, nodes: Nodes, target: ModelTarget) -> Transform:
         options = session_options(target.device)
-        session = onnxruntime.InferenceSession(convert_to_onnx(nodes), options, providers=["CPUExecutionProvider"])
+        graph = _read_or_convert(nodes, target)
+        session = onnxruntime.InferenceSession(graph, options, providers=["CPUExecutionProvider"])
         tables, to_code = nodes.tables, nodes.forest.to_code
 
         def add_up(matrix: Array) -> Array:
@@ -30,6 +31,19 @@ class OnnxTreeEngine(TreeEngine):
             return scores
 
         return add_up
+
+
+def _read_or_convert(nodes: Nodes, target: ModelTarget) -> bytes:
+    """Return the forest's graph from the engine cache, or convert and store it."""
+    if target.file_bytes < MIN_CACHED_BYTES:
+        return convert_to_onnx(nodes)
+    name = f"trees as ONNX, on {nodes.width} columns of {nodes.dtype}"
+    cached = target.artifacts.read(name)
+    if cached is not None:
+        return bytes(cached)
+    graph = convert_to_onnx(nodes)
+    target.artifacts.write(name, graph)
+    return graph
 
 
 def convert_to_onnx(nodes: Nodes) -> bytes:

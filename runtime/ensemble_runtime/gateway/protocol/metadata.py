@@ -198,6 +198,7 @@ def model_statistics(config: RuntimeConfig, counters: RequestCounters, health: H
                 "engines": list(cell.engines),
                 "demoted_engines": list(cell.demoted_engines),
                 **({"verification": cell.verification} if cell.verification else {}),
+                **({"decisions": dict(cell.decisions)} if cell.decisions else {}),
                 "compute_infer": _duration(cell.batches, round(cell.busy_seconds * 1e9)),
             }
             for cell in health.cells

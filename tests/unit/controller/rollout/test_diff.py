@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
@@ -15,6 +16,7 @@ from ensemble_operator.controller.decision import (
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
 from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, compute_changes
 from ensemble_operator.manifests.revision import hash_pod_revision
+from ensemble_runtime.config.shared_decisions import DECISIONS_VARIABLE
 from support.sample_plans import DIGESTS, SETTINGS, UID, cpu, make_ensemble, make_plan_on
 
 ENSEMBLE = make_ensemble()
@@ -23,7 +25,7 @@ NOW = datetime(2026, 1, 1, tzinfo=UTC)
 CELLS = [("a", "cpu0", "one", 8), ("a", "cpu0", "two", 8)]
 
 
-def decide_on(last_node: str, there: dict[str, ManagedPod]) -> Changes:
+def decide_on(last_node: str, there: dict[str, ManagedPod], decisions: dict[str, str] | None = None) -> Changes:
     """Return the changes for one replica whose last member is on `last_node`."""
     devices = [cpu("cpu0", "a"), cpu("cpu0", "b")]
     plan = make_plan_on(devices, [*CELLS, (last_node, "cpu0", "three", 8)])
@@ -31,7 +33,8 @@ def decide_on(last_node: str, there: dict[str, ManagedPod]) -> Changes:
         rollout=RolloutDecision(DIGESTS, hash_pod_revision(ENSEMBLE.spec, DIGESTS)),
         placement=PlacementDecision({0: plan}),
     )
-    return compute_changes(RECORD, ENSEMBLE, decision, ObservedObjects(there, {}), SETTINGS, NOW)
+    observed = ObservedObjects(there, {}, decisions=decisions or {})
+    return compute_changes(RECORD, ENSEMBLE, decision, observed, SETTINGS, NOW)
 
 
 def running(made: Changes) -> dict[str, ManagedPod]:
@@ -81,6 +84,18 @@ def test_new_shards_get_service_policy_and_token() -> None:
 def test_token_is_not_recreated_for_running_shards() -> None:
     made = decide_on("b", running(decide_on("b", {})))
     assert of_kind(made, "Pod") == of_kind(made, "Secret") == []
+
+
+def test_decisions_reach_new_pods_and_replace_no_running_one() -> None:
+    decisions = {"a" * 64: "onnx.cpu.openvino"}
+    plain = decide_on("a", {})
+    (pod,) = of_kind(decide_on("a", {}, decisions), "Pod")
+    variable = pod["spec"]["containers"][0]["env"].pop()
+    assert variable == {"name": DECISIONS_VARIABLE, "value": json.dumps(decisions)}
+    assert [pod] == of_kind(plain, "Pod")
+    later = decide_on("a", running(plain), decisions)
+    assert not of_kind(later, "Pod")
+    assert not later.remove
 
 
 def test_single_node_replica_has_no_secret() -> None:

@@ -112,6 +112,24 @@ def test_engines_are_published(role):
     assert published == [{("one", "a@gpu0"): {"engines": ["reference"], "demotedEngines": ["onnx.stream.eager"]}}]
 
 
+def test_only_well_formed_decisions_are_published():
+    published = []
+    valid = {"a" * 64: "trees.cpu.onnxruntime,trees.cpu.bitmask"}
+
+    async def scenario():
+        cache = ObjectCache()
+        cache.observe(PODS, pod("one"))
+        async with Runtime() as runtime:
+            invalid = {"short": "reference", "b" * 64: "$(SECRET)", "c" * 64: 1, "d" * 64: "x" * 1000}
+            cells = [{"name": "a@cpu0", "decisions": valid | invalid}, {"name": "b@cpu0", "decisions": [1]}]
+            runtime.more = {"cells": cells}
+            observer = PodObserver(cache, lambda _, seen: published.append(seen.decisions), runtime.port)
+            await poll(observer, 1, lambda: asyncio.sleep(0))
+
+    asyncio.run(scenario())
+    assert published == [valid]
+
+
 def test_widened_cascade_is_reported_as_drifted():
     published = []
 
