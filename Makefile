@@ -28,7 +28,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
-	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autogluon bench-autoscale bench-plumbing bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-images bench-partition bench-partition-gpu \
+	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autogluon bench-autoscale bench-plumbing bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-first-response bench-images bench-partition bench-partition-gpu \
 	bench-gpu bench-photos bench-yolo bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
 
 help: ## List these commands
@@ -51,12 +51,12 @@ test-system: announce $(DEV_READY) ## Run the cluster, browser, proxy and extend
 
 test-all: test test-system ## Run both of the above
 
-test-slow: $(DEV_READY) ## Run the slow tests: node failures, fault injection and exhaustive variants, on the newest Kubernetes
+test-slow: $(DEV_READY) ## Run the slow tests: node failures, fault injection and exhaustive variants
 	$(BIN)/python tests/support/downloads.py slow
-	ENSEMBLES_BUILD_ALL=true $(ENCLOSED) $(BIN)/pytest --numprocesses 2 -m slow
+	$(ENCLOSED) $(BIN)/pytest tests/cluster tests/integration tests/unit --numprocesses 3 --durations 10 -m "slow and not hub"
 
 test-hub: $(DEV_READY) ## Published models from Hugging Face (a GiB), exported, served and compared with transformers
-	$(BIN)/pytest tests/integration/hub
+	$(BIN)/pytest tests/integration --durations 10 -m hub
 
 test-quick: $(DEV_READY) ## Run the unit tests that start no server
 	$(BIN)/pytest tests/unit --numprocesses 2 -m "not slow and not measures"
@@ -71,8 +71,10 @@ else
 	$(ENCLOSED) $(BIN)/pytest tests/cluster/machines
 endif
 
-test-full-image: $(DEV_READY) ## Build the large image, with torch and CUDA, and serve with it (root; ten minutes, 30 GiB)
+test-full-image: $(DEV_READY) ## Build the large images, with torch and with nnU-Net, and serve with them (root; 40 minutes, 30 GiB)
 	$(BIN)/pytest tests/cluster/slow_full_image.py
+	$(BIN)/python tests/support/downloads.py full-image
+	$(ENCLOSED) $(BIN)/pytest tests/cluster/machines/slow_nnunet_image.py
 
 test-gpu: $(GPU_READY) ## Run the tests that need a GPU; changes .venv: onnxruntime-gpu takes onnxruntime's place
 	$(BIN)/pytest tests/gpu
@@ -137,104 +139,107 @@ ifeq ($(filter $(NAME),$(BENCHMARKS)),)
 endif
 
 bench-real: $(DEV_READY) ## Published image and text models and tree folds, beside mosec and the bare engines (needs wrk)
-	$(BIN)/python benchmarks/real.py $(ARGS)
-	$(BIN)/python benchmarks/trees.py $(ARGS)
+	$(BIN)/python -m benchmarks.workloads.real $(ARGS)
+	$(BIN)/python -m benchmarks.workloads.trees $(ARGS)
 
 bench-score: $(DEV_READY) ## Batch scoring beside its plan, a PyTorch DataLoader loop and the bare models; its memory at ten times the size
-	$(BIN)/python benchmarks/score.py $(ARGS)
+	$(BIN)/python -m benchmarks.workloads.score $(ARGS)
 
 bench-logging: $(DEV_READY) ## The throughput that logging 1% of the requests costs (needs wrk)
-	$(BIN)/python benchmarks/prediction_log.py $(ARGS)
+	$(BIN)/python -m benchmarks.serving.prediction_log $(ARGS)
 
 bench-photos: $(DEV_READY) ## 1080p JPEGs per CPU core beside the plan, and small photos beside a tiled one (needs wrk)
-	$(BIN)/python benchmarks/photos.py $(ARGS)
+	$(BIN)/python -m benchmarks.workloads.photos $(ARGS)
 
 bench-yolo: $(DEV_READY) ## Three YOLO detectors beside Ultralytics with ensemble-boxes (needs wrk; installs Ultralytics)
-	$(BIN)/python benchmarks/yolo.py $(ARGS)
+	$(BIN)/python -m benchmarks.workloads.yolo $(ARGS)
 
 bench-trees: $(DEV_READY) ## Only the LightGBM and XGBoost folds (needs wrk)
-	$(BIN)/python benchmarks/trees.py $(ARGS)
+	$(BIN)/python -m benchmarks.workloads.trees $(ARGS)
 
 bench-autogluon: $(DEV_READY) ## An imported AutoGluon predictor beside the persisted one and mosec (needs wrk)
-	$(BIN)/python benchmarks/autogluon_serving.py $(ARGS)
+	$(BIN)/python -m benchmarks.workloads.autogluon_serving $(ARGS)
 
 bench-autoscale: $(DEV_READY) ## The autoscaling policy beside HPAs, in simulation (ENSEMBLES_TRACES=FOLDER adds traces)
-	$(BIN)/python benchmarks/autoscale.py $(ARGS)
+	$(BIN)/python -m benchmarks.cluster.autoscale $(ARGS)
 
 bench-plumbing: $(DEV_READY) ## Requests/s of tiny members against a bare server and mosec (needs wrk)
-	$(BIN)/python benchmarks/plumbing.py $(ARGS)
+	$(BIN)/python -m benchmarks.serving.plumbing $(ARGS)
 
 bench-gateways: $(DEV_READY) ## What further gateways bring, or cost where there is no core for them (needs wrk)
-	$(BIN)/python benchmarks/gateways.py $(ARGS)
+	$(BIN)/python -m benchmarks.serving.gateways $(ARGS)
 
 bench-before: $(DEV_READY) ## Throughput and latency compared with another commit: BASE=HEAD~1 [ONLY=planned] (needs wrk)
-	$(BIN)/python benchmarks/before.py $(ARGS)
+	$(BIN)/python -m benchmarks.serving.before $(ARGS)
 
 bench-waits: $(DEV_READY) ## How long small requests wait beside large ones
-	$(BIN)/python benchmarks/waits.py $(ARGS)
+	$(BIN)/python -m benchmarks.serving.waits $(ARGS)
 
 bench-grpc: $(DEV_READY) ## gRPC against HTTP, and against Triton with the same members (needs wrk and h2load; fetches nvidia-pytriton)
-	$(BIN)/python benchmarks/grpc_beside_http.py $(ARGS)
-	$(BIN)/python benchmarks/grpc_beside_triton.py $(ARGS)
+	$(BIN)/python -m benchmarks.serving.grpc_beside_http $(ARGS)
+	$(BIN)/python -m benchmarks.serving.grpc_beside_triton $(ARGS)
 
 soak: $(DEV_READY) ## Ten minutes of mixed load with kills, slow and broken clients: no wrong answer, no leak (ARGS="--seconds 60")
-	$(BIN)/python benchmarks/soak.py $(ARGS)
+	$(BIN)/python -m benchmarks.serving.soak $(ARGS)
 
 bench-compute: $(DEV_READY) ## Rows/s of heavy members against the same models run bare
-	$(BIN)/python benchmarks/compute.py $(ARGS)
+	$(BIN)/python -m benchmarks.serving.compute $(ARGS)
 
 bench-bulk: $(DEV_READY) ## Rows/s of requests of 1,024 rows against the same models run bare, and in mosec
-	$(BIN)/python benchmarks/bulk.py $(ARGS)
+	$(BIN)/python -m benchmarks.serving.bulk $(ARGS)
 
 bench-cascade: $(DEV_READY) ## Requests/s with and without a cascade (needs wrk)
-	$(BIN)/python benchmarks/cascade.py $(ARGS)
+	$(BIN)/python -m benchmarks.serving.cascade $(ARGS)
 
 bench-folds: $(DEV_READY) ## Folds of one model as one, beside the same members apart (needs wrk)
-	$(BIN)/python benchmarks/folds.py $(ARGS)
+	$(BIN)/python -m benchmarks.serving.folds $(ARGS)
 
 bench-nnunet: $(DEV_READY) ## A served nnU-Net folder beside nnUNetv2_predict, on synthetic volumes (ARGS=--gpus or --memory)
-	$(BIN)/python benchmarks/nnunet.py $(ARGS)
+	$(BIN)/python -m benchmarks.workloads.nnunet $(ARGS)
 
 bench-simulated: $(DEV_READY) ## Throughput on simulated GPUs against the plan's promise
-	$(BIN)/python benchmarks/simulated.py $(ARGS)
+	$(BIN)/python -m benchmarks.planner.simulated $(ARGS)
 
 bench-memory: $(DEV_READY) ## Memory of each further cell
-	$(BIN)/python benchmarks/memory.py $(ARGS)
+	$(BIN)/python -m benchmarks.serving.memory $(ARGS)
 
 bench-start: $(DEV_READY) ## Seconds from start to ready
-	$(BIN)/python benchmarks/starting.py $(ARGS)
+	$(BIN)/python -m benchmarks.serving.starting $(ARGS)
+
+bench-first-response: $(DEV_READY) ## Seconds to the first response, on a first start and on a restart, beside mosec
+	$(BIN)/python -m benchmarks.workloads.first_response $(ARGS)
 
 bench-images: $(DEV_READY) ## Sizes of the images (needs root, buildah, debootstrap)
-	$(BIN)/python benchmarks/images.py $(ARGS)
+	$(BIN)/python -m benchmarks.cluster.images $(ARGS)
 
 bench-lost-node: $(DEV_READY) ## Time without service when the node of the only copy dies (needs what test-e2e needs)
-	$(BIN)/python benchmarks/lost_node.py $(ARGS)
+	$(BIN)/python -m benchmarks.cluster.lost_node $(ARGS)
 
 bench-operator: $(DEV_READY) ## The operator's response, and 1,000 ensembles on 1,000 nodes (builds a control plane once)
-	$(BIN)/python benchmarks/operator_response.py $(ARGS)
-	$(BIN)/python benchmarks/operator_scale.py $(ARGS)
+	$(BIN)/python -m benchmarks.cluster.operator_response $(ARGS)
+	$(BIN)/python -m benchmarks.cluster.operator_scale $(ARGS)
 
 bench-cluster: $(DEV_READY) ## Seconds from kubectl apply to the first prediction (root on Linux)
-	$(ENCLOSED) $(BIN)/python benchmarks/first_prediction.py $(ARGS)
+	$(ENCLOSED) $(BIN)/python -m benchmarks.cluster.first_prediction $(ARGS)
 
 bench-span: $(DEV_READY) ## What a member on another node costs its head (needs wrk)
-	$(BIN)/python benchmarks/span.py $(ARGS)
+	$(BIN)/python -m benchmarks.serving.span $(ARGS)
 
 bench-partition: $(DEV_READY) ## Recurrent models on two cores against one, and against the machine's capacity
-	$(BIN)/python benchmarks/partition.py $(ARGS)
-	$(BIN)/python benchmarks/partition_mixed.py $(ARGS)
-	$(BIN)/python benchmarks/partition_wide.py $(ARGS)
+	$(BIN)/python -m benchmarks.partition.partition $(ARGS)
+	$(BIN)/python -m benchmarks.partition.partition_mixed $(ARGS)
+	$(BIN)/python -m benchmarks.partition.partition_wide $(ARGS)
 
 bench-partition-gpu: $(GPU_READY) ## Recurrent models on a GPU and a core (needs a GPU; changes .venv as test-gpu does)
-	$(BIN)/python benchmarks/partition_gpu.py $(ARGS)
+	$(BIN)/python -m benchmarks.partition.partition_gpu $(ARGS)
 
 bench-gpu: ## Compare ensembles on a GPU with its ceiling and other servers, then the image and text workflows (ARGS=--small)
 	@$(TORCH_PYTHON) -c 'import importlib.util as u, sys; sys.exit(None if u.find_spec("torch") else "torch is missing: run make venv first")'
-	$(TORCH_PYTHON) benchmarks/gpu.py $(ARGS)
-	$(TORCH_PYTHON) benchmarks/gpu_workflows.py $(ARGS)
+	$(TORCH_PYTHON) -m benchmarks.gpu.gpu $(ARGS)
+	$(TORCH_PYTHON) -m benchmarks.gpu.gpu_workflows $(ARGS)
 
 bench-planner: $(DEV_READY) ## Gain of the planner over its baseline, over many random problems
-	$(BIN)/python benchmarks/planner_sweep.py $(ARGS)
+	$(BIN)/python -m benchmarks.planner.planner_sweep $(ARGS)
 
 clean: ## Remove caches and what the demo trained; .venv stays
 	rm -rf examples/digits/build build/digits-torch .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache

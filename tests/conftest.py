@@ -85,7 +85,7 @@ class SerialGroupScheduling(LoadScopeScheduling):
 @pytest.fixture(scope="session")
 def recurrent_models() -> ModuleType:
     """The module that builds the benchmarks' recurrent models."""
-    path = Path(__file__).parents[1] / "benchmarks" / "recurrent_models.py"
+    path = Path(__file__).parents[1] / "benchmarks" / "partition" / "recurrent_models.py"
     spec = importlib.util.spec_from_file_location("recurrent_models", path)
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)

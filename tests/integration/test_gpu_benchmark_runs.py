@@ -1,4 +1,4 @@
-"""`make bench-gpu` completes on the CUDA stubs with small models."""
+"""`make bench NAME=gpu` completes on the CUDA stubs with small models."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from support.gpu.stub_libraries import environment
 
-BENCHMARK = Path(__file__).parents[2] / "benchmarks" / "gpu.py"
+ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.slow
@@ -20,7 +20,11 @@ def test_every_available_variant_reports_throughput(tmp_path: Path) -> None:
     """LitServe and mosec are measured only if their wheels are present."""
     options = ["--small", "--ensembles", "D", "--seconds", "0.5", "--rounds", "1", "--record", tmp_path / "table.md"]
     done = subprocess.run(
-        [sys.executable, BENCHMARK, *options], env=os.environ | environment(tmp_path), capture_output=True, text=True
+        [sys.executable, "-m", "benchmarks.gpu.gpu", *options],
+        cwd=ROOT,
+        env=os.environ | environment(tmp_path),
+        capture_output=True,
+        text=True,
     )
     assert done.returncode == 0, done.stderr[-3000:]
     rows = [line.split(" | ") for line in (tmp_path / "table.md").read_text().splitlines() if line.startswith("| D")]
@@ -34,9 +38,13 @@ def test_every_available_variant_reports_throughput(tmp_path: Path) -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("workflow", ["image", "image-any", "text"])
 def test_documented_workflow_is_measured_with_and_without_engines(tmp_path: Path, workflow: str) -> None:
-    command = [sys.executable, BENCHMARK.with_name("gpu_workflows.py"), "--small", "--seconds", "0.5"]
+    command = [sys.executable, "-m", "benchmarks.gpu.gpu_workflows", "--small", "--seconds", "0.5"]
     done = subprocess.run(
-        [*command, "--workflows", workflow], env=os.environ | environment(tmp_path), capture_output=True, text=True
+        [*command, "--workflows", workflow],
+        cwd=ROOT,
+        env=os.environ | environment(tmp_path),
+        capture_output=True,
+        text=True,
     )
     assert done.returncode == 0, done.stderr[-3000:]
     (row,) = [line.strip("| ").split(" | ") for line in done.stdout.splitlines() if line.startswith(f"| {workflow} ")]

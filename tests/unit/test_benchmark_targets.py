@@ -23,7 +23,7 @@ def test_each_name_runs_existing_scripts_under_both_spellings() -> None:
     for name in names:
         commands = run_make("--dry-run", "bench", f"NAME={name}").stdout
         assert commands == run_make("--dry-run", f"bench-{name}").stdout
-        scripts = re.findall(r" (benchmarks/\S+)", commands)
+        scripts = [f"{x.replace('.', '/')}.py" for x in re.findall(r"-m (benchmarks\S+)", commands)]
         assert scripts, name
         assert all((ROOT / script).is_file() for script in scripts), name
 

@@ -1,10 +1,9 @@
-"""The parts of `make bench-gpu` that can be tested without a GPU."""
+"""The parts of `make bench NAME=gpu` that can be tested without a GPU."""
 
 from __future__ import annotations
 
 import importlib
 import re
-import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,23 +18,15 @@ from hypothesis import strategies as st
 from ensemble_runtime.engines.channels_last import optimize_convolutions
 
 ROOT = Path(__file__).parents[2]
-BENCHMARKS = ROOT / "benchmarks"
 
 
 @pytest.fixture(scope="module")
 def modules() -> Iterator[dict[str, ModuleType]]:
-    """Import the benchmark's modules by name, as scripts do, and remove them afterwards."""
-    before = set(sys.modules)
-    sys.path.insert(0, str(BENCHMARKS))
-    try:
-        yield {
-            name: importlib.import_module(name) for name in ("gpu", "gpu_cases", "gpu_http", "gpu_load", "gpu_stacking")
-        }
-    finally:
-        sys.path.remove(str(BENCHMARKS))
-        for name in set(sys.modules) - before:
-            if Path(getattr(sys.modules[name], "__file__", None) or "/").parent == BENCHMARKS:
-                del sys.modules[name]
+    """Import the benchmark's modules from the root of the repository, as `python -m` does."""
+    names = ("gpu", "gpu_cases", "gpu_http", "gpu_load", "gpu_stacking")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(ROOT)
+        yield {name: importlib.import_module(f"benchmarks.gpu.{name}") for name in names}
 
 
 @given(bodies=st.lists(st.binary(max_size=40), max_size=5), cuts=st.lists(st.integers(1, 30), min_size=1))

@@ -1,4 +1,4 @@
-"""Ultralytics' side of `benchmarks/yolo.py`. It runs in the environment of `support.yolo.models`.
+"""Ultralytics' side of `benchmarks/workloads/yolo.py`. It runs in the environment of `support.yolo.models`.
 
 python time_ultralytics.py export    writes the members, a photo and Ultralytics' boxes to the working directory
 python time_ultralytics.py time      reads lines of `SUFFIX THREADS SECONDS`, and prints photos per second for each

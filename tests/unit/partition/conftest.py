@@ -17,7 +17,7 @@ from ensemble_runtime.partition.graph import Graph, parse_graph
 @pytest.fixture(scope="session")
 def recurrent_models() -> ModuleType:
     """The module that builds the benchmarks' recurrent models."""
-    path = Path(__file__).parents[3] / "benchmarks" / "recurrent_models.py"
+    path = Path(__file__).parents[3] / "benchmarks" / "partition" / "recurrent_models.py"
     spec = importlib.util.spec_from_file_location("recurrent_models", path)
     assert spec and spec.loader
     module = importlib.util.module_from_spec(spec)

@@ -39,11 +39,11 @@ from ensemble_runtime.partition.search import (
 Generator = Callable[..., SchedulingProblem]
 seeds = st.integers(0, 10_000)
 LATENCY_SEEDS, MEMORY_SEEDS = 4, 2
-"""Random graphs per size, up to the exact solver's limit. `benchmarks/partition_planning.py` runs more."""
+"""Random graphs per size, up to the exact solver's limit. `benchmarks/partition/partition_planning.py` runs more."""
 
 
 def _cases() -> ModuleType:
-    path = Path(__file__).parents[3] / "benchmarks" / "partition_cases.py"
+    path = Path(__file__).parents[3] / "benchmarks" / "partition" / "partition_cases.py"
     spec = importlib.util.spec_from_file_location("partition_cases", path)
     assert spec and spec.loader
     module = importlib.util.module_from_spec(spec)

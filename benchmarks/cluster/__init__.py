@@ -1,0 +1,1 @@
+"""The operator, autoscaling, images and clusters of real nodes."""

@@ -1,0 +1,1 @@
+"""Ensembles on a GPU, beside its ceiling and other servers."""

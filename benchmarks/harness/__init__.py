@@ -1,0 +1,1 @@
+"""What the benchmarks share: reports, load generators, servers, models and baselines."""

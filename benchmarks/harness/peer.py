@@ -1,0 +1,58 @@
+"""Starts mosec, the fastest of the other servers, as a baseline."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from benchmarks.harness.common import cores
+from benchmarks.harness.load import Target
+from benchmarks.harness.servers import Server, free_port
+
+PROGRAM = Path(__file__).parent / "peer_mosec.py"
+LOCK = Path(__file__).parents[2] / "requirements" / "bench-gpu.lock"
+
+
+@contextlib.contextmanager
+def install_mosec() -> Iterator[dict[str, str]]:
+    """Install the pinned mosec in a temporary folder, and yield the environment variables that find it."""
+    with tempfile.TemporaryDirectory() as folder:
+        pinned = re.findall(r"^(?:defspec|mosec|msgspec|offapi)==[\w.]+", LOCK.read_text(), re.MULTILINE)
+        install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--disable-pip-version-check"]
+        subprocess.run([*install, "--target", folder, *pinned], check=True)
+        yield {"PYTHONPATH": folder, "PYTHONUSERBASE": folder}  # mosec searches for its executable in the latter
+
+
+@contextlib.contextmanager
+def peer(paths: Sequence[Path], rows: NDArray[np.float32], batch: int) -> Iterator[Target]:
+    """Serve TorchScript members with one process per core, each with all members; yield the request for the rows.
+
+    Request and response bodies are raw numbers, which minimises mosec's decoding work.
+
+    Args:
+        paths: The members' files.
+        rows: The request's rows.
+        batch: Maximum requests per batch.
+    """
+    with install_mosec() as installation:
+        port = free_port()
+        environment = {
+            **installation, "OMP_NUM_THREADS": "1",
+            "MODELS": os.pathsep.join(map(str, paths)), "BATCH": str(batch), "PROCESSES": str(len(cores())),
+        }  # fmt: skip
+        options = ["--address", "127.0.0.1", "--port", str(port), "--log-level", "error", "--max-body-size", str(2**27)]
+        with contextlib.closing(Server([str(PROGRAM), *options], environment)) as server:
+            target = Target(
+                f"http://127.0.0.1:{port}/predict", {"Content-Type": "application/octet-stream"}, rows.tobytes()
+            )
+            server.first_answer(target, 60)
+            yield target

@@ -1,0 +1,149 @@
+"""Starts servers under test, waits until they respond, and stops them with all their children."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import io
+import json
+import math
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+import tomllib
+import urllib.error
+import urllib.request
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import IO
+
+from benchmarks.harness.load import Target
+
+_ROOT = Path(__file__).parents[2]
+STOPPING = 10.0
+"""Seconds that a server gets for a graceful shutdown."""
+
+
+class Server:
+    """A Python server in its own session."""
+
+    def __init__(self, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
+        """Start the server; the given environment extends this process's."""
+        self._log = tempfile.TemporaryFile()  # noqa: SIM115  (`close` closes it)
+        self._process = subprocess.Popen(
+            [sys.executable, *arguments], stdout=self._log, stderr=self._log, stdin=subprocess.DEVNULL,
+            env={**os.environ, **environment}, start_new_session=True,
+        )  # fmt: skip
+        self._ends_by = math.inf
+
+    @property
+    def pid(self) -> int:
+        """The pid of its main process."""
+        return self._process.pid
+
+    def first_answer(self, target: Target, patience: float) -> bytes:
+        """Poll until the server responds.
+
+        Raises:
+            RuntimeError: It exited or did not respond in time; the message has its last line of output.
+        """
+        end, last = time.monotonic() + patience, "no answer"
+        while (left := end - time.monotonic()) > 0 and self._process.poll() is None:
+            try:
+                return ask(target, left)
+            except urllib.error.HTTPError as error:  # not ready
+                last = f"{error.code}: {error.read(300).decode(errors='replace')}"
+            except OSError as error:  # not listening yet
+                last = str(error)
+            time.sleep(0.05)
+        code = self._process.poll()
+        what = f"not ready within {patience:.0f} s ({last})" if code is None else f"ended with code {code}"
+        raise RuntimeError(f"{what}: {last_line(self._log)}")
+
+    def tail(self) -> str:
+        """Return the end of its output."""
+        self._log.seek(0)
+        return self._log.read().decode(errors="replace")[-3000:]
+
+    def said(self, part: str) -> list[str]:
+        """Return the output lines so far that contain a substring."""
+        written = os.pread(self._log.fileno(), 2**20, 0)  # keeps the server's write position
+        return [line.strip() for line in written.decode(errors="replace").splitlines() if part in line]
+
+    def terminate(self, patience: float = STOPPING) -> None:
+        """Request a shutdown within the given seconds, without waiting."""
+        self._process.terminate()
+        self._ends_by = min(self._ends_by, time.monotonic() + patience)
+
+    def close(self, patience: float = STOPPING) -> None:
+        """Stop the server and its children, by force after the given seconds. This is idempotent."""
+        if self._log.closed:
+            return
+        self.terminate(patience)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(max(0.0, self._ends_by - time.monotonic()))
+        with contextlib.suppress(ProcessLookupError):  # remaining children share its session
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait()
+        self._log.close()
+
+
+def ask(target: Target, timeout: float) -> bytes:
+    """Send a request and return the response body.
+
+    Raises:
+        OSError: There is no response, or it is an error.
+    """
+    request = urllib.request.Request(target.url, target.body or None, target.headers)
+    try:
+        with urllib.request.urlopen(request, timeout=timeout) as response:
+            body: bytes = response.read()
+            return body
+    except TimeoutError as error:
+        raise OSError(f"no answer within {timeout:.0f} s") from error
+    except http.client.HTTPException as error:
+        raise OSError(f"no whole answer: {error!r}") from error
+
+
+def last_line(log: IO[bytes]) -> str:
+    """Return the end of a program's output, which usually explains a failure."""
+    log.seek(0)
+    lines = [line.strip() for line in log.read().decode(errors="replace").splitlines()]
+    return next((_message(line)[:300] for line in reversed(lines) if line), "it wrote nothing")
+
+
+def _message(line: str) -> str:
+    """Extract the human-readable part of a structured log."""
+    with contextlib.suppress(ValueError, KeyError, TypeError):
+        return str(json.loads(line)["message"])
+    return line
+
+
+def export_commit(commit: str, folder: Path) -> Path:
+    """Export the source of another commit, with the metadata that holds its entry points."""
+    command = ["git", "-C", _ROOT, "archive", commit, "runtime", "operator", "pyproject.toml"]
+    done = subprocess.run(command, capture_output=True)
+    if done.returncode:
+        raise RuntimeError(done.stderr.decode().strip())
+    with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
+        archive.extractall(folder, filter="data")
+    groups = tomllib.loads((folder / "pyproject.toml").read_text())["project"].get("entry-points", {})
+    metadata = folder / "runtime" / "ensemblectl-0.dist-info"  # first on the path, so it hides the installed one
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: ensemblectl\nVersion: 0\n")
+    (metadata / "entry_points.txt").write_text(
+        "".join(f"[{group}]\n" + "".join(f"{k} = {v}\n" for k, v in names.items()) for group, names in groups.items())
+    )
+    return folder
+
+
+def free_port() -> int:
+    """A TCP port that is free at this moment."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])

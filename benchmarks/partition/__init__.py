@@ -1,0 +1,1 @@
+"""Recurrent models that are partitioned across two devices."""

@@ -1,0 +1,1 @@
+"""The quality and speed of the planner, and the accuracy of its predictions."""

@@ -1,0 +1,1 @@
+"""The runtime's own overhead and features, measured with small models."""

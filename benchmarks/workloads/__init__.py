@@ -1,0 +1,1 @@
+"""What users bring: published models, trees, photos, YOLO, nnU-Net and AutoGluon."""

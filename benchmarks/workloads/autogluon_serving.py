@@ -1,0 +1,245 @@
+"""An imported AutoGluon predictor beside the persisted one: latency, throughput beside mosec, and memory.
+
+It installs AutoGluon into an environment of its own, trains two predictors, and caches them with their manifests and
+profiles. `--rounds 0` does only that.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import multiprocessing
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from functools import cache
+from importlib.metadata import version
+from importlib.util import find_spec
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import psutil
+import yaml
+
+from benchmarks.harness.common import Effort, Report, alternate, cores, main, progress, ratio, verdict
+from benchmarks.harness.load import Target, latency, throughput
+from benchmarks.harness.peer import install_mosec
+from benchmarks.harness.servers import Server, ask, free_port
+from benchmarks.workloads import autogluon_predictors
+
+sys.path.append(str(Path(__file__).parents[2] / "tests"))
+
+from support.autogluon_predictors import REQUIREMENT, provide_autogluon
+from support.environments import CACHE
+
+CLIENTS = 16
+WARM = 1.0
+"""Seconds of load before a measurement. One batch of the predictor takes a large part of that."""
+JSON = {"Content-Type": "application/json"}
+CLI = ["-m", "ensemble_operator.cli.main"]
+
+
+def provide_folder(recipe: str) -> Path:
+    """Return a cached folder with the trained `predictor/` and `sample.csv`."""
+    script = Path(autogluon_predictors.__file__)
+    key = hashlib.sha256(REQUIREMENT.encode() + script.read_bytes() + autogluon_predictors.EXAMPLE.read_bytes())
+    folder = CACHE.parent / "models" / f"autogluon-{recipe}-{key.hexdigest()[:10]}"
+    if not (folder / "sample.csv").exists():
+        progress(f"training the predictor {recipe}")
+        shutil.rmtree(folder, ignore_errors=True)
+        subprocess.run([sys.executable, "-W", "ignore", script, recipe, folder], check=True)
+    return folder
+
+
+def provide_manifest(recipe: str) -> Path:
+    """Return the unedited manifest of `init`. It is written again if the importer has changed."""
+    folder = provide_folder(recipe)
+    root = Path(__file__).parents[2]
+    sources = [*root.glob("runtime/*/*/autogluon/*.py"), *root.glob("operator/*/*/importers/autogluon.py")]
+    importer = b"".join(file.read_bytes() for file in sorted(sources))
+    manifest = folder / f"import-{hashlib.sha256(importer).hexdigest()[:10]}" / "ensemble.yaml"
+    if not manifest.exists():
+        progress(f"importing the predictor {recipe}")
+        shutil.rmtree(manifest.parent, ignore_errors=True)
+        manifest.parent.mkdir()
+        command = [sys.executable, *CLI, "init", folder / "predictor", "--name", "churn", "--allow-pickle"]
+        command += ["--model", autogluon_predictors.SERVED_MODELS[recipe]]
+        manifest.write_bytes(subprocess.check_output(command, cwd=manifest.parent))
+    return manifest
+
+
+@cache
+def read_rows(recipe: str) -> pd.DataFrame:
+    """Return the unseen rows."""
+    return pd.read_csv(provide_folder(recipe) / "sample.csv")
+
+
+def build_request(url: str, recipe: str, count: int) -> Target:
+    """Return a request with the first rows as JSON records."""
+    records = json.loads(read_rows(recipe)[:count].to_json(orient="records"))
+    return Target(url, JSON, json.dumps({"instances": records}).encode())
+
+
+@cache
+def load_persisted(recipe: str) -> Any:
+    """Load a predictor, with the served model and those below it in memory."""
+    from autogluon.tabular import TabularPredictor
+
+    predictor = TabularPredictor.load(str(provide_folder(recipe) / "predictor"))
+    predictor.persist([autogluon_predictors.SERVED_MODELS[recipe]], max_memory=None)
+    return predictor
+
+
+def predict_in_process(recipe: str, count: int) -> np.ndarray:
+    """Return the persisted predictor's probabilities for the first rows."""
+    model = autogluon_predictors.SERVED_MODELS[recipe]
+    return load_persisted(recipe).predict_proba(read_rows(recipe)[:count], model=model, as_pandas=False)
+
+
+def time_in_process(recipe: str, count: int, seconds: float) -> float:
+    """Return the median milliseconds of the persisted predictor."""
+    times = []
+    while sum(times) < seconds:
+        start = time.perf_counter()
+        predict_in_process(recipe, count)
+        times.append(time.perf_counter() - start)
+    return 1000 * median(times)
+
+
+def start_process() -> ProcessPoolExecutor:
+    """Return a process for the persisted predictor, which keeps AutoGluon out of this one."""
+    return ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
+
+
+@contextmanager
+def serve_ensemble(recipe: str) -> Iterator[tuple[str, int]]:
+    """Run `ensemblectl up`, and yield the URL of predictions and the pid."""
+    port = free_port()
+    with closing(Server([*CLI, "up", str(provide_manifest(recipe)), "--port", str(port)], {})) as server:
+        url = f"http://127.0.0.1:{port}/v1/models/churn:predict"
+        server.first_answer(build_request(url, recipe, 1), 900)
+        yield url, server.pid
+
+
+@contextmanager
+def serve_with_mosec(recipe: str, installation: dict[str, str], processes: int) -> Iterator[Target]:
+    """Serve the persisted predictor with dynamic batching, and yield the request of one row."""
+    port = free_port()
+    settings = {
+        "PREDICTOR": str(provide_folder(recipe) / "predictor"),
+        "MODEL": autogluon_predictors.SERVED_MODELS[recipe],
+        "PROCESSES": str(processes),
+        "OMP_NUM_THREADS": str(len(cores()) // processes),
+    }
+    arguments = [str(Path(__file__).with_name("autogluon_mosec.py")), "--address", "127.0.0.1", "--port", str(port)]
+    arguments += ["--log-level", "error", "--timeout", "60000"]
+    with closing(Server(arguments, installation | settings)) as server:
+        target = build_request(f"http://127.0.0.1:{port}/predict", recipe, 1)
+        server.first_answer(target, 120)
+        yield target
+
+
+def require_same_results(target: Target, expected: np.ndarray) -> None:
+    """Fail unless a server returns the predictor's probabilities."""
+    predictions = json.loads(ask(target, 60))["predictions"]
+    np.testing.assert_allclose([row["probabilities"] for row in predictions], expected, atol=1e-5)
+
+
+def count_members(recipe: str) -> int:
+    """Return the number of fold models that are served."""
+    return len(yaml.safe_load(provide_manifest(recipe).read_text())["spec"]["members"])
+
+
+def format_row(name: str, ours: list[float], theirs: list[float], target: float, *, at_most: bool) -> list[str]:
+    """Return a row of the report."""
+    share = ratio(ours, theirs)
+    judged = f"{share:.3g} ({verdict(share, target, at_most=at_most)})"
+    return [name, f"{median(ours):,.1f}", f"{median(theirs):,.1f}", judged]
+
+
+def compare_speed(effort: Effort) -> list[list[str]]:
+    """Measure the latency and the throughput of the predictor with five folds."""
+    recipe = "five-folds"
+    with ExitStack() as stack:
+        process = stack.enter_context(start_process())
+        expected = process.submit(predict_in_process, recipe, 1000)
+        url, _ = stack.enter_context(serve_ensemble(recipe))
+        installation = stack.enter_context(install_mosec())
+        peers = {
+            f"mosec with {count}": stack.enter_context(serve_with_mosec(recipe, installation, count))
+            for count in sorted({1, len(cores())})
+        }
+        require_same_results(build_request(url, recipe, 1000), expected.result())
+        for peer in peers.values():
+            require_same_results(peer, expected.result()[:1])
+
+        def time_predictor(count: int) -> Callable[[], float]:
+            return lambda: process.submit(time_in_process, recipe, count, effort.seconds).result()
+
+        sides = {}
+        for count in (1, 1000):
+            sides[f"ours {count}"] = latency(build_request(url, recipe, count), effort.seconds)
+            sides[f"predictor {count}"] = time_predictor(count)
+        for name, target in {"ours": build_request(url, recipe, 1), **peers}.items():
+            sides[name] = throughput(target, CLIENTS, effort.seconds, WARM)
+        results = alternate(sides, effort.rounds)
+    best_peer = max((results[name] for name in peers), key=median)
+    return [
+        format_row("1 row, ms", results["ours 1"], results["predictor 1"], 0.1, at_most=True),
+        format_row("1,000 rows, ms", results["ours 1000"], results["predictor 1000"], 0.5, at_most=True),
+        format_row(f"{CLIENTS} clients, rows/s (AutoGluon behind mosec)", results["ours"], best_peer, 5, at_most=False),
+    ]
+
+
+def measure_memory(pid: int) -> float:
+    """Return the proportional set size of a process and its descendants, in MiB."""
+    root = psutil.Process(pid)
+    return sum(process.memory_full_info().pss for process in [root, *root.children(recursive=True)]) / 2**20
+
+
+def compare_memory() -> list[str]:
+    """Measure each side alone, after it has predicted 1,000 rows, so that neither shares libraries with the other."""
+    recipe = "hundred-models"
+    with start_process() as process:
+        expected = process.submit(predict_in_process, recipe, 1000).result()
+        theirs = measure_memory(process.submit(os.getpid).result())
+    with serve_ensemble(recipe) as (url, pid):
+        require_same_results(build_request(url, recipe, 1000), expected)
+        ours = measure_memory(pid)
+    return format_row(f"memory with {count_members(recipe)} fold models, MiB", [ours], [theirs], 2, at_most=True)
+
+
+def compare(effort: Effort) -> Report:
+    """Measure both predictors."""
+    if effort.rounds == 0:
+        for recipe in autogluon_predictors.RECIPES:
+            with serve_ensemble(recipe):
+                progress(f"prepared {recipe}")
+        sys.exit()
+    rows = [*compare_speed(effort), compare_memory()]
+    return Report(
+        f"AutoGluon {version('autogluon.tabular')} on the table of examples/autogluon, with two stack levels. Speed: "
+        f"five folds of LightGBM, XGBoost, CatBoost and the torch MLP, and a random forest; the weighted ensemble uses "
+        f"{count_members('five-folds')} fold models. ensemblectl serves the manifest of `init` with `up`, and is timed "
+        "over HTTP with JSON records. AutoGluon is persisted and timed in its process. mosec batches up to 16 "
+        "requests, with one process or one per core, whichever is faster. wrk runs on the same cores. Medians of "
+        f"{effort.rounds} alternating runs of {effort.seconds:g} s. Memory is the proportional set size of all "
+        "processes, including `ensemblectl up` itself.",
+        ["", "ensemblectl", "AutoGluon", "ratio"],
+        rows,
+    )
+
+
+if __name__ == "__main__":
+    if find_spec("autogluon") is None:
+        python = provide_autogluon() / "python"
+        os.execv(python, [python, *sys.argv])
+    main(compare, seconds=3)
