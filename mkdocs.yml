@@ -39,10 +39,8 @@ nav:
       - Tasks:
           - how-to/tasks/index.md
           - how-to/tasks/classification.md
-          - how-to/tasks/multi-label.md
           - how-to/tasks/regression.md
           - how-to/tasks/uncertainty.md
-          - how-to/tasks/quantiles.md
           - how-to/tasks/segmentation.md
           - how-to/tasks/detection.md
           - how-to/tasks/embeddings.md
@@ -66,6 +64,7 @@ nav:
       - how-to/tune-performance.md
       - how-to/engines.md
       - how-to/operations.md
+      - how-to/containers.md
       - how-to/secure-the-gateway.md
       - how-to/monitor.md
       - how-to/install.md

@@ -5,13 +5,15 @@ from __future__ import annotations
 import inspect
 import json
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import EnumType
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import typer
 import yaml
+from pydantic.alias_generators import to_camel
 
 from ensemble_operator import errors as command_errors
 from ensemble_operator.api.crd import crds
@@ -22,19 +24,33 @@ from ensemble_runtime import errors
 
 ROOT = Path(__file__).parents[1]
 VALUES = ROOT / "charts" / "ensembles" / "values.yaml"
+DEPLOYMENT = ROOT / "charts" / "ensembles" / "templates" / "deployment.yaml"
 
 Schema = Mapping[str, Any]
 
-_BOUNDS = {
-    "minimum": "at least {}",
-    "maximum": "at most {}",
-    "maxLength": "at most {} characters",
-    "minItems": "length at least {}",
-    "maxItems": "length at most {}",
-    "maxProperties": "at most {} entries",
+_LENGTH_BOUNDS = {
+    "characters": ("minLength", "maxLength"),
+    "items": ("minItems", "maxItems"),
+    "entries": ("minProperties", "maxProperties"),
 }
 _METAVARS = {int: "N", float: "NUMBER", Path: "PATH"}
-_EXCLUSIVE_BOUNDS = {"minimum": "greater than {}", "maximum": "less than {}"}
+_MIN_SHARING_COMMANDS = 2
+"""An argument or option that is identical in this many commands is described once, under "Shared parameters"."""
+
+
+class Parameter(NamedTuple):
+    """An argument or option of a command, as the Markdown cells of its table row."""
+
+    usage: str
+    description: str
+
+    @property
+    def name(self) -> str:
+        """An argument's placeholder, or an option's first spelling without its value, as Markdown."""
+        if not self.usage.startswith("`-"):
+            return self.usage
+        spelling = re.split(r"[`, ]", self.usage)[1]
+        return f"`{spelling}`"
 
 
 def render_pages() -> dict[Path, str]:
@@ -49,7 +65,8 @@ def _render_manifest() -> Iterator[str]:
     yield (
         "This page lists every field of the custom resources. It is generated from the models in\n"
         "`operator/ensemble_operator/api`, as are the CRDs, so `kubectl explain` shows the same descriptions.\n"
-        "[Write a manifest](../how-to/write-a-manifest.md) has examples."
+        "The API server also enforces the validation rules below each table, and reports a violation with the\n"
+        "message shown. [Write a manifest](../how-to/write-a-manifest.md) has examples."
     )
     for crd in crds().values():
         names, version = crd["spec"]["names"], crd["spec"]["versions"][0]
@@ -62,7 +79,31 @@ def _render_manifest() -> Iterator[str]:
         prefix = "" if names["kind"] == "InferenceEnsemble" else f"{names['kind']} "
         for part, schema in version["schema"]["openAPIV3Schema"]["properties"].items():
             if part in ("spec", "status"):
-                yield from _render_sections(part, schema, prefix)
+                deduplicated = _replace_repeated_types(part, schema, first_paths={})
+                yield from _render_sections(part, deduplicated, prefix)
+
+
+def _replace_repeated_types(path: str, schema: Schema, first_paths: dict[str, str]) -> Schema:
+    """Return a schema in which each object type has its fields only once, and later uses name that path in `sameAs`.
+
+    Args:
+        path: The path of `schema`, such as `spec.members[]`.
+        schema: An OpenAPI schema.
+        first_paths: The path of each object type that was visited so far, by its definition. It is updated.
+    """
+    if "items" in schema:
+        return {**schema, "items": _replace_repeated_types(f"{path}[]", schema["items"], first_paths)}
+    if "properties" not in schema:
+        return schema
+    definition = json.dumps([schema.get(key) for key in ("properties", "required", "x-kubernetes-validations")])
+    if definition in first_paths:
+        return {**schema, "properties": {}, "x-kubernetes-validations": [], "sameAs": first_paths[definition]}
+    first_paths[definition] = path
+    properties = {
+        name: _replace_repeated_types(f"{path}.{name}", child, first_paths)
+        for name, child in schema["properties"].items()
+    }
+    return {**schema, "properties": properties}
 
 
 def _render_sections(path: str, schema: Schema, prefix: str) -> Iterator[str]:
@@ -73,20 +114,28 @@ def _render_sections(path: str, schema: Schema, prefix: str) -> Iterator[str]:
     yield from _render_fields(path, {**schema, "properties": scalars})
     for name, child in structured.items():
         yield f"### {prefix}`{path}.{name}`"
-        presence = "required" if name in schema.get("required", ()) else "optional"
-        yield f"{_describe_field(child)} Type: {_format_type(child)}, {presence}.".strip()
+        description = _describe_field(child)
+        if "items" in child:
+            list_type = _format_limited_type(child) if path == "spec" else _format_type(child)
+            description += f" Type: {list_type}."
+        yield _add_default(description, "", required=path == "spec" and name in schema.get("required", ()))
         yield from _render_fields(f"{path}.{name}", child)
 
 
 def _render_fields(path: str, schema: Schema) -> Iterator[str]:
-    rows = [
-        (f"`{name}`", _format_type(child), _format_default(child, required=required), _describe_field(child))
-        for name, child, required in _walk_fields("", _item_schema(schema))
-    ]
+    rows = []
+    for name, child, required in _walk_fields("", _item_schema(schema)):
+        if path.startswith("status"):
+            # Only the operator writes the status, so a reader needs neither defaults nor limits.
+            rows.append((f"`{name}`", _format_type(child), _describe_field(child)))
+        else:
+            default = "" if child.get("default", {}) in ({}, []) else _format_value(child["default"])
+            description = _add_default(_describe_field(child), default, required=required)
+            rows.append((f"`{name}`", _format_limited_type(child), description))
     if rows:
-        yield _render_table(("Field", "Type", "Default", "Description"), rows)
+        yield _render_table(("Field", "Type", "Description"), rows)
     if rules := dict.fromkeys(_walk_rules(path, schema)):
-        yield "The API server also enforces these rules, and reports a violation with the message shown:"
+        yield "Validation rules:"
         yield "\n".join(rules)
 
 
@@ -123,20 +172,57 @@ def _format_type(schema: Schema) -> str:
     return "date-time" if schema.get("format") == "date-time" else str(schema.get("type", "any"))
 
 
-def _format_default(schema: Schema, *, required: bool) -> str:
+def _format_limited_type(schema: Schema) -> str:
+    """Return a field's type, followed by its limits, as in `integer (0 to 1,000)`."""
+    limits = [_format_value_range(schema)]
+    for unit, (min_key, max_key) in _LENGTH_BOUNDS.items():
+        lengths = _format_range(schema.get(min_key), schema.get(max_key))
+        if lengths:
+            limits.append(f"{lengths} {unit}")
+    listed = ", ".join(limit for limit in limits if limit)
+    return f"{_format_type(schema)} ({listed})" if listed else _format_type(schema)
+
+
+def _format_value_range(schema: Schema) -> str:
+    minimum = schema.get("minimum")
+    maximum = schema.get("maximum")
+    if not schema.get("exclusiveMinimum") and not schema.get("exclusiveMaximum"):
+        return _format_range(minimum, maximum)
+    bounds = []
+    if minimum is not None:
+        relation = "above" if schema.get("exclusiveMinimum") else "at least"
+        bounds.append(f"{relation} {minimum:,.15g}")
+    if maximum is not None:
+        relation = "below" if schema.get("exclusiveMaximum") else "at most"
+        bounds.append(f"{relation} {maximum:,.15g}")
+    return ", ".join(bounds)
+
+
+def _format_range(minimum: float | None, maximum: float | None) -> str:
+    """Return an inclusive range in words, or an empty string if it has no bounds."""
+    if minimum is None:
+        return "" if maximum is None else f"at most {maximum:,.15g}"
+    if maximum is None:
+        return f"at least {minimum:,.15g}"
+    if minimum == maximum:
+        return f"{minimum:,.15g}"
+    return f"{minimum:,.15g} to {maximum:,.15g}"
+
+
+def _add_default(description: str, default: str, *, required: bool) -> str:
+    """Append the default to a description, which is also where the source states a computed default."""
     if required:
-        return "required"
-    return "" if schema.get("default", {}) == {} else _format_value(schema["default"])
+        return f"{description} Required."
+    return f"{description} Default: {default}." if default else description
 
 
 def _describe_field(schema: Schema) -> str:
-    bounds = [
-        (_EXCLUSIVE_BOUNDS[key] if schema.get(f"exclusive{key.title()}") else text).format(f"{schema[key]:,.15g}")
-        for key, text in _BOUNDS.items()
-        if key in schema
-    ]
-    limits = f" Limits: {', '.join(bounds)}." if bounds else ""
-    return (_escape(schema.get("description", "")) + limits).strip()
+    description = _escape(schema.get("description", ""))
+    first_path = _item_schema(schema).get("sameAs")
+    if first_path is None:
+        return description
+    section = "".join(first_path.replace("[]", "").split(".")[:2]).lower()
+    return f"{description} The fields and validation rules are those of [`{first_path}`](#{section})."
 
 
 def _render_cli() -> Iterator[str]:
@@ -149,20 +235,16 @@ def _render_cli() -> Iterator[str]:
         f"{', '.join(f'`{name}`' for name in plugin.commands)}\nas `kubectl ensemble`. "
         "[The runtime](../runtime.md) has a command of its own."
     )
-    summaries = [
-        (f"[`{name}`](#ensemblectl-{name})", _escape(command.help.split("\n\n")[0]))
-        for name, command in group.commands.items()
-    ]
-    yield _render_table(("Command", "Description"), summaries)
+    yield _render_table(("Purpose", "Commands"), _list_commands_by_purpose(group))
     yield "## Global options"
-    yield _render_parameters(group)
+    yield _render_parameters(_list_parameters(group))
+    shared_parameters = _find_shared_parameters(group)
+    yield "## Shared parameters"
+    yield "These arguments and options mean the same in several commands. Each command names those that it accepts."
+    yield _render_parameters(shared_parameters)
     for name, command in group.commands.items():
         yield f"## ensemblectl {name}"
-        description, *examples = re.split(r"\[bold\]Examples?\[/\]", inspect.cleandoc(command.help))
-        yield from (_escape(paragraph) for paragraph in description.strip().split("\n\n"))
-        yield _render_parameters(command)
-        for text in examples:
-            yield "\n".join(["```sh", *(line.strip() for line in text.splitlines() if line.strip()), "```"])
+        yield from _render_command(command, shared_parameters)
     yield "## Exit codes"
     yield (
         "These codes apply to `ensemblectl`, `ensemble-runtime` and the operator. Each failure also prints its cause\n"
@@ -171,7 +253,41 @@ def _render_cli() -> Iterator[str]:
     yield _render_table(("Code", "Error", "Meaning"), _list_exit_codes())
 
 
-def _render_parameters(command: Any) -> str:
+def _list_commands_by_purpose(group: Any) -> list[tuple[str, str]]:
+    """Return each panel of `--help` with links to its commands."""
+    links: dict[str, list[str]] = {}
+    for name, command in group.commands.items():
+        links.setdefault(command.rich_help_panel, []).append(f"[`{name}`](#ensemblectl-{name})")
+    return [(purpose, ", ".join(commands)) for purpose, commands in links.items()]
+
+
+def _find_shared_parameters(group: Any) -> list[Parameter]:
+    counts: Counter[Parameter] = Counter()
+    for command in group.commands.values():
+        counts.update(_list_parameters(command))
+    shared = [parameter for parameter, count in counts.items() if count >= _MIN_SHARING_COMMANDS]
+    return sorted(shared)
+
+
+def _render_command(command: Any, shared_parameters: Sequence[Parameter]) -> Iterator[str]:
+    description, *examples = re.split(r"\[bold\]Examples?\[/\]", inspect.cleandoc(command.help))
+    yield from (_escape(paragraph) for paragraph in description.strip().split("\n\n"))
+    parameters = _list_parameters(command)
+    specific = [parameter for parameter in parameters if parameter not in shared_parameters]
+    if specific:
+        yield _render_parameters(specific)
+    shared_names = [parameter.name for parameter in parameters if parameter in shared_parameters]
+    if shared_names:
+        yield f"[Shared parameters](#shared-parameters): {', '.join(shared_names)}."
+    for text in examples:
+        yield "\n".join(["```sh", *(line.strip() for line in text.splitlines() if line.strip()), "```"])
+
+
+def _render_parameters(parameters: Iterable[Parameter]) -> str:
+    return _render_table(("Parameter", "Description"), parameters)
+
+
+def _list_parameters(command: Any) -> list[Parameter]:
     rows = []
     for parameter in command.params:
         if parameter.hidden:
@@ -186,8 +302,9 @@ def _render_parameters(command: Any) -> str:
         allowed = f" Choices: {', '.join(f'`{choice}`' for choice in choices)}." if choices else ""
         # A pipe cannot be escaped within a code span in a way that both GitHub and MkDocs accept.
         usage = " or ".join(f"`{part}`" for part in usage.split("|"))
-        rows.append((usage, "required" if parameter.required else shown, _escape(parameter.help or "") + allowed))
-    return _render_table(("Argument or option", "Default", "Description"), rows)
+        description = _escape(parameter.help or "") + allowed
+        rows.append(Parameter(usage, _add_default(description, shown, required=parameter.required)))
+    return rows
 
 
 def _list_exit_codes() -> list[tuple[str, str, str]]:
@@ -211,25 +328,40 @@ def _render_values() -> Iterator[str]:
     yield "# Helm values reference"
     yield (
         "This page is generated from `charts/ensembles/values.yaml`. The chart rejects any value that is not listed\n"
-        "here. [Install and upgrade](../how-to/install.md) has examples."
+        "here. [Install the operator](../how-to/install.md) has examples."
     )
     yield "## Chart values"
-    rows = _walk_values("", yaml.compose(text), yaml.safe_load(text), text.splitlines())
+    values = yaml.safe_load(text)
+    rows = _walk_values("", yaml.compose(text), values, text.splitlines())
     yield _render_table(("Value", "Default", "Description"), rows)
     yield "## Operator settings"
     yield (
-        "The operator reads these environment variables, which the chart sets from the values above. An invalid\n"
-        "setting stops the operator at startup with exit code 78."
+        "The operator reads environment variables, which the chart sets from the values above. Each value under\n"
+        "`settings` becomes the variable of the same name, so `settings.planSeconds` is `ENSEMBLES_PLAN_SECONDS`.\n"
+        "This table has the others, in which lists are comma-separated. An invalid setting stops the operator at\n"
+        "startup with exit code 78."
     )
-    variables = [
-        (
-            f"`{settings.PREFIX}{name.upper()}`",
-            "required" if field.is_required() else _format_value(field.get_default(call_default_factory=True)),
-            _escape(field.description or ""),
-        )
-        for name, field in settings.Settings.model_fields.items()
-    ]
+    value_paths = _find_value_paths()
+    variables = []
+    for name, field in settings.Settings.model_fields.items():
+        if to_camel(name) in values["settings"]:
+            continue
+        variable = f"{settings.PREFIX}{name.upper()}"
+        default = "required" if field.is_required() else _format_value(field.get_default(call_default_factory=True))
+        path = value_paths.get(variable)
+        description = f"See `{path}`." if path else _escape(field.description or "")
+        variables.append((f"`{variable}`", default, description))
     yield _render_table(("Variable", "Default", "Description"), variables)
+
+
+def _find_value_paths() -> dict[str, str]:
+    """Return the path of the chart value behind each environment variable that only passes that value on."""
+    paths = {}
+    for variable, template in re.findall(r"- name: (\w+)\n +value: (.+)", DEPLOYMENT.read_text()):
+        references = re.findall(r"\.Values\.([\w.]+)", template)
+        if references and ".Release" not in template:
+            paths[variable] = references[-1]
+    return paths
 
 
 def _walk_values(prefix: str, node: Any, values: Schema, lines: Sequence[str]) -> Iterator[tuple[str, str, str]]:

@@ -1,4 +1,4 @@
-"""Trains three boosted-tree models and a neural network on scikit-learn's breast cancer data.
+"""Trains three boosted-tree models and a neural network on a generated table of customers.
 
 Writes the models to models/, and the rows that none of them has seen to held-out.csv, in the given folder.
 """
@@ -10,8 +10,8 @@ from pathlib import Path
 import numpy as np
 import skops.io
 from catboost import CatBoostClassifier
+from customers import generate_customers
 from lightgbm import LGBMClassifier
-from sklearn.datasets import load_breast_cancer
 from sklearn.impute import SimpleImputer
 from sklearn.model_selection import train_test_split
 from sklearn.neural_network import MLPClassifier
@@ -19,14 +19,17 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 from xgboost import XGBClassifier
 
-features, benign = load_breast_cancer(return_X_y=True, as_frame=True)
-features = features.mask(np.random.default_rng(0).random(features.shape) < 0.05)  # real tables have gaps
-x, x_held_out, y, y_held_out = train_test_split(features, 1 - benign, test_size=0.4, stratify=benign, random_state=0)
+features, churns = generate_customers(rows=8000, seed=0)
+x, x_held_out, y, y_held_out = train_test_split(features, churns, test_size=0.5, shuffle=False)
 
-xgb = XGBClassifier(n_estimators=100, max_depth=3, n_jobs=1).fit(x, y)
-lgb = LGBMClassifier(n_estimators=100, num_leaves=8, n_jobs=1, verbose=-1).fit(x[sorted(x)], y)  # another column order
-cat = CatBoostClassifier(iterations=100, depth=4, thread_count=1, verbose=0, allow_writing_files=False).fit(x, y)
-net = make_pipeline(SimpleImputer(), StandardScaler(), MLPClassifier((32,), alpha=1, max_iter=1000, random_state=0))
+xgb = XGBClassifier(n_estimators=150, learning_rate=0.1, n_jobs=1)
+xgb.fit(x, y)
+lgb = LGBMClassifier(n_estimators=150, learning_rate=0.1, n_jobs=1, verbose=-1)
+lgb.fit(x[sorted(x)], y)  # another column order
+cat = CatBoostClassifier(iterations=150, learning_rate=0.1, thread_count=1, verbose=0, allow_writing_files=False)
+cat.fit(x, y)
+mlp = MLPClassifier((32,), alpha=0.1, learning_rate_init=0.01, max_iter=1000, random_state=0)
+net = make_pipeline(SimpleImputer(), StandardScaler(), mlp)
 net.fit(x, y)
 
 folder = Path(sys.argv[1] if len(sys.argv) > 1 else ".")
@@ -36,7 +39,7 @@ xgb.save_model("models/xgb.json")
 lgb.booster_.save_model("models/lgb.txt")
 cat.save_model("models/cat.cbm")
 skops.io.dump(net, "models/net.skops")
-x_held_out.assign(malignant=y_held_out).to_csv("held-out.csv", index=False)
+x_held_out.assign(churn=y_held_out).to_csv("held-out.csv", index=False)
 
 blend = [lgb.predict_proba(x_held_out[sorted(x)]), *(model.predict_proba(x_held_out) for model in (xgb, cat, net))]
 np.save("expected.npy", np.mean(blend, axis=0))

@@ -253,7 +253,10 @@ def test_first_tutorial(empty_terminal: Terminal) -> None:
 def test_tabular_blend_tutorial(empty_terminal: Terminal) -> None:
     printed = empty_terminal.follow(BLEND_TUTORIAL)
     assert float(find_output(printed, "expected.npy")) < 1e-6
-    assert {"accuracy", "xgb", "lgb", "cat", "net"} <= set(re.findall(r"\w+", find_output(printed, "evaluate")))
+    assert {"xgb", "lgb", "cat", "net"} <= set(re.findall(r"\w+", find_output(printed, "evaluate")))
+    (command,) = (command for command in printed if "evaluate" in command)
+    report = json.loads(empty_terminal.run(f"{command} -o json"))
+    assert report["ensemble"]["score"] > max(member["score"] for member in report["members"]) + 0.004
 
 
 @pytest.mark.slow

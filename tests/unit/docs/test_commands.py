@@ -63,11 +63,13 @@ def test_python_script_exists(command: Command) -> None:
     if words[:2] == ["-m", "ensemble_runtime"]:
         words = words[2:]
     elif command.program == "python":
+        if words[:1] == ["-m"] and words[1].startswith("benchmarks."):
+            words = [f"{words[1].replace('.', '/')}.py", *words[2:]]
         if not words or words[0] in ("-c", "-m") or "/" not in words[0]:
             return  # not a script of this repository
         source = (ROOT / words[0]).read_text()
-        if "from common import" in source:  # the benchmarks' shared options
-            source += (ROOT / "benchmarks" / "common.py").read_text()
+        if "from benchmarks.harness.common import" in source:  # the benchmarks' shared options
+            source += (ROOT / "benchmarks" / "harness" / "common.py").read_text()
         assert all(word in source for word in words if word.startswith("--"))
         return
     if words:
