@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 NOT_RUN = {
     "helm test ensembles --namespace ensembles": "needs nodes: machines/test_helm_test.py",
     "helm install ... --take-ownership --force-conflicts": "every install here adds these flags",
+    "kubectl exec POD -- ensemble-runtime doctor": "needs a pod; unit/cli/test_doctor.py runs the inner command",
 }
 """Complete commands that are not run here, and why."""
 CHANGES = {"apply", "delete", "patch"}
@@ -37,7 +38,7 @@ def of(program: str) -> list[Command]:
         if command.program == program and command.words[1] != "ensemble" and command.page != KIND_TUTORIAL
     }
     parts = {"kubectl wait --for=condition=Ready", "kubectl rollout restart", "kubectl delete --cascade=orphan"}
-    parts |= {"kubectl apply --server-side"}
+    parts |= {"kubectl apply --server-side", "kubectl annotate --overwrite"}
     return [command for text, command in found.items() if text not in NOT_RUN.keys() | parts]
 
 
@@ -76,7 +77,7 @@ def shell(control_plane: ControlPlane, tmp_path_factory: pytest.TempPathFactory)
     made = admin.apply(manifest)
     said = {"status": "True", "reason": "Serving", "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z"}
     said["observedGeneration"] = made["metadata"]["generation"]
-    conditions = [{"type": kind, **said} for kind in ("Ready", "UpToDate")]
+    conditions = [{"type": kind, **said} for kind in ("Ready", "UpToDate", "Planned")]
     admin.merge(f"{admin.path(manifest)}/status", {"status": {"conditions": conditions}})
     record = {"apiVersion": "apps/v1", "kind": "ControllerRevision", "revision": 1, "data": {}}
     admin.create({**record, "metadata": {"name": f"{NAME}-{HASH}", "namespace": namespace}})

@@ -15,7 +15,7 @@ import pytest
 from support.testbed.client import ApiError, Manifest
 from support.testbed.history import Recording, count_fewest_endpoints, get_ready_endpoints
 from support.testbed.kwok import Kwok, gpu_node
-from support.testbed.operating import Operator, Space
+from support.testbed.operating import Operator, Space, is_ready
 from support.testbed.permissions import allow
 from support.testbed.processes import wait_for
 
@@ -134,6 +134,8 @@ def replace_pod(space: Space) -> None:
     before = space.list_pod_uids("e")
     space.plane.admin.delete(get_path(space, "pods", space.pods("e")[0]["metadata"]["name"]))
     wait_for(lambda: len(space.list_pod_uids("e") - before) == 1, "a new pod", 30)
+    # The status may still date from before the deletion, so the pods themselves are checked first.
+    wait_for(lambda: all(map(is_ready, space.pods("e"))), "the new pod's readiness", 30)
     wait_for(lambda: space.status("e").get("readyReplicas") == len(before), "all replicas", 30)
 
 
@@ -161,7 +163,7 @@ def test_edits_that_contradict_an_apply_are_undone(space: Space) -> None:
         admin.merge(path, patch)
         wait_for(lambda: read(path) == before, f"the repair of {patch}", 30)  # noqa: B023
     replace_pod(space)
-    assert space.condition("e", "Degraded")[0] == "False"
+    space.wait("e", "Degraded", "False", seconds=30)
 
 
 @contextmanager

@@ -101,7 +101,7 @@ def test_claim_outlives_its_first_pod_and_quota_errors_are_reported(space: Space
     assert uids(claims(space)) == before and len(before) == 1
 
     space.apply("busy", {"a": 1.0}, **SHARING | {"objective": {"goal": "FewestDevices", "rate": 70}})
-    wait_for(lambda: "exceeded quota" in space.condition("busy", "Planned")[2], "the quota error in the status")
+    wait_for(lambda: "quotas leave" in space.condition("busy", "Planned")[2], "the quota in the status")
     space.plane.admin.delete(space.plane.admin.path(quota))
     space.wait("busy")
     space.wait("busy", "Planned")

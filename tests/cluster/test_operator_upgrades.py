@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import signal
 import subprocess
@@ -31,7 +32,7 @@ def extract_release(commit: str, folder: Path) -> Path:
     command = ["git", "-C", str(ROOT), "archive", commit, "operator", "runtime", "crds"]
     archive = subprocess.run(command, capture_output=True, check=False)
     if archive.returncode != 0:
-        pytest.skip(f"this checkout lacks commit {commit}")
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(f"this checkout lacks commit {commit}")
     subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
     return folder
 

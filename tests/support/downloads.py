@@ -1,6 +1,6 @@
 """Fills the caches that the tests of a suite need, before they start in an enclosure without a network.
 
-`python tests/support/downloads.py system` or `slow` does nothing for what is cached. A test that downloads something
+`python tests/support/downloads.py SUITE` does nothing for what is cached. A test that downloads something
 calls a function that caches it, and that function is listed here.
 """
 
@@ -45,11 +45,16 @@ SLOW: Providers = {
     "azurite": third_party.provide_azurite,
     "perf-analyzer": third_party.provide_perf_analyzer,
     "autogluon-image": partial(provide_image, autogluon_predictors.IMAGE),
-    "nnunet-image": partial(provide_image, images.with_extra("nnunet")),
 }
 """For `make test-slow`."""
 
-SUITES = {"system": SYSTEM, "slow": SLOW}
+FULL_IMAGE: Providers = {
+    "nnunet": provide_nnunet,
+    "nnunet-image": partial(provide_image, images.with_extra("nnunet")),
+}
+"""For `make test-full-image`."""
+
+SUITES = {"system": SYSTEM, "slow": SLOW, "full-image": FULL_IMAGE}
 
 
 def main() -> None:

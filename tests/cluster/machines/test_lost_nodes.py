@@ -67,9 +67,9 @@ def test_quorum_responds_without_lost_shard(machines: Machines, served: Callable
             assert f"{seen.lost}: " in message and shard["metadata"]["name"] in message
         seen.wait(whole=20)
     assert not load.failures, load.summary()
-    assert {(p["metadata"]["uid"], p["spec"]["nodeName"]) for p in wide.pods()} == {
-        (p["metadata"]["uid"], p["spec"]["nodeName"]) for p in (head, shard)
-    }
+    # Kubernetes evicts the shard from the lost node. The operator recreates it there, and leaves the head alone.
+    assert wide.on(head["spec"]["nodeName"])["metadata"]["uid"] == head["metadata"]["uid"]
+    assert wide.on(node.name)["metadata"]["name"] == shard["metadata"]["name"]
 
 
 class Seen:

@@ -80,6 +80,16 @@ def test_required_gpu_is_an_error_with_the_command_for_its_driver(
     assert "'m0' requires a GPU" in done.stderr and "[gpu-cuda12]'" in done.stderr
 
 
+def test_runtime_doctor_prints_each_check_as_json() -> None:
+    program = Path(sys.executable).with_name("ensemble-runtime")
+
+    output = subprocess.check_output([program, "doctor"], text=True)
+
+    findings = [json.loads(line) for line in output.splitlines()]
+    assert len(findings) > 1
+    assert (findings[0]["check"], findings[0]["status"]) == ("platform", "ok")
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("unusable_gpu")
 def test_doctor_reports_each_framework_that_cannot_use_the_gpu(ensemblectl: Run) -> None:

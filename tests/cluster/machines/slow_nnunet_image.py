@@ -1,4 +1,7 @@
-"""The nnU-Net example on a real node, in an image with the extra. The volumes are synthetic."""
+"""The nnU-Net example on a real node, in an image with the extra. The volumes are synthetic.
+
+The file name keeps this test out of collection, because the image has 7.8 GB. `make test-full-image` runs it.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from support.testbed.cluster import Cluster
 from support.testbed.machines import Machines
 from support.testbed.served import Served
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 
 def test_example_is_profiled_and_served(
