@@ -7,12 +7,15 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelSource, TensorSpec
+from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TuningCache
 from ensemble_runtime.members import validation
 from ensemble_runtime.members.loader import list_needless_modules
+from ensemble_runtime.shm.rings import SharedText
 from ensemble_runtime.storage.artifacts import FOLDER_VARIABLE, ArtifactCache
 
 
@@ -40,6 +43,44 @@ def test_row_independence_is_probed_again_only_after_a_failure(
         found = validation.ensure_row_independence(member, model, inputs, device, artifacts=ArtifactCache(path))
         assert (found is not model) is mixes_rows
     assert first.calls and second.calls == (first.calls if mixes_rows else 0)
+
+
+def load_postponed(model: object) -> object:
+    member = Member(name="m", model=ModelSource(uri="file:///m.onnx", format="ONNX"))
+    inputs = [TensorSpec(name="x", datatype=Datatype.FP32, shape=(3,))]
+    device = Device(name="cpu0", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=1)
+    cache = TuningCache(SharedText(memoryview(bytearray(CACHE_BYTES))))
+    cache.mark_postponed()
+    return validation.ensure_row_independence(member, model, inputs, device, cache)
+
+
+def test_slow_model_runs_single_rows_until_it_is_probed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(validation, "_SLOW_ROW_SECONDS", 0)
+    model = Counting(mixes_rows=True)
+    rows = np.arange(12, dtype=np.float32).reshape(4, 3)
+
+    served = load_postponed(model)
+
+    assert model.calls == 1
+    np.testing.assert_array_equal(served.predict([rows])[0], 2 * rows)
+
+
+def test_fast_model_keeps_its_batches_while_autotuning_is_postponed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(validation, "_SLOW_ROW_SECONDS", 60)
+    model = Counting(mixes_rows=False)
+
+    assert load_postponed(model) is model
+
+
+def test_slow_model_that_rejects_single_rows_is_probed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Traced:
+        def predict(self, inputs: Sequence[Array]) -> list[Array]:
+            return [inputs[0].reshape(4, 3)]
+
+    monkeypatch.setattr(validation, "_SLOW_ROW_SECONDS", 0)
+    row = np.float32([[1, 2, 3]])
+
+    np.testing.assert_array_equal(load_postponed(Traced()).predict([row])[0], row)
 
 
 @pytest.mark.parametrize(

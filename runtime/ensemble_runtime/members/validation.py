@@ -36,6 +36,7 @@ logger = logging.getLogger(__name__)
 
 _PROBE_LENGTH = 16
 _SLOW_PROBE_SECONDS = 0.1
+_SLOW_ROW_SECONDS = 0.08
 _EXTREME_SCALE = 1000.0
 _TRACED_BATCH_SIZES = (2, 4, 8, 16, 32, 64, 128, 256, 3, 5, 6, 10, 12, 20, 24, 50, 100)
 """Batch sizes to try if a model rejects a single row, since it may have been traced with one of them."""
@@ -71,11 +72,24 @@ def ensure_row_independence(
     name, started = repr(("independent rows", member.prepare, cache.list_active())), time.monotonic()
     if artifacts.read(name) is not None:
         return model
+    if cache.is_postponed() and _is_single_row_slow(model, inputs):
+        # Single rows cannot interact, and batches would gain little. The model is probed when it is autotuned.
+        return FixedBatchModel(model, 1)
     found = _probe_row_independence(member, model, inputs, device)
     if found is model and time.monotonic() - started >= _SLOW_PROBE_SECONDS:
         artifacts.write(name, b"")
     cache[_BATCH_SIZE_KEY] = found.size if found is not model and isinstance(found, FixedBatchModel) else 0
     return found
+
+
+def _is_single_row_slow(model: Model, inputs: Sequence[TensorSpec]) -> bool:
+    """Return whether the model accepts one row, and takes so long for it that the probe would delay the start."""
+    random = np.random.default_rng(1)
+    row = [random_rows(spec, 1, _PROBE_LENGTH, random) for spec in inputs]
+    started = time.thread_time()  # excludes the members that load on the same core
+    outputs = _try_predict(model, row)
+    is_slow = time.thread_time() - started >= _SLOW_ROW_SECONDS
+    return is_slow and outputs is not None and all(values.shape[:1] == (1,) for values in outputs)
 
 
 def _probe_row_independence(member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device) -> Model:

@@ -205,16 +205,22 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
                     seen.add(record["batchSize"])
                     yield {**labels, "batchSize": sizes[len(seen)], "done": done + len(seen), "total": total}
             if request.folds:
-                # A model without an architecture hash matches only itself.
-                architecture = (
-                    architecture_hash(verified_path(model), member.model.format) or key["digest"][:ARCHITECTURE_DIGITS]
-                )
-                yield from (
-                    {**key, "architecture": architecture, **record}
-                    for record in measure_fusion_cost(subject, device, found, is_quick=request.quick)
-                )
+                yield from _profile_fusion(subject, device, found, key)
             done += len(sizes)
             yield {**labels, "batchSize": 0, "done": done, "total": total}
+
+
+def _profile_fusion(
+    subject: ProfiledMember, device: Device, records: Mapping[int, dict[str, Any]], key: Mapping[str, str]
+) -> Iterator[dict[str, Any]]:
+    """Yield the records of `measure_fusion_cost`, with the profile's key and the member's architecture."""
+    architecture = None
+    for record in measure_fusion_cost(subject, device, records, is_quick=subject.is_quick):
+        if architecture is None:  # hashing parses the whole file, and large members have no such records
+            hashed = architecture_hash(verified_path(subject.model), subject.member.model.format)
+            # A model without an architecture hash matches only itself.
+            architecture = hashed or key["digest"][:ARCHITECTURE_DIGITS]
+        yield {**key, "architecture": architecture, **record}
 
 
 def _preload_boosters(members: Sequence[Member]) -> None:
