@@ -375,6 +375,11 @@ class ModelBenchmark(Benchmark[Model]):
             self._cases = self._run_distinct_batches(NARROW_TOLERANCE)
             self._max_tolerance = NARROW_TOLERANCE if self._cases else math.inf
 
+    def measure_scales(self) -> list[float]:
+        """Return the largest value of each output over all recorded batches."""
+        by_output = zip(*(outputs for _, outputs in self._cases), strict=True)
+        return [max(map(max_magnitude, batches)) for batches in by_output]
+
     def run_reference(self) -> None:
         """Run the reference on the largest recorded batch, so that it allocates its peak memory."""
         if self._cases:
@@ -391,8 +396,7 @@ class ModelBenchmark(Benchmark[Model]):
             return model
         if self._cases or self.scales is None:
             self.record_cases()  # a cached decision has not been verified
-            by_output = zip(*(outputs for _, outputs in self._cases), strict=True)
-            self.scales = [max(map(max_magnitude, each)) for each in by_output]
+            self.scales = self.measure_scales()
         guard = EngineGuard(subject, list(engines), max(engines.values()), cache or TuningCache(), self.scales)
         return GuardedModel(model, fallback, guard)
 

@@ -6,6 +6,7 @@ import fnmatch
 import logging
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -160,8 +161,10 @@ class _MemberBenchmark(ModelBenchmark):
         """See `Benchmark.verify`. With a wide tolerance, labels are not compared."""
         emulate = read_attributes(result).emulate
         if emulate is not None:  # synthetic rows may exceed calibrated ranges
-            emulation = replace(self, reference=emulate(), matches=_are_scores_close)
+            emulation = replace(self, reference=emulate())
             emulation.record_cases(NARROW_TOLERANCE)
+            # The noise of quantization does not shrink with the output, so a batch near 0 must not set its own scale.
+            emulation.matches = partial(_are_scores_close, scales=emulation.measure_scales())
             return ModelBenchmark.verify(emulation, result, _EMULATION_TOLERANCE)
         is_wide = tolerance is not None and tolerance > _HALF_TOLERANCE
         self.matches = _are_scores_close if is_wide else are_outputs_close
@@ -174,6 +177,8 @@ class _MemberBenchmark(ModelBenchmark):
             result.predict([random_rows(spec, size, length, random) for spec in self.inputs])
 
 
-def _are_scores_close(expected: Sequence[Array], actual: Sequence[Array], tolerance: float) -> bool:
+def _are_scores_close(
+    expected: Sequence[Array], actual: Sequence[Array], tolerance: float, scales: Sequence[float] | None = None
+) -> bool:
     """Compare outputs without their labels, which a lower precision flips at near ties."""
-    return relative_difference(expected, actual) <= tolerance
+    return relative_difference(expected, actual, scales) <= tolerance
