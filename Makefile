@@ -203,13 +203,12 @@ bench-simulated: $(DEV_READY) ## Throughput on simulated GPUs against the plan's
 bench-memory: $(DEV_READY) ## Memory of each further cell
 	$(BIN)/python -m benchmarks.serving.memory $(ARGS)
 
-bench-start: $(DEV_READY) ## Seconds from start to ready
-	$(BIN)/python -m benchmarks.serving.starting $(ARGS)
+bench-start: bench-first-response ## The same as first-response
 
 bench-first-response: $(DEV_READY) ## Seconds to the first response, on a first start and on a restart, beside mosec
 	$(BIN)/python -m benchmarks.workloads.first_response $(ARGS)
 
-bench-images: $(DEV_READY) ## Sizes of the images (needs root, buildah, debootstrap)
+bench-images: $(DEV_READY) ## Sizes of the operator and ONNX images (needs root, buildah, debootstrap)
 	$(BIN)/python -m benchmarks.cluster.images $(ARGS)
 
 bench-lost-node: $(DEV_READY) ## Time without service when the node of the only copy dies (needs what test-e2e needs)

@@ -1,6 +1,6 @@
 """Container image sizes, built from the Dockerfiles on the debootstrap base image of the cluster tests.
 
-Needs root, buildah and debootstrap. The full image contains torch and CUDA, builds slowly, and needs 30 GiB of disk.
+Needs root, buildah and debootstrap.
 """
 
 import json
@@ -12,12 +12,11 @@ from benchmarks.harness.common import Effort, Report, main, progress
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "tests"))
 
-from support.testbed.images import BASE, FULL, OPERATOR, RUNTIME, Image, ImageError, provide
+from support.testbed.images import BASE, OPERATOR, RUNTIME, Image, ImageError, provide
 
 IMAGES = {
     "operator": Image(OPERATOR, "operator/Dockerfile"),
     "runtime, `onnx`": Image(RUNTIME, "runtime/Dockerfile", {"VARIANT": "onnx"}),
-    "runtime, `full`": FULL,
 }
 
 
