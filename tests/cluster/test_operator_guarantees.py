@@ -166,6 +166,22 @@ def test_edits_that_contradict_an_apply_are_undone(space: Space) -> None:
     space.wait("e", "Degraded", "False", seconds=30)
 
 
+def test_edited_annotations_of_the_service_are_restored_and_others_are_kept(space: Space) -> None:
+    serve(space, service={"annotations": {"example.com/internal": "true"}})
+    admin = space.plane.admin
+    service = get_path(space, "services")
+
+    def read() -> dict[str, str]:
+        return admin.get(service)["metadata"]["annotations"]
+
+    admin.merge(service, {"metadata": {"annotations": {"example.com/state": "ready"}}})
+    before = read()
+    assert {"example.com/internal", "example.com/state"} <= before.keys()
+    for value in ("false", None):
+        admin.merge(service, {"metadata": {"annotations": {"example.com/internal": value}}})
+        wait_for(lambda: read() == before, f"the repair of the value {value}", 30)
+
+
 @contextmanager
 def reject_writes(space: Space, *resources: str) -> Iterator[None]:
     """Let an admission policy reject the writes of Services and of other resources in the namespace."""

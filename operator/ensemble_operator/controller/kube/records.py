@@ -287,9 +287,23 @@ def to_canonical_json(value: object) -> str:
 
 
 def content_hash(body: Body) -> str:
-    """Hash a child's content and labels, ignoring its status and other metadata."""
+    """Hash a child's content, labels and applied annotations, ignoring its status and other metadata."""
     content = {key: value for key, value in body.items() if key not in ("metadata", "status")}
-    return hash_json([content, body["metadata"].get("labels")], 16)
+    meta = body["metadata"]
+    return hash_json([content, meta.get("labels"), _list_applied_annotations(meta)], 16)
+
+
+def _list_applied_annotations(meta: Body) -> list[str]:
+    """Return the annotations that the operator manages. It loses one that another manager changes or removes.
+
+    The other annotations are left out, because load balancer controllers keep their state in them.
+    """
+    names: list[str] = []
+    for entry in meta.get("managedFields") or ():
+        if entry.get("manager") == MANAGER:
+            fields = entry.get("fieldsV1") or {}
+            names += fields.get("f:metadata", {}).get("f:annotations", {})
+    return sorted(names)
 
 
 def _parse_ensemble(body: Body) -> EnsembleRecord:
