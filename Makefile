@@ -55,8 +55,8 @@ test-slow: $(DEV_READY) ## Run the slow tests: node failures, fault injection an
 	$(BIN)/python tests/support/downloads.py slow
 	$(ENCLOSED) $(BIN)/pytest tests/cluster tests/integration tests/unit --numprocesses 3 --durations 10 -m "slow and not hub"
 
-test-hub: $(DEV_READY) ## Published models from Hugging Face (a GiB), exported, served and compared with transformers
-	$(BIN)/pytest tests/integration --durations 10 -m hub
+test-hub: $(DEV_READY) ## Run the tests that need a network: published models from Hugging Face, and the locked CUDA wheels
+	$(BIN)/pytest tests/integration tests/unit --durations 10 -m hub
 
 test-quick: $(DEV_READY) ## Run the unit tests that start no server
 	$(BIN)/pytest tests/unit --numprocesses 2 -m "not slow and not measures"

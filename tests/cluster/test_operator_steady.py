@@ -9,7 +9,7 @@ import pytest
 
 from support.testbed.client import Manifest
 from support.testbed.kwok import Kwok, gpu_node, node
-from support.testbed.operating import Operator, Space, digest, ensemble
+from support.testbed.operating import Operator, Space, digest, ensemble, is_ready
 from support.testbed.processes import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -94,10 +94,7 @@ def test_only_replica_expands_only_onto_free_devices(space: Space, operator: Ope
 
     def moved() -> bool:
         pods = space.pods("digits")
-        serves = [
-            p for p in pods if any((c["type"], c["status"]) == ("Ready", "True") for c in p["status"]["conditions"])
-        ]
-        assert serves, "a pod serves at every moment"
+        assert any(map(is_ready, pods)), "a pod serves at every moment"
         return len(pods) == 1 and not before.items() & uids(space, "digits").items()
 
     wait_for(moved, "it serves on two devices")

@@ -19,7 +19,7 @@ import pytest
 
 from support.gpu import stub_libraries, wheels
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.hub  # the slow tests have no network
 
 NET = """<ir_version: 9, opset_import: ["" : 17]> net (float[N,1,4,4] x) => (float[N,16] y) <float[1,1,1,1] w = {2}> {
     c = Conv(x, w)  r = %s(c)  f = Flatten(r)  y = Softmax(f)

@@ -43,6 +43,8 @@ SLOW: Providers = {
     "spark": third_party.provide_spark,
     "mlflow": third_party.provide_mlflow,
     "azurite": third_party.provide_azurite,
+    "go-client": third_party.provide_go_client,
+    "node-client": third_party.provide_node_client,
     "perf-analyzer": third_party.provide_perf_analyzer,
     "autogluon-image": partial(provide_image, autogluon_predictors.IMAGE),
 }

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
 import platform
 import shutil
 import subprocess
@@ -16,6 +18,7 @@ SPARK = "pyspark==4.3.0"
 MLFLOW = "mlflow==3.18.0"
 AZURITE = "azurite@3.35.0"
 PERF_ANALYZER = "perf-analyzer==2.60.0"
+_GRPC_CLIENTS = Path(__file__).parents[1] / "integration" / "gateway" / "clients"
 _PERF_ANALYZER_PLATFORM = "manylinux_2_38_x86_64"
 _PERF_ANALYZER_LIBRARIES = ("sysroot_linux-64=2.39", "libstdcxx", "libgcc")
 """The wheel needs a newer glibc than Debian 12 has, so it runs on conda-forge's."""
@@ -54,6 +57,32 @@ def provide_azurite() -> Path | None:
         )
         (folder / "complete").touch()
     return folder / "node_modules/.bin/azurite-blob"
+
+
+def provide_go_client() -> list[str] | None:
+    """Return the command of the grpc-go client, or None without Go."""
+    folder = _build_grpc_client("go", ["go", "build", "-trimpath", "-buildvcs=false", "-o", "client", "."])
+    return None if folder is None else [str(folder / "client")]
+
+
+def provide_node_client() -> list[str] | None:
+    """Return the command of the grpc-js client, or None without npm."""
+    folder = _build_grpc_client("node", ["npm", "ci", "--ignore-scripts", "--no-audit"])
+    return None if folder is None else ["node", str(folder / "client.js")]
+
+
+def _build_grpc_client(name: str, command: list[str]) -> Path | None:
+    """Run a build command in a cached copy of a client's sources, and return that folder."""
+    if shutil.which(command[0]) is None:
+        return None
+    sources = _GRPC_CLIENTS / name
+    content = b"".join(file.read_bytes() for file in sorted(sources.iterdir()) if file.is_file())
+    folder = CACHE.parent / "clients" / f"{name}-{hashlib.sha256(content).hexdigest()[:10]}"
+    if not (folder / "complete").exists():
+        shutil.copytree(sources, folder, dirs_exist_ok=True)
+        subprocess.run(command, cwd=folder, env=os.environ | {"CGO_ENABLED": "0"}, check=True)
+        (folder / "complete").touch()
+    return folder
 
 
 def provide_perf_analyzer() -> list[str] | None:

@@ -32,7 +32,7 @@ def test_documented_matrix_matches_the_build_and_its_lock_file(build: CudaBuild)
         assert column[name] == (", ".join(supported) or "none"), name
 
 
-@pytest.mark.slow
+@pytest.mark.hub  # the slow tests have no network
 @each_build
 def test_kernels_are_those_of_the_locked_wheels(build: CudaBuild) -> None:
     onnx, torch = (wheels.open_wheel(f"runtime-{build.image}", name) for name in ("onnxruntime-gpu", "torch"))

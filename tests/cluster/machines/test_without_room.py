@@ -79,7 +79,7 @@ def test_recreate_fails_requests_only_between_revisions(pair: Served) -> None:
         load.more()
         changed = load.now
         pair.apply(combination=WEIGHTED, rollout={"strategy": "Recreate"})
-        blocked(pair, "strategy Recreate takes ")
+        blocked(pair, "strategy Recreate stops ")
         complete(pair, load)
         gap = load.gap()
         print(f"recreated: {gap:.1f} s without service; {load.summary()}")

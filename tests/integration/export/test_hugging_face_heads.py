@@ -134,7 +134,8 @@ def test_decoder_adapter_equals_peft_on_single_texts(tokenizer, export, predict)
     tokenizer.model_input_names = ["input_ids", "attention_mask"]
     tokenizer.save_pretrained("adapter")
     export("adapter")
-    expected = [adapted(tokenizer(x, return_tensors="pt")["input_ids"]).logits[0].softmax(0) for x in TEXTS]
+    token_ids = [tokenizer(text, truncation=True, return_tensors="pt")["input_ids"] for text in TEXTS]
+    expected = [adapted(ids).logits[0].softmax(0) for ids in token_ids]
     np.testing.assert_allclose(predict(ROWS, "--text")["logits"], expected, atol=1e-4)
 
 

@@ -16,10 +16,10 @@ import pytest
 from tritonclient.grpc import service_pb2
 
 from support.testbed.processes import Program, free_ports
+from support.third_party import provide_go_client, provide_node_client
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-SOURCES = Path(__file__).parent / "clients"
 COUNT, COLUMNS = 1000, 16_384
 """Each request and response has 64 KiB, which exceeds HTTP/2's default flow-control window."""
 HAPROXY_SETTINGS = """
@@ -49,15 +49,13 @@ def find_program(name: str, package: str) -> str:
 
 
 @pytest.fixture(scope="module", params=["go", "node"])
-def client(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> list[str | Path]:
-    """Build a client and return its command."""
-    folder = shutil.copytree(SOURCES / request.param, tmp_path_factory.mktemp("client"), dirs_exist_ok=True)
+def client(request: pytest.FixtureRequest) -> list[str] | None:
+    """The command of a client."""
     if request.param == "go":
-        command = [find_program("go", "Go"), "build", "-trimpath", "-buildvcs=false", "-o", "client", "."]
-        subprocess.run(command, cwd=folder, env=os.environ | {"CGO_ENABLED": "0"}, check=True)
-        return [folder / "client"]
-    subprocess.run([find_program("npm", "Node.js"), "ci", "--ignore-scripts", "--no-audit"], cwd=folder, check=True)
-    return ["node", folder / "client.js"]
+        find_program("go", "Go")
+        return provide_go_client()
+    find_program("npm", "Node.js")
+    return provide_node_client()
 
 
 @pytest.fixture
@@ -89,7 +87,7 @@ def address(route: str, start: Callable[..., Any], tmp_path: Path, max_age_ms: i
 @pytest.mark.parametrize("route", ["direct", "haproxy"])
 @pytest.mark.parametrize("max_age_ms", [0, 300], ids=["plain", "GOAWAY within the stream"])
 def test_client_completes_a_stream_of_1000_requests(
-    client: list[str | Path], address: str, route: str, tmp_path: Path, max_age_ms: int
+    client: list[str], address: str, route: str, tmp_path: Path, max_age_ms: int
 ) -> None:
     window = PROXIED_WINDOW_BYTES if route == "haproxy" else 0
     keepalive_ms = -1 if max_age_ms else 200  # grpc-js drops its connection if a ping is due after GOAWAY

@@ -18,6 +18,7 @@ from sklearn import calibration, compose, ensemble, impute, linear_model, pipeli
 from sklearn.feature_extraction.text import TfidfVectorizer
 from threadpoolctl import threadpool_limits
 
+from support.date_features import split_dates
 from support.tables import init_table
 from support.trees import predict, save
 
@@ -105,10 +106,6 @@ def make_booster(library: str, frame: pd.DataFrame) -> Recipe:
     return Recipe(model, lambda rows: rows[names].astype(dtypes))
 
 
-def split_dates(frame: pd.DataFrame) -> pd.DataFrame:
-    return pd.concat([column.dt.month + column.dt.hour / 24 for _, column in frame.items()], axis=1).to_numpy()
-
-
 def make_encoder(random: np.random.Generator) -> Any:
     encoders = [
         preprocessing.OneHotEncoder(handle_unknown="ignore"),
@@ -159,7 +156,8 @@ def make_requests(frame: pd.DataFrame) -> pd.DataFrame:
 
 
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 80))])
-def test_served_result_equals_the_librarys(seed: int, tmp_path: Path) -> None:
+def test_served_result_equals_the_librarys(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))  # `init` unpacks voters in a subprocess
     random = np.random.default_rng(seed)
     frame, target = make_frame(random)
     recipes = [make_booster(library, frame) for library in ("XGBoost", "LightGBM", "CatBoost")]

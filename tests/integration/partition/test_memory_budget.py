@@ -237,7 +237,7 @@ def out_of_memory(models: Sequence[Any], rows: Any) -> list[float]:
 @pytest.mark.parametrize(
     ("asked", "replacement", "message"),
     [
-        ("mismatch", lambda *_: "it is wrong", "answers otherwise"),
+        ("mismatch", lambda *_: "it is wrong", "outputs differ"),
         ("time_models", lost, ""),
         ("time_models", out_of_memory, "skipping a partition: there is no room for a batch"),
     ],

@@ -115,6 +115,7 @@ def test_formats_agree_with_the_library_and_the_log_can_be_replayed(trained: tup
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)  # four commands, each of which loads the model in several processes
 @pytest.mark.usefixtures("trained")
 def test_commands_that_run_rows_warn_about_unknown_categories() -> None:
     data = ("ensemble.yaml", "--data", "rows.csv")

@@ -14,6 +14,8 @@ from ensemble_runtime.config import Combination, Rule
 
 MEMBERS = ("m0", "m1", "m2", "m3")
 WEIGHTS = (1.0, 2.0, 0.5, 0.0)
+RULES_OF_OTHER_KINDS = ("Concatenate", "WeightedBoxesFusion", "NMS")
+"""They need embeddings or boxes, which these members do not return."""
 
 
 def rows(count: int, seed: int = 1) -> NDArray[np.float32]:
@@ -39,7 +41,7 @@ def combined(rule: str, models: Any, values: NDArray[np.float32]) -> NDArray[np.
         if rule.value in ("WeightedMean", "Maximum", "Median")
         else pytest.param(rule.value, marks=pytest.mark.slow)
         for rule in Rule
-        if rule is not Rule.STACKING
+        if rule is not Rule.STACKING and rule.value not in RULES_OF_OTHER_KINDS
     ],
 )
 def test_every_rule_matches_single_runtime(rule: str, start: Any, configs: Any, models: Any, shard: Any) -> None:
