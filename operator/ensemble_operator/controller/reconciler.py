@@ -526,7 +526,9 @@ class Reconciler:
             snapshot.scaling,
         )
         status_due = await self._write_status(snapshot, status)
-        state.reconciled = snapshot if result.is_complete else None
+        # An edit that is repeated right after its repair gives an equal snapshot, which must not be skipped.
+        is_settled = result.is_complete and not snapshot.existing.edited
+        state.reconciled = snapshot if is_settled else None
         state.due = min(progress_due, result.retry_at, status_due)
 
     def _record_missed_deadlines(self, snapshot: EnsembleSnapshot, changes: Changes) -> None:
