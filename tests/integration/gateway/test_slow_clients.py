@@ -393,6 +393,19 @@ def test_incomplete_headers_time_out_with_408(served: Any, line: str, again: boo
     run_with_clock(served, scenario)
 
 
+def test_headers_that_begin_before_the_previous_response_time_out(served: Any, lane: str) -> None:
+    async def scenario(
+        pass_seconds: Pass, connections: Callable[[], int], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        whole = request(served, lane)
+        writer.write(whole + whole[:20])
+        assert b"200 OK" in await reader.readuntil(b"\r\n\r\n")
+        await pass_seconds(int(HEADER_TIMEOUT_SECONDS) + 1)
+        assert b"HTTP/1.1 408" in await reader.read()
+
+    run_with_clock(served, scenario)
+
+
 def test_idle_timeout_does_not_apply_during_inference(served: Any, lane: str) -> None:
     served.pipeline.delays["a"] = 0.3
 

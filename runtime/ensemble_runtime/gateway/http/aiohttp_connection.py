@@ -36,14 +36,16 @@ class _RequestCounter:
     Attributes:
         begun: The requests of which at least one byte has arrived.
         complete: The requests whose last byte has arrived. It stops growing when the framing is in doubt.
+        has_partial_headers: Whether the bytes so far end inside the headers of a request.
     """
 
-    __slots__ = ("_parser", "begun", "complete")
+    __slots__ = ("_parser", "begun", "complete", "has_partial_headers")
 
     def __init__(self) -> None:
         self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self)
         self.begun = 0
         self.complete = 0
+        self.has_partial_headers = False
 
     def feed(self, data: bytes) -> None:
         """Consume the next bytes."""
@@ -53,6 +55,7 @@ class _RequestCounter:
             self._parser.feed_data(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade):
             self.begun += 1  # the rest of the connection counts as one endless request
+            self.has_partial_headers = False
             self.close()
 
     def close(self) -> None:
@@ -61,6 +64,10 @@ class _RequestCounter:
 
     def on_message_begin(self) -> None:
         self.begun += 1
+        self.has_partial_headers = True
+
+    def on_headers_complete(self) -> None:
+        self.has_partial_headers = False
 
     def on_message_complete(self) -> None:
         self.complete += 1
@@ -153,6 +160,9 @@ class AiohttpConnection(web.RequestHandler):
             self._in_headers, self._last_body = False, self._messages[-1][1]
             if not self._stalled:
                 self._waited = 0
+        if self._requests.has_partial_headers:
+            # A fast client starts its next request before aiohttp waits for one.
+            self._in_headers = True
         if self._in_headers or not (self._last_body is None or self._last_body.is_eof()):
             tcp.send_quick_ack(self._raw_transport)
 
