@@ -526,8 +526,10 @@ class Reconciler:
             snapshot.scaling,
         )
         status_due = await self._write_status(snapshot, status)
-        # An edit that is repeated right after its repair gives an equal snapshot, which must not be skipped.
-        is_settled = result.is_complete and not snapshot.existing.edited
+        # An edit or a deletion that is repeated right after its repair gives an equal snapshot, which must not be
+        # skipped. Failed writes have a retry time instead.
+        has_applied = bool(changes.apply) and result.problem is None
+        is_settled = result.is_complete and not has_applied and not snapshot.existing.edited
         state.reconciled = snapshot if is_settled else None
         state.due = min(progress_due, result.retry_at, status_due)
 

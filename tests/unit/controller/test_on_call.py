@@ -374,3 +374,13 @@ def test_ensemble_without_any_device_is_not_up_to_date(deploy):
     cluster = deploy(0)
     assert get_state(cluster, "UpToDate") == ("False", "DoesNotFit")
     assert get_state(cluster, "CapacityLimited") == (None, None)
+
+
+@pytest.mark.parametrize("kind", ["Service", "PodDisruptionBudget", "ConfigMap"])
+def test_child_that_is_deleted_again_right_after_its_repair_is_recreated(deploy, kind):
+    cluster = deploy(2, replicas=2)
+    key = get_key(cluster.api.list_objects(kind, WEB)[0])
+    for _ in range(4):
+        cluster.api.remove(key)
+        cluster.run_round()
+        assert key in cluster.api.objects
