@@ -35,11 +35,11 @@ help: ## List these commands
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / && !/^bench-/ { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: $(DEMO_READY) ## Train five members, serve them as one ensemble, show what it is worth
-	$(BIN)/python examples/digits/demo.py
+	$(BIN)/python examples/digits/demo.py $(ARGS)
 
 .PHONY: demo-torch
 demo-torch: $(TORCH_READY) ## The same with neural networks in three formats; downloads torch (3 GB)
-	$(BIN)/python examples/digits/demo.py --torch
+	$(BIN)/python examples/digits/demo.py --torch $(ARGS)
 
 test: lint typecheck ## Check style, types and layers, then run the unit and integration tests
 	$(BIN)/pytest tests/integration tests/unit --numprocesses 3 --durations 10 -m "not (slow or hub or browser or proxy or extended)"

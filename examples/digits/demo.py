@@ -37,7 +37,9 @@ def main() -> int:
     if not manifest.exists():
         write_manifest(arguments.models, manifest)
     findings = measure(manifest, held_out)
-    Console().print(report(findings), cascade(evaluate(manifest, held_out)))
+    Console().print(report(findings))
+    if arguments.cascade:
+        Console().print(cascade(evaluate(manifest, held_out)))
     if arguments.svg:
         drawing = Console(record=True, width=DRAWING_WIDTH, file=io.StringIO())
         drawing.print(accuracy(findings.accuracies))  # the other results depend on the machine
@@ -113,6 +115,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument(
         "--models", type=Path, help="folder of the models (default: examples/digits/build, or build/digits-torch)"
     )
+    parser.add_argument("--cascade", action="store_true", help="also report what a cascade would save")
     parser.add_argument("--svg", type=Path, help="also save the accuracy table as an SVG file")
     arguments = parser.parse_args()
     if arguments.models is None:

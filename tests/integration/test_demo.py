@@ -69,7 +69,7 @@ def test_held_out_images_are_raw_pixels_and_digits(models: Path) -> None:
 
 def test_ensemble_beats_every_member(models: Path, folder: Path) -> None:
     drawing = folder / "demo.svg"
-    run = run_script("demo.py", folder, "--models", str(models), "--svg", str(drawing))
+    run = run_script("demo.py", folder, "--models", str(models), "--svg", str(drawing), "--cascade")
     assert run.returncode == 0, run.stdout + run.stderr
     found = accuracies(run.stdout)
     ensemble = found.pop("ensemble")
