@@ -16,6 +16,7 @@ from typer.testing import CliRunner
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.authoring import generate as init_command
+from ensemble_operator.authoring.importers import scikit_learn, unpacking
 from ensemble_operator.cli.main import app
 from ensemble_operator.data.files import read_rows
 from ensemble_operator.manifests.runtime_config import to_runtime_member
@@ -24,9 +25,11 @@ from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.combine.outputs import combine_outputs
 from ensemble_runtime.config import Engines
 from ensemble_runtime.config.model_description import DescriptionRequest
+from ensemble_runtime.config.unpacking import UnpackRequest
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.members.postprocess import read_outputs
 from ensemble_runtime.tools.describe import describe
+from ensemble_runtime.tools.unpacking import unpack_ensemble
 from ensemble_runtime.util.columns import map_columns, text_columns_for
 
 
@@ -93,11 +96,17 @@ class ServedTable:
 def init_table(*arguments: object) -> ServedTable:
     """Run `ensemblectl init` in the working directory, without its verification and without a subprocess."""
 
-    def describe_here(command: str, document: Any) -> list[Any]:
+    def run_here(command: str, document: Any) -> list[Any]:
+        if command == "unpack":
+            return [unpack_ensemble(UnpackRequest.model_validate(document)).model_dump(mode="json")]
         records = describe(DescriptionRequest.model_validate(document), Path(".cache").absolute())
         return [record.model_dump(mode="json") for record in records]
 
-    with mock.patch.object(init_command, "run_runtime_command", describe_here):
+    with (
+        mock.patch.object(init_command, "run_runtime_command", run_here),
+        mock.patch.object(scikit_learn, "run_runtime_command", run_here),
+        mock.patch.object(unpacking, "run_runtime_command", run_here),
+    ):
         result = CliRunner().invoke(app, ["init", *map(str, arguments), "--no-verify"], catch_exceptions=False)
     assert result.exit_code == 0, result.stderr
     spec = load_manifest(result.stdout, folder=str(Path.cwd())).ensemble.spec

@@ -156,8 +156,7 @@ def make_requests(frame: pd.DataFrame) -> pd.DataFrame:
 
 
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 80))])
-def test_served_result_equals_the_librarys(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))  # `init` unpacks voters in a subprocess
+def test_served_result_equals_the_librarys(seed: int, tmp_path: Path) -> None:
     random = np.random.default_rng(seed)
     frame, target = make_frame(random)
     recipes = [make_booster(library, frame) for library in ("XGBoost", "LightGBM", "CatBoost")]
