@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import urllib.request
 import warnings
@@ -146,10 +147,14 @@ SUITES = (
 
 
 def folds(effort: Effort) -> Report:
-    """Return a report with one row for each architecture."""
+    """Return a report with one row for each architecture, or for those whose name contains the variable ONLY."""
+    only = os.environ.get("ONLY", "")
+    suites = [suite for suite in SUITES if only in suite.name]
+    if not suites:
+        raise RuntimeError(f"ONLY: got '{only}', expected a part of {' or '.join(suite.name for suite in SUITES)}")
     rows = []
     with fresh_profiles() as folder:
-        for suite in SUITES:
+        for suite in suites:
             progress(suite.name)
             place = folder / suite.name.replace(" ", "-").replace(",", "")
             place.mkdir()
