@@ -113,3 +113,17 @@ assert "sklearn" not in sys.modules
 import sklearn
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_scikit_learn_format_does_not_import_torch() -> None:
+    program = """
+import sys
+from ensemble_runtime.members.loader import format_modules
+from ensemble_runtime.util.optional_dependencies import preload
+
+preload(format_modules(["SKLearn"]))
+assert "skops.io" in sys.modules
+assert "torch" not in sys.modules
+assert None not in sys.modules.values()
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

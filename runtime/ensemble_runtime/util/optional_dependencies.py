@@ -5,9 +5,10 @@ from __future__ import annotations
 import gc
 import os
 import sys
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from importlib import import_module
+from types import ModuleType
 
 from ensemble_runtime.util.installation import suggest_extras
 
@@ -37,6 +38,11 @@ EXTRAS = {
     "torch": ("torch",),
 }
 """Top-level modules, by the extra that installs them."""
+_UNUSED_IMPORTS = {
+    # skops walks all packages of scikit-learn, and this one imports torch wherever that is installed.
+    "skops.io": ("sklearn.externals.array_api_compat.torch",),
+}
+"""The expensive packages that importing a library would load, although it does not use them."""
 _GC_THRESHOLD = 20_000
 """Net allocations of containers between young collections. Python's default is 700 or 2,000."""
 
@@ -54,16 +60,28 @@ def preload(modules: Iterable[str], hidden: Iterable[str] = ()) -> None:
     Args:
         hidden: Packages that appear not to be installed meanwhile, unless they are imported already.
     """
-    blocked = [name for name in hidden if name not in sys.modules]
+    with _hide_packages(hidden):
+        for module in modules:
+            with suppress(ImportError, OSError):  # OSError: a shared library is missing
+                import_library(module)
+
+
+def import_library(name: str) -> ModuleType:
+    """Import a module without the expensive packages that it does not use. They can still be imported later."""
+    with _hide_packages(_UNUSED_IMPORTS.get(name, ())):
+        return import_module(name)
+
+
+@contextmanager
+def _hide_packages(names: Iterable[str]) -> Iterator[None]:
+    blocked = [name for name in names if name not in sys.modules]
     for name in blocked:
         sys.modules[name] = None  # type: ignore[assignment]  # None makes an import fail
     try:
-        for module in modules:
-            with suppress(ImportError, OSError):  # OSError: a shared library is missing
-                import_module(module)
+        yield
     finally:
         for name in blocked:
-            del sys.modules[name]
+            sys.modules.pop(name, None)  # another thread may have hidden and restored it too
 
 
 def reduce_garbage_collection() -> None:

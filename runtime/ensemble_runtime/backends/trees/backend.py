@@ -10,7 +10,6 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +36,7 @@ from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.storage.external_data import external_data_folder
+from ensemble_runtime.util.optional_dependencies import import_library
 from ensemble_runtime.util.process import describe_exit
 
 MAX_FEATURES = 65536
@@ -154,7 +154,7 @@ class TabularBackend(ModelBackend):
             )
         for module in format_info(self.name).preload:
             try:
-                import_module(module)
+                import_library(module)
             except OSError as error:
                 raise ModelInvalidError(f"{module} cannot be imported: {error}; install libgomp1") from error
         allowed = None if is_pickled and source is None else (source and source.modules) or ()

@@ -21,6 +21,7 @@ from ensemble_runtime.backends.trees.model import Estimator, Forest, Tree, ident
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.util.optional_dependencies import import_library
 from ensemble_runtime.util.synthetic_tables import DEFAULT_EXAMPLES
 
 _TREE = "sklearn.tree._tree.Tree"
@@ -105,15 +106,14 @@ def load_estimator(path: Path) -> Any:
                 remedy = "move the definition from the training script to a module beside the pickle, and save again"
             cause = str(error).partition(" from '")[0]
             raise ModelInvalidError(f"the pickle needs code that is not installed: {cause}; {remedy}") from error
-    import skops.io
-
-    untrusted = skops.io.get_untrusted_types(file=path)
+    skops_io = import_library("skops.io")
+    untrusted = skops_io.get_untrusted_types(file=path)
     if unknown := [name for name in untrusted if name not in _TRUSTED]:
         raise ModelInvalidError(
             f"contains types that skops does not trust: {', '.join(unknown[:5])}; if you trust them, save the model "
             "with joblib, and set `model.allowPickle: true`"
         )
-    return skops.io.load(path, trusted=untrusted)
+    return skops_io.load(path, trusted=untrusted)
 
 
 def _type_name(value: object) -> str:

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.util.optional_dependencies import import_library
 from ensemble_runtime.verification.libraries.base import Array, NoReferenceError, Outputs, spell_classes
 from ensemble_runtime.verification.libraries.boosters import TableModel, wrap_catboost, wrap_lightgbm, wrap_xgboost
 
@@ -25,9 +26,8 @@ def load_estimator(path: Path, *, allow_pickle: bool) -> Any:
         NoReferenceError: The file is a pickle, and the manifest does not allow that.
     """
     if zipfile.is_zipfile(path):
-        import skops.io
-
-        return skops.io.load(path, trusted=skops.io.get_untrusted_types(file=path))
+        skops_io = import_library("skops.io")
+        return skops_io.load(path, trusted=skops_io.get_untrusted_types(file=path))
     if not allow_pickle:
         raise NoReferenceError("the file is a pickle, which needs `allowPickle`")
     import joblib
