@@ -81,6 +81,8 @@ def _locate_source(extras: Sequence[str]) -> list[str] | None:
     url = origin["url"]
     selection = f"[{','.join(extras)}]"
     if "vcs_info" in origin:
+        # The pip that comes with Python 3.11 rejects a VCS URL without a host.
+        url = re.sub(r"^file:///", "file://localhost/", url)
         url = f"{origin['vcs_info']['vcs']}+{url}@{origin['vcs_info']['commit_id']}"
     if "subdirectory" in origin:
         url = f"{url}#subdirectory={origin['subdirectory']}"

@@ -70,6 +70,11 @@ def test_git_url_keeps_the_installed_commit(dist_info: Path) -> None:
     assert shlex.split(suggest_extras("s3")) == [*PIP, requirement]
 
 
+def test_local_git_url_gets_a_host(dist_info: Path, tmp_path: Path) -> None:
+    record_source(dist_info, tmp_path.as_uri(), vcs_info={"vcs": "git", "commit_id": COMMIT})
+    assert shlex.split(suggest_extras("s3")) == [*PIP, f"ensemblectl[s3] @ git+file://localhost{tmp_path}@{COMMIT}"]
+
+
 def test_deleted_source_gives_the_packages_of_the_extra(dist_info: Path, tmp_path: Path) -> None:
     record_source(dist_info, (tmp_path / "deleted.whl").as_uri(), archive_info={})
     arguments = shlex.split(suggest_extras("trees"))[len(PIP) :]
