@@ -53,6 +53,10 @@ class ApplyResult:
     creation_error: KubeError | None = None
     """An error of this cycle that prevented a new pod."""
 
+    def is_unwritten(self, body: Object) -> bool:
+        """Return whether the write of an object has failed or is still running."""
+        return (BY_KIND[body["kind"]], body["metadata"]["name"]) in self.unwritten
+
 
 @dataclass(frozen=True, slots=True)
 class _Batch:

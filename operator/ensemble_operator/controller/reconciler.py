@@ -528,7 +528,7 @@ class Reconciler:
         status_due = await self._write_status(snapshot, status)
         # An edit or a deletion that is repeated right after its repair gives an equal snapshot, which must not be
         # skipped. Failed writes have a retry time instead.
-        has_applied = bool(changes.apply) and result.problem is None
+        has_applied = any(not result.is_unwritten(body) for body in changes.apply)
         is_settled = result.is_complete and not has_applied and not snapshot.existing.edited
         state.reconciled = snapshot if is_settled else None
         state.due = min(progress_due, result.retry_at, status_due)

@@ -384,3 +384,14 @@ def test_child_that_is_deleted_again_right_after_its_repair_is_recreated(deploy,
         cluster.api.remove(key)
         cluster.run_round()
         assert key in cluster.api.objects
+
+
+def test_service_is_recreated_repeatedly_while_another_write_is_in_backoff(deploy):
+    cluster = deploy(2, replicas=2)
+    cluster.api.rejected_kinds.add("PodDisruptionBudget")
+    cluster.api.remove(get_key(cluster.api.list_objects("PodDisruptionBudget", WEB)[0]))
+    service = get_key(cluster.api.list_objects("Service", WEB)[0])
+    for _ in range(12):
+        cluster.api.remove(service)
+        cluster.run_round()
+        assert service in cluster.api.objects
