@@ -130,7 +130,14 @@ def test_invalid_description_fails_with_one_line(name: str, text: str, message: 
 
 def test_remote_model_with_external_weights_is_inspected() -> None:
     write_classifier(Path("net.onnx"), save_as_external_data=True, location="net.onnx.data", size_threshold=0)
-    with scripted_server(lambda path, _: (200, {}, Path(path[1:]).read_bytes())) as server:
+
+    def respond(path: str, _authorization: str | None):
+        file = Path(path[1:])
+        if not file.is_file():
+            return 404, {}, b""
+        return 200, {}, file.read_bytes()
+
+    with scripted_server(respond) as server:
         spec, _ = run_init(f"http://{server.host}/net.onnx")
     assert spec["members"][0]["model"]["sha256"] == sha256(
         Path("net.onnx").read_bytes() + Path("net.onnx.data").read_bytes()
