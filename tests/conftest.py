@@ -21,6 +21,10 @@ EXAMPLES = int(os.environ.get("ENSEMBLES_EXAMPLES", "100"))
 settings.register_profile("ensembles", deadline=None, derandomize="CI" in os.environ, max_examples=EXAMPLES)
 settings.load_profile("ensembles")
 
+# The workers share the cores. An OpenMP thread that spins at a barrier takes the core from the thread that it waits
+# for, which makes LightGBM, XGBoost and torch many times slower. Child processes inherit the setting.
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+
 CLUSTER_TESTS = Path(__file__).parent / "cluster"
 SERIAL_GROUPS = (
     "tests/cluster/machines/",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import socket
@@ -12,6 +13,8 @@ from pathlib import Path
 
 PATIENCE_SECONDS = 120.0  # a start takes 4 s on an idle machine
 TAIL_LINES = 30
+GO_SETTINGS = {"GOGC": "300"}
+"""Kubernetes' programs collect garbage less often, because the tests are short of CPU time and not of memory."""
 
 
 class StartError(Exception):
@@ -27,7 +30,7 @@ class Program:
         self.name = name
         self.log = log
         self._command = [str(part) for part in command]
-        self._env = env
+        self._env = GO_SETTINGS | dict(os.environ if env is None else env)
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
