@@ -136,7 +136,7 @@ def test_autoscaled_ensemble_is_managed_after_the_documented_downgrade(
     with running(space, previous, previous / "crds", monkeypatch):
         assert space.condition("e", "Accepted")[0] == "True"
         assert space.list_pod_uids("e") == pods
-        space.plane.kubectl("delete", "pod", space.pods("e")[0]["metadata"]["name"], namespace=space.namespace)
+        space.delete_pod(space.pods("e")[0])
         wait_for(lambda: len(space.pods("e")) == 3, "the lost pod's successor", 30)
 
 

@@ -101,9 +101,7 @@ def test_node_cache_downloads_once_and_respects_limit(caching: Caching) -> None:
     wait_for(lambda: told in said() and "check the credentials" in said(), "the wrong secret told", 30)
     caching.secret(secret, SECRET)
     (pod,) = served.pods()
-    served.cluster.plane.kubectl(
-        "delete", "pod", pod["metadata"]["name"], namespace=caching.namespace
-    )  # in no back-off
+    served.space.delete_pod(pod)  # its successor is not in backoff
     served.wait()
     assert served.right(ROWS, served.predict(ROWS))
     assert caching.cached() == {FIRST.digest, SECOND.digest}

@@ -65,8 +65,7 @@ def test_on_delete_waits_for_deletion_without_errors(pair: Served) -> None:
         load.more(80)
         assert pair.containers() == before
         for node in ("node-2", "node-3"):
-            pod = pair.on(node)
-            pair.cluster.plane.kubectl("delete", "pod", pod["metadata"]["name"], namespace=pair.space.namespace)
+            pair.space.delete_pod(pair.on(node))
             pair.has(2)
         complete(pair, load)
     assert not load.failures, load.summary()

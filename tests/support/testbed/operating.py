@@ -194,6 +194,16 @@ class Space:
         """Delete an ensemble."""
         self.plane.admin.delete(f"{self._own}/inferenceensembles/{name}")
 
+    def delete_pod(self, pod: Manifest) -> None:
+        """Delete a pod, and wait until it is gone. kubectl's own wait can hang if a successor takes the name."""
+        metadata = pod["metadata"]
+        self.plane.kubectl("delete", "pod", metadata["name"], "--wait=false", namespace=self.namespace)
+
+        def is_gone() -> bool:
+            return all(other["metadata"]["uid"] != metadata["uid"] for other in self.items("pods"))
+
+        wait_for(is_gone, f"the deletion of pod {metadata['name']}")
+
     def ensemble(self, name: str) -> Manifest:
         """An ensemble as it is now."""
         found: Manifest = self.plane.admin.get(f"{self._own}/inferenceensembles/{name}")
