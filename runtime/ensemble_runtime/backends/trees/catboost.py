@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import mmap
 from itertools import chain, compress
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective
+from ensemble_runtime.backends.trees.catboost_file import check_ctr_tables
 from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.model import Estimator
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
@@ -41,6 +43,8 @@ class CatBoostBackend(TabularBackend):
     def parse(self, path: Path, threads: int) -> Estimator:
         import catboost
 
+        with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+            check_ctr_tables(content)
         return wrap_model(catboost.CatBoost().load_model(str(path)), threads)
 
 
