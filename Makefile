@@ -20,6 +20,7 @@ ENCLOSED = $(BIN)/python tests/support/testbed/enclosure.py
 TORCH_PYTHON = $(firstword $(wildcard $(BIN)/python) $(PYTHON))
 CODE := operator runtime tests examples benchmarks tools
 REGISTRY ?= localhost
+SLOW_TESTS ?= tests/cluster tests/integration tests/unit
 BENCHMARKS := $(shell sed -n 's/^bench-\([a-z0-9-]*\):.*/\1/p' Makefile)
 
 # The tests start hundreds of Python processes, and without cached bytecode each would compile the sources again.
@@ -53,7 +54,7 @@ test-all: test test-system ## Run both of the above
 
 test-slow: $(DEV_READY) ## Run the slow tests: node failures, fault injection and exhaustive variants
 	$(BIN)/python tests/support/downloads.py slow
-	$(ENCLOSED) $(BIN)/pytest tests/cluster tests/integration tests/unit --numprocesses 3 --durations 10 -m "slow and not hub"
+	$(ENCLOSED) $(BIN)/pytest $(SLOW_TESTS) --numprocesses 3 --durations 10 -m "slow and not hub"
 
 test-hub: $(DEV_READY) ## Run the tests that need a network: published models from Hugging Face, and the locked CUDA wheels
 	$(BIN)/pytest tests/integration tests/unit --durations 10 -m hub
