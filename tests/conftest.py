@@ -34,7 +34,7 @@ SERIAL_GROUPS = (
     "tests/integration/pipeline/",
     "tests/integration/span/",
 )
-"""Folders whose tests share session fixtures, such as a cluster or exported models, and so run in one process."""
+"""Folders whose tests share expensive fixtures, such as a cluster or exported models, and so run in one process."""
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -1,11 +1,11 @@
 """Fixtures that provide a real Kubernetes control plane. They need no root, and are implemented in `support.testbed`.
 
-- `control_plane` (session): etcd, an API server with RBAC and an audit log, the controller manager, the scheduler and
+- `control_plane` (package): etcd, an API server with RBAC and an audit log, the controller manager, the scheduler and
   our CRDs. `.admin` is a client, `.kubectl(...)` runs kubectl, `.namespace(enforce="restricted")` creates a namespace,
   `.kubeconfig(token)` writes a kubeconfig, `.service_account(namespace, name)` returns a token without permissions, and
   `.requests(user, since=mark)` reads the audit log. `.restart_apiserver()`, `.without_apiserver()` and
   `.held(plane.etcd)` inject faults.
-- `kwok` (session): the same control plane with KWOK, which simulates nodes and their pods: `.add(gpu_node(...))`.
+- `kwok` (package): the same control plane with KWOK, which simulates nodes and their pods: `.add(gpu_node(...))`.
 - `helm` and `promtool` (session): the real programs, which need no cluster.
 - `testbed.faults.FaultyProxy(plane.url, plane.ca)`: a proxy that rejects an operator's requests and cuts its watches.
 - `namespace`: a new namespace, deleted after the test.
@@ -43,15 +43,15 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         provide(sorted(wanted), reporter.write_line if reporter else print)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def control_plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
-    """A control plane shared by the session. Each test uses its own namespace."""
+    """A control plane shared by the package. Each test uses its own namespace."""
     with ControlPlane(_programs("control_plane"), tmp_path_factory.mktemp("control-plane")) as plane:
         plane.install_crds(CRDS)
         yield plane
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def kwok(control_plane: ControlPlane) -> Iterator[Kwok]:
     """KWOK beside the control plane; tests delete the nodes that they add."""
     with Kwok(_programs("kwok")["kwok"], control_plane) as bed:

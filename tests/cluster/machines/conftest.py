@@ -1,11 +1,11 @@
 """Fixtures that provide a cluster of real nodes with the chart installed. `make test-e2e` runs these tests.
 
-- `machines` (session): three nodes with two simulated GPUs each, Services, DNS and the project's images. `.plane` is
+- `machines` (package): three nodes with two simulated GPUs each, Services, DNS and the project's images. `.plane` is
   the control plane. `.nodes["node-2"]` has `kill()`, `start()` and `break_gpus(uuid)`, `.add()` adds a node, and
   `.enforcing()` enforces NetworkPolicies.
-- `cluster` (session): the chart, installed by Helm. The operator runs on node-1, which no test may kill. Calling
-  `.chart.install()` again upgrades it. The session fails if RBAC denied any request of the operator.
-- `serving` (session): a ready ensemble of three classifiers on the free core of node-1. Tests must not change it.
+- `cluster` (package): the chart, installed by Helm. The operator runs on node-1, which no test may kill. Calling
+  `.chart.install()` again upgrades it. The teardown fails if RBAC denied any request of the operator.
+- `serving` (package): a ready ensemble of three classifiers on the free core of node-1. Tests must not change it.
 - `pair` (module): two replicas of two classifiers, which occupy all cores of node-2 and node-3.
 - `served`: creates ensembles in a new namespace with their profiles: `served("name", members=2, devices={...})`.
   `apply(**spec)` applies or edits one, `wait()` waits for readiness, `predict(rows)` sends a request through the
@@ -45,9 +45,9 @@ def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
     return report
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    """A cluster shared by the session. Each test uses its own namespace and repairs what it breaks."""
+    """A cluster shared by the package. Each test uses its own namespace and repairs what it breaks."""
     if KUBECONFIG in os.environ:
         pytest.skip(f"breaks nodes, or says what is on them: not in the cluster that {KUBECONFIG} names")
     if not enclosure.inside():
@@ -58,7 +58,7 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
         yield bed
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def foreign(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Foreign | None]:
     """The user's cluster, where one is named."""
     if KUBECONFIG not in os.environ:
@@ -69,7 +69,7 @@ def foreign(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Foreign | None
         yield plane
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def cluster(request: pytest.FixtureRequest, foreign: Foreign | None) -> Iterator[Cluster]:
     """The chart in the cluster."""
     helm = binaries.provide(["helm"], print)["helm"]
@@ -89,7 +89,7 @@ def cluster(request: pytest.FixtureRequest, foreign: Foreign | None) -> Iterator
     foreign.admin.delete(f"/api/v1/namespaces/{namespace}")
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def serving(cluster: Cluster, foreign: Foreign | None) -> Iterator[Served]:
     """An ensemble that is ready."""
     placement = {} if foreign else {"nodeSelector": {"kubernetes.io/hostname": "node-1"}}

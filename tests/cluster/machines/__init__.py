@@ -1,0 +1,1 @@
+"""This folder is a package so that its nodes stop before the worker goes on to other tests."""
