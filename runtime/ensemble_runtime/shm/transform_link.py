@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import struct
 from dataclasses import dataclass
+
+DISCONNECTED_EXIT_CODE = os.EX_TEMPFAIL
+"""The exit code of a worker whose gateway has closed their connection."""
 
 _GREETING = struct.Struct("<II")
 """A worker's number and pid."""

@@ -131,16 +131,18 @@ class ProcessRecord:
         self.pid, self.started_at = pid, time.monotonic()
         self.due, self.fork_requested, self.stopped = None, False, None
 
-    def end(self, *, irreplaceable: bool = False) -> float:
+    def end(self, *, irreplaceable: bool = False, min_backoff: float = 0.0) -> float:
         """Record an exit and schedule the restart; return the backoff in seconds.
 
         Args:
             irreplaceable: Whether no request can be served until the process is back.
+            min_backoff: The shortest backoff in seconds.
         """
         now = time.monotonic()
         self.early_exits = 0 if now - self.started_at > _STABLE_SECONDS else self.early_exits + 1
         longest = _MAX_CRITICAL_BACKOFF if irreplaceable else _MAX_BACKOFF
         pause = 0.0 if self.early_exits <= 1 else min(longest, 0.1 * 2**self.early_exits)
+        pause = max(pause, min_backoff)
         self.due = now + pause
         return pause
 

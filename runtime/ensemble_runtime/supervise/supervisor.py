@@ -51,7 +51,11 @@ from ensemble_runtime.supervise.processes import (
     run_child,
     startup_error,
 )
-from ensemble_runtime.supervise.transform_workers import find_hung_transform_workers, record_transform_exit
+from ensemble_runtime.supervise.transform_workers import (
+    choose_min_backoff,
+    find_hung_transform_workers,
+    record_transform_exit,
+)
 from ensemble_runtime.supervise.updates import UpdateFile, Updater, fetch_samples
 from ensemble_runtime.util.process import adopt_orphans
 from ensemble_runtime.workers.prediction_process import run_prediction
@@ -193,10 +197,7 @@ class Supervisor:
             if self.updater is not None and self._started and not self._stopping:
                 self.updater.step()
             if self._dead_gateways and not self._records[COMBINER].pid and not self._list_orphaned_pids():
-                while self._dead_gateways:
-                    gateway = self._gateways.index(self._dead_gateways.pop())
-                    recovery.cancel_orphaned_requests(self.arena, self.doorbells, gateway)
-                self._records[COMBINER].due = 0.0
+                self._recover_dead_gateways()
             if self._stopping and (not self._gateway_pids() or time.monotonic() > self._kill_at):
                 return 0
 
@@ -406,7 +407,9 @@ class Supervisor:
         self._update_arena_after_exit(role, status)
         if self._stopping:
             return
-        pause = record.end(irreplaceable=role == COMBINER or self._gateways == (role,))
+        is_irreplaceable = role == COMBINER or self._gateways == (role,)
+        min_backoff = choose_min_backoff(status) if role in self._transform_workers else 0.0
+        pause = record.end(irreplaceable=is_irreplaceable, min_backoff=min_backoff)
         fields = failure_log_fields(self.arena, self.arena.geometry.processes[int(role)]) if role.isdigit() else {}
         logger.warning(
             "process ended", extra={"role": role, "status": describe_status(status), "restart_in": pause, **fields}
@@ -460,6 +463,15 @@ class Supervisor:
             self.arena.restarts[cell] += 1
             self.arena.exits_since_ready[cell] += 1
             recovery.requeue_in_flight(self.arena, self.doorbells, cell)
+
+    def _recover_dead_gateways(self) -> None:
+        """Cancel the requests of dead gateways, and restart the processes that exited with them without a backoff."""
+        while self._dead_gateways:
+            gateway = self._gateways.index(self._dead_gateways.pop())
+            recovery.cancel_orphaned_requests(self.arena, self.doorbells, gateway)
+            for worker in self.arena.transforms.list_workers(gateway):
+                self._records[format_transform_role(worker)].due = 0.0
+        self._records[COMBINER].due = 0.0
 
     def _handle_fork_server_exit(self) -> None:
         self._fork_server_ready = False

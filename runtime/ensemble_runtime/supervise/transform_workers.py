@@ -9,11 +9,25 @@ from collections.abc import Iterator, Mapping
 
 from ensemble_runtime.errors import StartupError
 from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE
 from ensemble_runtime.shm.transform_table import format_transform_role
 from ensemble_runtime.supervise.processes import ProcessRecord, describe_status, error_from_exit_code
 from ensemble_runtime.util.process import crash_hint
 
 logger = logging.getLogger(__name__)
+
+_GATEWAY_EXIT_SECONDS = 2.0
+"""A gateway that still runs this long after it closed a worker's connection is not exiting."""
+
+
+def choose_min_backoff(status: int) -> float:
+    """Return the least delay in seconds before a worker restarts. The exit of its gateway ends the delay.
+
+    A dying gateway closes its connections before it can be reaped. A replacement that started in between would be
+    killed with the gateway's other workers, and would then restart with a backoff.
+    """
+    is_disconnected = os.waitstatus_to_exitcode(status) == DISCONNECTED_EXIT_CODE
+    return _GATEWAY_EXIT_SECONDS if is_disconnected else 0.0
 
 
 def record_transform_exit(arena: Arena, worker: int, record: ProcessRecord, status: int, *, is_expected: bool) -> None:

@@ -165,6 +165,29 @@ def test_the_workers_of_a_dead_gateway_are_replaced(start: Any, simulated: Any) 
     assert ensemble.exit_code() == 0
 
 
+async def disconnect_workers(client: Any, is_fatal: bool) -> int:
+    stage = Stage(client)
+    connections = client.stage.scheduler._workers
+    await client.until(lambda: len(connections) == 2)
+    if client.life == 1:
+        for connection in list(connections):
+            connection.abort()
+        await client.until(lambda: stage.count("restarts") == 2)
+        if is_fatal:
+            # The kernel closes the sockets of a dying process before its parent can reap it. This widens that gap.
+            await asyncio.sleep(0.1)
+            os.kill(os.getpid(), signal.SIGKILL)
+    await stage.check(make_item(1, 30))
+    await stage.settle()
+    return stage.count("restarts")
+
+
+@pytest.mark.parametrize("is_fatal", [True, False], ids=["gateway-dies", "gateway-survives"])
+def test_a_disconnected_worker_restarts_once(run: Any, simulated: Any, is_fatal: bool) -> None:
+    config = simulated(seconds=0.001, transforms=RAMP, serving={"transformWorkers": 2})
+    assert run(config, "disconnect_workers", is_fatal) == 2
+
+
 async def cancel_and_expire(client: Any) -> None:
     stage = Stage(client)
     lease, future = stage.submit(make_item(1, 2000))

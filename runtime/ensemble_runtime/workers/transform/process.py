@@ -14,7 +14,7 @@ from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.devices.resources import core_quota
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.transform_link import TransformLink
+from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE, TransformLink
 from ensemble_runtime.storage.cache import FetchedModel
 from ensemble_runtime.transforms.registry import load_chain
 from ensemble_runtime.workers.transform.batches import BatchRunner
@@ -60,7 +60,7 @@ def run_transform_worker(arena: Arena, link: TransformLink, worker: int, files: 
     with contextlib.suppress(ConnectionError):
         for commands in session.receive():
             runner.handle(commands)
-    return 0
+    return DISCONNECTED_EXIT_CODE
 
 
 def _exit_after(main: Callable[[], None]) -> None:
@@ -68,7 +68,7 @@ def _exit_after(main: Callable[[], None]) -> None:
     try:
         main()
     except ConnectionError:
-        os._exit(0)
+        os._exit(DISCONNECTED_EXIT_CODE)
     except BaseException:
         logger.exception("process failed")
     os._exit(1)
