@@ -40,6 +40,12 @@ def complete(pair: Served, load: Load) -> None:
     load.more(80)
 
 
+def choose_other_rule(pair: Served) -> dict[str, str]:
+    """Return a combination that needs a rollout, whichever tests have used the ensemble before."""
+    is_weighted = pair.manifest["spec"]["combination"]["rule"] == WEIGHTED["rule"]
+    return MEAN if is_weighted else WEIGHTED
+
+
 def uids(pair: Served) -> set[str]:
     return {pod["metadata"]["uid"] for pod in pair.pods()}
 
@@ -49,7 +55,7 @@ def test_rolling_update_replaces_replicas_in_turn_without_errors(pair: Served) -
     with pair.load() as load:
         load.more()
         weights = [member | {"weight": 1.0 + i} for i, member in enumerate(pair.manifest["spec"]["members"])]
-        pair.apply(members=weights, combination=WEIGHTED)
+        pair.apply(members=weights, combination=choose_other_rule(pair))
         blocked(pair, "strategy RollingUpdate stops ")
         complete(pair, load)
     assert not load.failures, load.summary()
@@ -60,7 +66,7 @@ def test_on_delete_waits_for_deletion_without_errors(pair: Served) -> None:
     before = pair.containers()
     with pair.load() as load:
         load.more()
-        pair.apply(combination=MEAN, rollout={"strategy": "OnDelete"})
+        pair.apply(combination=choose_other_rule(pair), rollout={"strategy": "OnDelete"})
         blocked(pair, "strategy OnDelete waits until ")
         load.more(80)
         assert pair.containers() == before
@@ -77,7 +83,7 @@ def test_recreate_fails_requests_only_between_revisions(pair: Served) -> None:
     with pair.load() as load:
         load.more()
         changed = load.now
-        pair.apply(combination=WEIGHTED, rollout={"strategy": "Recreate"})
+        pair.apply(combination=choose_other_rule(pair), rollout={"strategy": "Recreate"})
         blocked(pair, "strategy Recreate stops ")
         complete(pair, load)
         gap = load.gap()
