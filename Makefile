@@ -18,7 +18,7 @@ INSTALL := $(BIN)/python -m pip install --disable-pip-version-check
 ENCLOSED = $(BIN)/python tests/support/testbed/enclosure.py
 # A machine that is lent for its GPU may have torch, but no network to make .venv with.
 TORCH_PYTHON = $(firstword $(wildcard $(BIN)/python) $(PYTHON))
-CODE := operator runtime tests examples benchmarks tools
+CODE := operator runtime tests examples benchmarks tools charts
 REGISTRY ?= localhost
 SLOW_TESTS ?= tests/cluster tests/integration tests/unit
 BENCHMARKS := $(shell sed -n 's/^bench-\([a-z0-9-]*\):.*/\1/p' Makefile)
@@ -100,6 +100,7 @@ lint: $(DEV_READY) ## Check style, formatting and import layers
 
 typecheck: $(DEV_READY) ## Check types (mypy, strict)
 	$(BIN)/mypy
+	$(BIN)/mypy charts
 
 format: $(DEV_READY) ## Format the code and sort the imports
 	$(BIN)/ruff check --fix $(CODE)

@@ -13,6 +13,7 @@ import threading
 import time
 import urllib.error
 import urllib.request
+from typing import Any
 
 from kubernetes import client, config
 
@@ -20,10 +21,16 @@ NAMESPACE = os.environ["NAMESPACE"]
 NAME = os.environ["ENSEMBLE"]
 SECONDS = float(os.environ["SECONDS"])
 ROWS = [[1.0, 2.0, 3.0, 4.0], [0.5, 0.0, -1.0, 8.0]]
-KIND = {"group": "ensembles.dev", "version": "v1alpha1", "namespace": NAMESPACE, "plural": "inferenceensembles"}
+KIND: dict[str, Any] = {
+    "group": "ensembles.dev",
+    "version": "v1alpha1",
+    "namespace": NAMESPACE,
+    "plural": "inferenceensembles",
+}
 
 
-def main():
+def main() -> int:
+    """Create the ensemble, check one prediction, and return the exit code."""
     config.load_incluster_config()
     ensembles = client.CustomObjectsApi()
     hand_out_model()
@@ -58,22 +65,25 @@ class Server(http.server.ThreadingHTTPServer):
 
     address_family = socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET
 
-    def server_bind(self):
+    def server_bind(self) -> None:
         if self.address_family == socket.AF_INET6:
             self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         super().server_bind()
 
 
-def hand_out_model():
+def hand_out_model() -> None:
+    """Serve the model's folder over HTTP in the background."""
     handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory="/model")
     server = Server(("", 8080), handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
 
 
-def wait_until_ready(ensembles, deadline):
+def wait_until_ready(ensembles: client.CustomObjectsApi, deadline: float) -> None:
+    """Print the ensemble's conditions until it is ready, or exit at the deadline."""
     said = None
     while True:
-        status = ensembles.get_namespaced_custom_object(**KIND, name=NAME).get("status", {})
+        ensemble: Any = ensembles.get_namespaced_custom_object(**KIND, name=NAME)
+        status = ensemble.get("status", {})
         conditions = {c["type"]: c for c in status.get("conditions", [])}
         if conditions.get("Ready", {}).get("status") == "True":
             return
@@ -86,7 +96,8 @@ def wait_until_ready(ensembles, deadline):
         time.sleep(1)
 
 
-def predict(deadline):
+def predict(deadline: float) -> object:
+    """Return the output data for `ROWS`, with retries until the deadline."""
     body = {"inputs": [{"name": "x", "datatype": "FP32", "shape": [len(ROWS), 4], "data": ROWS}]}
     request = urllib.request.Request(
         f"http://{NAME}.{NAMESPACE}.svc:8000/v2/models/{NAME}/infer",
@@ -95,7 +106,7 @@ def predict(deadline):
     )
     while True:
         try:
-            with urllib.request.urlopen(request, timeout=10) as response:
+            with urllib.request.urlopen(request, timeout=10) as response:  # noqa: S310  # the scheme is fixed
                 return json.load(response)["outputs"][0]["data"]
         except urllib.error.URLError as error:  # the Service's way to the pod takes a moment
             if time.monotonic() > deadline:
@@ -104,7 +115,7 @@ def predict(deadline):
             time.sleep(0.5)
 
 
-def remove(ensembles):
+def remove(ensembles: client.CustomObjectsApi) -> None:
     """Delete what an earlier run left, and wait until it is gone."""
     try:
         ensembles.delete_namespaced_custom_object(**KIND, name=NAME)
