@@ -506,6 +506,8 @@ class Reconciler:
         deadline = ensemble.spec.rollout.progress_timeout_seconds if ensemble else 0
         state.updating_pods = [(snapshot.existing.pods[name], deadline) for name in changes.update.polled]
         self._record_missed_deadlines(snapshot, changes)
+        # The snapshot is newer than the scheduler's input, and the changes delete its failed pods.
+        self._rejections.record_admission_failures(snapshot.existing.pods.values(), time.monotonic())
 
         deletions = None if self._is_first_cycle else budget
         result = await self._applier.apply(record, snapshot.existing, changes, deletions, _log_fields(snapshot))

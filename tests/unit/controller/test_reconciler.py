@@ -247,3 +247,42 @@ def test_status_is_retried_after_a_conflict(monkeypatch):
         assert "status" in cluster.objects["InferenceEnsemble", "digits"]
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("is_scheduling", [False, True], ids=["between-cycles", "during-scheduling"])
+def test_node_that_rejects_a_pod_is_avoided(is_scheduling, monkeypatch):
+    other = node()
+    other["metadata"]["name"] = "other"
+    cluster = Cluster(ensemble(), node(), other, profile())
+    decide = InProcessScheduler.decide
+
+    def find_planned_node():
+        (row,) = cluster.objects["InferenceEnsemble", "digits"]["status"]["matrix"]
+        return row["node"]
+
+    async def scenario():
+        reconciler = await started(cluster)
+        await reconciler.cycle()
+        home = find_planned_node()
+        (pod,) = (body for (kind, _), body in cluster.objects.items() if kind == "Pod")
+
+        async def reject_pod():
+            status = {"phase": "Failed", "reason": "TopologyAffinityError"}
+            cluster.store(pod | {"spec": pod["spec"] | {"nodeName": home}, "status": status})
+            await reconciler.list_all()
+
+        async def reject_pod_and_decide(*arguments):
+            monkeypatch.setattr(InProcessScheduler, "decide", decide)
+            await reject_pod()
+            return await decide(*arguments)
+
+        if is_scheduling:
+            monkeypatch.setattr(InProcessScheduler, "decide", reject_pod_and_decide)
+        else:
+            await reject_pod()
+        for _ in range(3):
+            await reconciler.cycle()
+            await reconciler.list_all()
+        assert find_planned_node() != home
+
+    asyncio.run(scenario())

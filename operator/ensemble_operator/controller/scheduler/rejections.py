@@ -74,6 +74,14 @@ class NodeRejections:
             self._recorded.add(uid)
         return self._backoff.active_errors(now) | found
 
+    def record_admission_failures(self, pods: Iterable[ManagedPod], now: float) -> None:
+        """Record the pods that a kubelet has rejected since `update`. They may be deleted before its next call."""
+        for pod in pods:
+            has_failed_admission = bool(pod.node) and is_rejected(pod)
+            if has_failed_admission and pod.uid not in self._recorded:
+                self._backoff.record_failure((str(pod.owner), pod.node), pod.problem or "", now)
+                self._recorded.add(pod.uid)
+
     def block_surge(self, uid: str, reason: str, now: float) -> None:
         """Disable surging for an ensemble for a while, after a missed progress deadline or a quota error."""
         if not self._backoff.is_waiting((uid, NO_SURGE), now):

@@ -52,6 +52,16 @@ def test_only_kubelet_admission_errors_count_immediately():
     assert not measuring.update([pod(component="profiler")], 9.0)
 
 
+def test_admission_failure_between_updates_counts_once():
+    failed = pod(problem="OutOfpods", node="y", phase="Failed")
+    rejections = NodeRejections()
+    rejections.record_admission_failures([failed, pod("unschedulable")], 0.0)
+    rejections.update([failed], 1.0)
+    rejections.record_admission_failures([failed], 2.0)
+    assert rejections.update([], 119.0) == {("e", "y"): "OutOfpods"}
+    assert rejections.update([], 120.0) == {}
+
+
 def test_blocked_surge_expires():
     rejections = NodeRejections()
     for now in (0.0, 60.0):  # reported in every cycle while it lasts
