@@ -99,6 +99,11 @@ class Gateway:
             return 429 if "maxRequests" in failure.details() else STATUS[failure.code().name]
         return 429 if "maxRequests" in error else 400 if error else 200
 
+    def finish_stream(self) -> None:
+        """End the requests of the persistent stream, and wait for its status."""
+        self._requests.put(None)
+        assert list(self._stream) == []
+
     def connect(self) -> socket.socket:
         return self._stack.enter_context(socket.create_connection(("127.0.0.1", self.port), TIMEOUT))
 
@@ -316,6 +321,19 @@ def test_connection_is_asked_to_reconnect_without_failures(open_gateway: Open, e
         else:  # http.client drops its socket on `Connection: close`, and raises if the server closes unannounced
             wait_until(lambda: gateway.request() == 200 and gateway.http.sock is None)
     assert gateway.request() == 200
+
+
+@pytest.mark.parametrize("entry", ["gRPC stream"])
+@pytest.mark.parametrize("cause", ["age", "drain"])
+def test_status_of_a_stream_is_delayed_after_goaway(open_gateway: Open, cause: str) -> None:
+    gateway = open_gateway(maxConnectionAgeMs=200 if cause == "age" else None)
+    assert gateway.request() == 200
+    if cause == "drain":
+        gateway.served.close_connections()
+    time.sleep(0.6)
+    started = time.monotonic()
+    gateway.finish_stream()
+    assert time.monotonic() - started > 0.05  # a lower bound holds on a busy machine too
 
 
 @pytest.mark.parametrize("entry", INFERENCE)

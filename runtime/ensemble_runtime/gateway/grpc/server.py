@@ -74,6 +74,9 @@ _MAX_STATUS_BYTES = 2400
 _DRAINING_AGE_SECONDS = 1.0
 """While the server drains, connections get GOAWAY at this age, and streams end after this idle time."""
 _QUIET_SECONDS, _MAX_PAUSE_SECONDS = 0.05, 0.5
+_MAX_LINGER_SECONDS = 0.25
+_LINGER_SHARE = 0.1
+"""The share of a stream's duration for which its status is delayed. Short streams rarely get GOAWAY, and stay fast."""
 _ABORT_DETECTION_SECONDS = 0.01
 _NO_MEMORY = "the memory for request messages is full; retry later"
 _METADATA_BYTES = 1 << 20
@@ -111,7 +114,7 @@ class GrpcPort:
         self._certificate = certificate
         self._allowed = allowed
         self._closing = closing
-        self._router = _Router(service, closing)
+        self._router = _Router(service, closing, has_max_age=allowed.max_age_seconds < inf)
         self._servers: list[Any] = []
         self._is_stopping = False
 
@@ -201,8 +204,10 @@ class _Router:
         last_call: When the latest call arrived, on the monotonic clock.
     """
 
-    def __init__(self, service: InferenceService, closing: asyncio.Event) -> None:
+    def __init__(self, service: InferenceService, closing: asyncio.Event, *, has_max_age: bool) -> None:
         self._service = service
+        self._closing = closing
+        self._has_max_age = has_max_age
         self._methods = GrpcService(service, closing)
         self._reflection = reflection.aio.ReflectionServicer(
             (INFERENCE_SERVICE, HEALTH_SERVICE, *REFLECTION_SERVICES), POOL
@@ -319,6 +324,7 @@ class _Router:
 
     async def _stream_infer(self, context: Context, client: ApiClient | None) -> None:
         """Run the requests of a stream concurrently, and send their responses in request order."""
+        started = monotonic()
         trace = self._get_trace(context)
         stream = _Stream(self._service, lambda request: self._methods.infer_in_stream(request, client, trace))
 
@@ -350,6 +356,17 @@ class _Router:
             if not reader.cancel() and not reader.cancelled():
                 reader.exception()  # marks it as retrieved
             stream.close()
+        await self._delay_status(monotonic() - started)
+
+    async def _delay_status(self, stream_seconds: float) -> None:
+        """Let the peer read the last responses of a stream whose connection may have got GOAWAY.
+
+        After GOAWAY, grpcio closes the socket as soon as the last call has its status. A window update from the peer
+        then causes a TCP reset, on which HAProxy drops the responses that it has not forwarded.
+        """
+        can_have_goaway = self._has_max_age or self._closing.is_set()
+        if can_have_goaway:
+            await asyncio.sleep(min(_MAX_LINGER_SECONDS, stream_seconds * _LINGER_SHARE))
 
     async def _wait_in_stream(self, next_message: Awaitable[Any]) -> Any:
         """Await the next message of a stream within the idle timeout."""
