@@ -22,6 +22,7 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 MOST, CLASSES = 6, 3
+MAX_RETRIES = 3
 STAGED = ("Mean", "WeightedMean", "SoftVote", "HardVote", "GeometricMean")
 RULES = (*STAGED, "Median", "Maximum")
 MATRICES = {f"m{i}": np.random.default_rng(i).normal(size=(MOST, CLASSES)).astype("f4") for i in range(MOST)}
@@ -136,6 +137,14 @@ def laid_out(draw: random.Random, ensemble: Document, configs: Any) -> list[Docu
     return [*shards.values(), head | {"remotes": [remote | {"name": name, "url": url} for name, url in urls.items()]}]
 
 
+def send_request(head: Any, rows: Any, parameters: Document) -> tuple[int, Document, Document]:
+    """Send a request, and repeat it while a process is being replaced."""
+    status, document, tensors = head.infer(rows, parameters=dict(parameters))
+    while status == 503 and "is not ready" in document["error"]:
+        status, document, tensors = head.ready().infer(rows, parameters=dict(parameters))
+    return status, document, tensors
+
+
 def ask(head: Any, ensemble: Document, seed: int) -> None:
     """Send a random request and check the response."""
     draw, combination = random.Random(seed), ensemble["combination"]
@@ -153,9 +162,12 @@ def ask(head: Any, ensemble: Document, seed: int) -> None:
     needed = ensemble["serving"].get("quorum", {}).get("minMembers", len(weights))
     in_stages = "cascade" in combination and asked.keys() <= {"priority"}
 
-    status, document, tensors = head.infer(rows, parameters=dict(asked))
-    while status == 503 and "is not ready" in document["error"]:  # while a process is replaced
-        status, document, tensors = head.ready().infer(rows, parameters=dict(asked))
+    status, document, tensors = send_request(head, rows, asked)
+    # A cascade's quorum fallback needs free rows. After it has failed, that gateway bypasses the stages.
+    can_lack_rows = in_stages and bool(failing) and "queueRows" in ensemble["serving"]
+    for _ in range(MAX_RETRIES):
+        if can_lack_rows and status == 504 and "the queue was full" in document["error"]:
+            status, document, tensors = send_request(head, rows, asked)
     if status != 200:
         assert status == 500 and len(sound) < needed, document
         assert any(name in document["error"] for name in failing), document
