@@ -465,7 +465,7 @@ class Supervisor:
             recovery.requeue_in_flight(self.arena, self.doorbells, cell)
 
     def _recover_dead_gateways(self) -> None:
-        """Cancel the requests of dead gateways, and restart the processes that exited with them without a backoff."""
+        """Cancel the requests of dead gateways, and end the backoff of their transform workers and the combiner."""
         while self._dead_gateways:
             gateway = self._gateways.index(self._dead_gateways.pop())
             recovery.cancel_orphaned_requests(self.arena, self.doorbells, gateway)

@@ -74,8 +74,8 @@ _MAX_STATUS_BYTES = 2400
 _DRAINING_AGE_SECONDS = 1.0
 """While the server drains, connections get GOAWAY at this age, and streams end after this idle time."""
 _QUIET_SECONDS, _MAX_PAUSE_SECONDS = 0.05, 0.5
-_MAX_LINGER_SECONDS = 0.25
-_LINGER_SHARE = 0.1
+_MAX_STATUS_DELAY_SECONDS = 0.25
+_STATUS_DELAY_SHARE = 0.1
 """The share of a stream's duration for which its status is delayed. Short streams rarely get GOAWAY, and stay fast."""
 _ABORT_DETECTION_SECONDS = 0.01
 _NO_MEMORY = "the memory for request messages is full; retry later"
@@ -366,7 +366,7 @@ class _Router:
         """
         can_have_goaway = self._has_max_age or self._closing.is_set()
         if can_have_goaway:
-            await asyncio.sleep(min(_MAX_LINGER_SECONDS, stream_seconds * _LINGER_SHARE))
+            await asyncio.sleep(min(_MAX_STATUS_DELAY_SECONDS, stream_seconds * _STATUS_DELAY_SHARE))
 
     async def _wait_in_stream(self, next_message: Awaitable[Any]) -> Any:
         """Await the next message of a stream within the idle timeout."""
