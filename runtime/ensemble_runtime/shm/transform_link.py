@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import struct
 from dataclasses import dataclass
 
-DISCONNECTED_EXIT_CODE = os.EX_TEMPFAIL
-"""The exit code of a worker whose gateway has closed their connection."""
+DISCONNECTED_EXIT_CODE = 100
+"""The exit code of a worker whose gateway has closed their connection. No `EnsembleError` has this code."""
 
 _GREETING = struct.Struct("<II")
 """A worker's number and pid."""
