@@ -24,6 +24,7 @@ _VERSION_COPIES = {
     "pyproject.toml": rf'(?<=^version = "){_VERSION}',
     "runtime/ensemble_runtime/__init__.py": rf'(?<=^__version__ = "){_VERSION}',
     "charts/ensembles/Chart.yaml": rf"(?<=^version: ){_VERSION}|(?<=^appVersion: ){_VERSION}",
+    "README.md": rf"(?<=^This is version ){_VERSION}",
     "examples/kubernetes/*.yaml": _IMAGE_TAG,
     "docs/**/*.md": _IMAGE_TAG,
 }

@@ -65,9 +65,16 @@ def _extensions_library() -> str:
     """Return the path of the package's shared library without importing the package, which takes seconds."""
     found = find_spec("onnxruntime_extensions")
     if found is None or found.origin is None:
-        remedy = suggest_extras("tokenizers")
+        remedy = _suggest_extensions()
         raise ModelInvalidError(f"has operators of onnxruntime-extensions, which is not installed; {remedy}")
     return str(next(Path(found.origin).parent.glob("_extensions_pydll*.so")))
+
+
+def _suggest_extensions() -> str:
+    # The extra `tokenizers` omits the package there, so installing the extra would not help.
+    if sys.version_info >= (3, 14):
+        return "it has no wheel for Python 3.14, so use Python 3.11 to 3.13 or a runtime image"
+    return suggest_extras("tokenizers")
 
 
 def create_cpu_session(model: bytes | str, options: Any, **kwargs: Any) -> Any:
