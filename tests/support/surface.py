@@ -15,10 +15,11 @@ import pkgutil
 import re
 import tomllib
 from collections.abc import Iterator
+from dataclasses import replace
 from enum import Enum
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
-from typing import Any
+from typing import Any, Protocol
 
 import typer
 import yaml
@@ -48,12 +49,15 @@ def surface() -> Iterator[Line]:
     """Yield the whole public surface."""
     yield from _commands()
     yield from _documents()
+    yield from _transforms()
     yield from _endpoints()
     yield from _metrics()
     yield from _words()
     yield from _chart()
     yield from _settings()
     yield from _package()
+    yield from _entry_points()
+    yield from _base_classes()
     for name in MODULES:
         yield from _module(importlib.import_module(name))
     yield from _exports(importlib.import_module(PLANNER))
@@ -138,6 +142,23 @@ def _documents() -> Iterator[Line]:
         yield from _fields("field", name, schema, schema.get("$defs", {}))
 
 
+def _transforms() -> Iterator[Line]:
+    """Yield each type of transform with its files and options, for which the CRD has no schema."""
+    from ensemble_runtime.config.transforms.registry import list_transform_types, load_options_class
+
+    for name in list_transform_types():
+        options = load_options_class(name)
+        obligations = [f"files.{role}" for role in options.required_files]
+        obligations += [f"allowPickle for files.{role}" for role in options.pickled_files]
+        if options.runs_code:
+            obligations.append("allowCode")
+        yield "transform", name, {"obligations": obligations}
+        for role in (*options.required_files, *options.optional_files):
+            yield "transform file", f"{name}.{role}", {}
+        schema = options.model_json_schema(by_alias=True)
+        yield from _fields("transform option", name, schema, schema.get("$defs", {}))
+
+
 def _fields(kind: str, path: str, node: dict[str, Any], defs: dict[str, Any]) -> Iterator[Line]:
     """Every field below a node of a JSON schema, with its types and bounds."""
     for name, inner in node.get("properties", {}).items():
@@ -155,6 +176,8 @@ def _fields(kind: str, path: str, node: dict[str, Any], defs: dict[str, Any]) ->
             yield from _fields(kind, f"{path}.{name}", form, defs)
             if isinstance(form.get("items"), dict):
                 yield from _fields(kind, f"{path}.{name}[]", _resolved(form["items"], defs), defs)
+            if isinstance(form.get("additionalProperties"), dict):
+                yield from _fields(kind, f"{path}.{name}.*", _resolved(form["additionalProperties"], defs), defs)
 
 
 def _resolved(node: dict[str, Any], defs: dict[str, Any]) -> dict[str, Any]:
@@ -182,32 +205,51 @@ def _endpoints() -> Iterator[Line]:
 
 def _metrics() -> Iterator[Line]:
     """Yield the runtime's and the operator's metrics with their labels, including the optional ones."""
-    from ensemble_operator.controller.metrics import Metrics
-    from ensemble_runtime.dispatch.port import Agreement, CellStatus, Health, RemoteStatus
+    from ensemble_operator.controller.metrics import EnsembleState, Metrics
     from ensemble_runtime.gateway.telemetry.counters import RequestCounters
     from ensemble_runtime.gateway.telemetry.prometheus import EnsembleCollector
 
-    cell = CellStatus("device", "member", 1, "Ready", os.getpid(), 0, 0, 0, 0.0, 0, "")
-    remote, shadow = RemoteStatus("remote", "", 0, 0, 0, 0, 0), Agreement("shadow", 0, 0.0, 0.0)
-    health = Health(True, "", (cell,), {}, {"member": 0}, (remote,), (shadow,))
     config = SimpleNamespace(name="", version="", serving=SimpleNamespace(prediction_log=True))
-    pipeline: Any = SimpleNamespace(config=config, in_flight=0, health=lambda: health)
+    pipeline: Any = SimpleNamespace(config=config, in_flight=0, health=_build_health)
+    client: Any = SimpleNamespace(name="client", requests=0, in_flight=0)
     counters = RequestCounters(["member"])
     counters.record_missing(["member"])
     operator = Metrics()
     operator.request("GET", "pods", 200)
     operator.show_devices({("type", "used"): 1})
-    operator.show_ensembles([])
+    operator.show_ensembles([EnsembleState("namespace", "ensemble", 1, 1, {})])
     for counted in (operator.errors, operator.events, operator.last_event):
         counted.labels("")
     samples = {
         sample.name: sorted(sample.labels)
-        for metric in (*EnsembleCollector(pipeline, counters).collect(), *operator.registry.collect())
+        for metric in (*EnsembleCollector(pipeline, counters, [client]).collect(), *operator.registry.collect())
         for sample in metric.samples
         if not sample.name.endswith("_created")
     }
     for name, labels in samples.items():
         yield "metric", name, {"labels": labels}
+
+
+def _build_health() -> Any:
+    """Return the health of a server that uses every feature with metrics of its own."""
+    from ensemble_runtime.dispatch.port import Agreement, CellStatus, Health, RemoteStatus, TransformWorkerStatus
+
+    cell = CellStatus("device", "member", 1, "Ready", os.getpid(), 0, 0, 0, 0.0, 0, "")
+    cell = replace(cell, engines=("engine",), demoted_engines=("demoted",), verification="Verified")
+    cascade: Any = SimpleNamespace(reached=(0,), audited=0, agreeing=0, relaxed=0, widened=0.0)
+    return Health(
+        ready=True,
+        reason="",
+        cells=(cell,),
+        processes={},
+        queue_rows={"member": 0},
+        remotes=(RemoteStatus("remote", "", 0, 0, 0, 0, 0),),
+        shadows=(Agreement("shadow", 0, 0.0, 0.0),),
+        members=(Agreement("member", 0, 0.0, 0.0),),
+        cascade=cascade,
+        unknown_categories={("member", "column"): 0},
+        transform_workers=(TransformWorkerStatus("worker", True, os.getpid(), 0, 0, 0, 0.0, 0),),
+    )
 
 
 def _words() -> Iterator[Line]:
@@ -249,13 +291,51 @@ def _settings() -> Iterator[Line]:
 
 def _package() -> Iterator[Line]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    yield "python", "3", {"minimum": int(project["requires-python"].removeprefix(">=3."))}
+    (oldest_python,) = re.findall(r">=3\.(\d+)", project["requires-python"])
+    yield "python", "3", {"minimum": int(oldest_python)}
     for marker in ROOT.glob("*/*/py.typed"):
         yield "typed", marker.parent.name, {}
     for extra in project["optional-dependencies"]:
         yield "extra", extra, {}
     for script in project["scripts"]:
         yield "script", script, {}
+
+
+def _entry_points() -> Iterator[Line]:
+    """Yield the groups in which plug-ins register, and the names of the built-in implementations."""
+    groups = set()
+    for source in (*(ROOT / "operator").rglob("*.py"), *(ROOT / "runtime").rglob("*.py")):
+        groups.update(re.findall(r'"(ensembles\.[a-z]+)"', source.read_text()))
+    groups.discard("ensembles.dev")  # the API group
+    for group in sorted(groups):
+        yield "entry-point group", group, {}
+
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    for group, names in project["entry-points"].items():
+        for name in names:
+            yield "entry point", f"{group} {name}", {}
+
+
+def _base_classes() -> Iterator[Line]:
+    """Yield the methods that a plug-in must implement. A further method or argument would break released plug-ins."""
+    plugins = importlib.import_module(PLUGINS)
+    for name in sorted(plugins.__all__):
+        base = getattr(plugins, name)
+        if not inspect.isclass(base):
+            continue
+        methods = set(getattr(base, "__abstractmethods__", ()))
+        if Protocol in base.__bases__:
+            methods.update(method for method in vars(base) if not method.startswith("_"))
+        obligations = [_format_method(base, method) for method in sorted(methods)]
+        yield "base class", name, {"obligations": obligations}
+
+
+def _format_method(base: type, name: str) -> str:
+    """Return a method's name and parameters, such as `predict(self, inputs)`, or only the name of a property."""
+    method = getattr(base, name)
+    if not callable(method):
+        return name
+    return f"{name}({', '.join(inspect.signature(method).parameters)})"
 
 
 def _module(module: ModuleType) -> Iterator[Line]:

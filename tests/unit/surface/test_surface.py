@@ -19,6 +19,9 @@ def describe_break(old: dict[str, Any], new: dict[str, Any]) -> str | None:
         return "is required now"
     if "default" in old and new.get("default") != old["default"]:
         return f"had the default {old['default']!r}, now {new.get('default')!r}"
+    added_obligations = set(new.get("obligations", ())) - set(old.get("obligations", ()))
+    if added_obligations:
+        return f"requires {sorted(added_obligations)} now"
     for several in ("type", "enum", "subresources", "names", "labels"):
         if several in new and (gone := set(map(str, old.get(several, ()))) - set(map(str, new[several]))):
             return f"no longer takes {sorted(gone)}"
@@ -85,6 +88,9 @@ def test_only_the_exports_of_the_planner_enter_a_new_snapshot() -> None:
         ({"enum": ["abc"]}, {"maxLength": 2}, True),
         ({"required": True}, {"required": False}, False),
         ({"required": False}, {"required": True}, True),
+        ({"obligations": ["split(self)"]}, {"obligations": []}, False),
+        ({"obligations": ["split(self)"]}, {"obligations": ["split(self, item)"]}, True),
+        ({"obligations": []}, {"obligations": ["allowCode"]}, True),
         ({"default": 1}, {"default": 2}, True),
         ({"maximum": 5}, {"maximum": 6}, False),
         ({"maximum": 5}, {"maximum": 4}, True),
