@@ -144,6 +144,8 @@ class Lease(Protocol):
     """The rows of one request in the arena."""
 
     rows: int
+    settled: bool
+    """Whether no cell can write the rows any more. After an outcome, only a settled lease may be submitted again."""
 
     def input(self, index: int) -> memoryview:
         """Return the writable bytes of an input: all rows, row-major, tightly packed, in the leased shape."""

@@ -22,7 +22,6 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 MOST, CLASSES = 6, 3
-MAX_RETRIES = 3
 STAGED = ("Mean", "WeightedMean", "SoftVote", "HardVote", "GeometricMean")
 RULES = (*STAGED, "Median", "Maximum")
 MATRICES = {f"m{i}": np.random.default_rng(i).normal(size=(MOST, CLASSES)).astype("f4") for i in range(MOST)}
@@ -163,11 +162,6 @@ def ask(head: Any, ensemble: Document, seed: int) -> None:
     in_stages = "cascade" in combination and asked.keys() <= {"priority"}
 
     status, document, tensors = send_request(head, rows, asked)
-    # A cascade's quorum fallback needs free rows. After it has failed, that gateway bypasses the stages.
-    can_lack_rows = in_stages and bool(failing) and "queueRows" in ensemble["serving"]
-    for _ in range(MAX_RETRIES):
-        if can_lack_rows and status == 504 and "the queue was full" in document["error"]:
-            status, document, tensors = send_request(head, rows, asked)
     if status != 200:
         assert status == 500 and len(sound) < needed, document
         assert any(name in document["error"] for name in failing), document

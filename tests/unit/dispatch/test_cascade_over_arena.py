@@ -6,6 +6,8 @@ deadlines pass and the combiner dies along the way.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import combinations
 from random import Random
@@ -20,7 +22,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.cascade.pipeline import CascadePipeline
-from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions
+from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions, Verdict
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, CANCELLED, CODE, RAISED, READY, ROW_COUNT, SKIPPED, SLOT
 from ensemble_runtime.shm.doorbells import Doorbells, ring
@@ -30,6 +32,8 @@ from support.stepped_pipeline import SteppedLoop, arena_of, make_config
 
 MEMBERS = ["a", "b", "c"]
 ROWS, STEPS = 24, 1500
+STEP_SECONDS = 0.001
+DEADLINE, TIMEOUT = 1.0, 3.0
 
 
 def drawn(draw: Random) -> RuntimeConfig:
@@ -146,11 +150,13 @@ class Scene:
             assert outcome.missing or len(sound) < len(row) or found.argmax() == row.mean(axis=0).argmax()
         self.answered += 1
 
-    def settle(self) -> None:
+    def settle(self, *, stalled: str = "") -> None:
+        """Run until all are idle, except for the cells of the `stalled` member."""
         for _ in range(4 * ROWS):
-            self.loop.run_soon()
+            self.loop.advance(STEP_SECONDS)
             for cell in self.cells:
-                self.work(cell)
+                if MEMBERS[cell.member] != stalled:
+                    self.work(cell)
             self.combine()
             self.loop.read()
 
@@ -211,3 +217,113 @@ def test_late_settlement_of_previous_stage_does_not_free_rows() -> None:
         scene.settle()
         assert scene.batcher.in_flight == 0
         scene.loop.close()
+
+
+@contextmanager
+def open_quorum_scene(min_members: int = 2) -> Iterator[Scene]:
+    """Yield a cascade with the stages (a, b) and (c), and check at the end that it has freed all rows."""
+    quorum = {"minMembers": min_members, "deadlineMs": DEADLINE * 1000}
+    config = make_config(
+        inputs=[{"name": "x", "datatype": "FP32", "shape": [len(MEMBERS), 3]}],
+        cells=[("s0", "a", 2), ("s1", "b", 2), ("s2", "c", 2)],
+        combination={"cascade": {"sameAnswer": "Always", "stages": [["a", "b"], ["c"]], "audit": 0}},
+        serving={"queueRows": ROWS, "timeoutMs": TIMEOUT * 1000, "quorum": quorum},
+    )
+    with arena_of(config) as (arena, doorbells):
+        scene = Scene(arena, doorbells, Random(0))
+        yield scene
+        for request in scene.requests:
+            scene.cascade.release(request.lease)
+        scene.settle()
+        assert scene.batcher.in_flight == 0
+        scene.loop.close()
+
+
+def submit_request(scene: Scene, rows: int, *, failing: str = "") -> Request:
+    """Submit a request. The `failing` member fails on its first row."""
+    said = np.random.default_rng(len(scene.requests)).dirichlet([1] * 3, (rows, len(MEMBERS))).astype("f4")
+    if failing:
+        said[0, MEMBERS.index(failing)] = -1
+    request = Request(scene.cascade.lease(rows, [(len(MEMBERS), 3)]), said, scene.loop.time())
+    request.lease.input(0)[:] = said.tobytes()
+    scene.cascade.submit(request.lease, RequestOptions(), request.outcomes.append)
+    scene.requests.append(request)
+    return request
+
+
+def pass_deadline_without_b(scene: Scene) -> None:
+    """End the first stage at the quorum's deadline, while b still holds the rows."""
+    scene.settle(stalled="b")
+    scene.loop.advance(DEADLINE)
+    scene.settle(stalled="b")
+
+
+def assert_answered_without_b(request: Request) -> None:
+    (outcome,) = request.outcomes
+    assert outcome.verdict is Verdict.PARTIAL
+    assert list(outcome.missing) == ["b"]
+    np.testing.assert_allclose(request.lease.output(0), request.said[:, [0, 2]].mean(axis=1), atol=1e-6)
+
+
+@pytest.mark.parametrize("count", [1, 4])
+def test_fallback_reuses_own_rows_when_failed_requests_fill_queue(count: int) -> None:
+    with open_quorum_scene() as scene:
+        requests = [submit_request(scene, ROWS // count, failing="b") for _ in range(count)]
+        scene.settle()
+        for request in requests:
+            assert_answered_without_b(request)
+
+
+def test_fallback_waits_until_late_member_returns_own_rows() -> None:
+    """The waiting requests hold all rows, so none can become free."""
+    with open_quorum_scene() as scene:
+        requests = [submit_request(scene, ROWS // 2) for _ in range(2)]
+        pass_deadline_without_b(scene)
+        assert not any(request.outcomes for request in requests)
+        scene.settle()
+        for request in requests:
+            assert_answered_without_b(request)
+
+
+def test_fallback_waits_for_free_rows_while_member_hangs() -> None:
+    with open_quorum_scene() as scene:
+        request = submit_request(scene, 2)
+        other_rows = scene.cascade.lease(ROWS - 2, [(len(MEMBERS), 3)])
+        pass_deadline_without_b(scene)
+        assert not request.outcomes
+        scene.cascade.cancel(other_rows)
+        scene.settle(stalled="b")
+        assert_answered_without_b(request)
+
+
+def test_fallback_without_rows_fails_at_timeout_with_reason() -> None:
+    with open_quorum_scene() as scene:
+        request = submit_request(scene, ROWS)
+        pass_deadline_without_b(scene)
+        scene.loop.advance(request.began + TIMEOUT - 0.1 - scene.loop.time())
+        assert not request.outcomes
+        scene.loop.advance(0.2)
+        (outcome,) = request.outcomes
+        assert outcome.verdict is Verdict.TIMED_OUT
+        assert set(outcome.missing) == {"b", "c"}
+        assert "queue was full" in outcome.missing["c"]
+
+
+def test_request_with_quorum_waits_for_rows_only_until_deadline() -> None:
+    with open_quorum_scene(min_members=1) as scene:
+        request = submit_request(scene, ROWS, failing="b")
+        scene.loop.run_soon()
+        scene.work(scene.cells[1])  # b fails on its first batch, and hangs before the others
+        pass_deadline_without_b(scene)
+        (outcome,) = request.outcomes
+        assert outcome.verdict is Verdict.PARTIAL
+        assert "queue was full" in outcome.missing["c"]
+
+
+def test_cancelled_request_stops_waiting_for_rows() -> None:
+    with open_quorum_scene() as scene:
+        request = submit_request(scene, ROWS)
+        pass_deadline_without_b(scene)
+        scene.cascade.cancel(request.lease)
+        scene.settle()
+        assert not request.outcomes

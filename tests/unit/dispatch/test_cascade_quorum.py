@@ -16,7 +16,7 @@ from ensemble_runtime.config import Cascade as Document
 from ensemble_runtime.config import Combination, Datatype, Rule, TensorSpec
 from ensemble_runtime.config.serving import Quorum
 from ensemble_runtime.dispatch.cascade.pipeline import CascadePipeline
-from ensemble_runtime.dispatch.port import COMPLETE, Outcome, OverloadedError, RequestOptions, Verdict
+from ensemble_runtime.dispatch.port import COMPLETE, Outcome, RequestOptions, Verdict
 
 NAMES = ("a", "b", "c", "d", "e")
 COLUMNS, CLASSES = 2, 3
@@ -32,8 +32,8 @@ class Rows:
         self.x = np.zeros((rows, COLUMNS), np.float32)
         self.whole = np.full((rows, CLASSES), 7, np.float32)
         self.said = np.full((len(NAMES), rows, CLASSES), np.nan, np.float32)
-        self.busy = False
-        """Whether a late member may still report on it."""
+        self.settled = True
+        """False if a late member may still report on it."""
         self.released = 0
 
     def input(self, _: int) -> memoryview:
@@ -63,7 +63,6 @@ class Members:
         self.max_rows, self.in_flight, self.now = 100, 0, 100.0
         self.away = away
         self.matrices = np.random.default_rng(8).normal(size=(len(NAMES), COLUMNS, CLASSES)) + 2 * np.eye(2, 3)
-        self.full = False
         self.asked: list[tuple[str, ...]] = []
         self.own: list[Rows] = []
 
@@ -75,13 +74,11 @@ class Members:
         return (shares / shares.sum(axis=-1, keepdims=True)).astype(np.float32)
 
     def lease(self, rows: int, shapes: Sequence[tuple[int, ...]]) -> Rows:
-        if self.full:
-            raise OverloadedError("full", 1.0)
         self.own.append(Rows(rows, shapes))
         return self.own[-1]
 
     def submit(self, lease: Rows, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
-        assert not lease.busy, "a late report would be taken for one of this stage"
+        assert lease.settled, "a late report would be taken for one of this stage"
         names = options.only or NAMES
         needed = self.config.serving.quorum.min_members if options.min_members is None else options.min_members
         self.asked.append(names)
@@ -95,7 +92,8 @@ class Members:
         if not missing:
             done(COMPLETE)
             return
-        lease.busy = late = LATE in missing.values()
+        late = LATE in missing.values()
+        lease.settled = not late
         if late:
             self.now += max(0.0, DEADLINE - options.age)
         if len(names) - len(missing) >= needed:
@@ -174,26 +172,19 @@ def test_stages_are_bypassed_while_member_is_missing() -> None:
     assert pipeline.asked[7:][0] == NAMES and pipeline.asked[8] == ("a", "b")
 
 
-def test_fallback_without_capacity_reports_reason() -> None:
-    pipeline = Members(3, [["a", "b"], ["c"]], {"b": FAILED})
-    pipeline.full = True
-    outcome, _ = ask(CascadePipeline(pipeline, pipeline), np.zeros((2, COLUMNS), np.float32))
-    assert not outcome.answered
-    assert outcome.missing["b"] == FAILED and "queue was full" in outcome.missing["c"]
-
-
-@pytest.mark.parametrize("away", [FAILED, LATE])
-def test_cancellation_also_cancels_fallback(away: str) -> None:
+@pytest.mark.parametrize(("away", "separate_leases"), [(FAILED, 0), (LATE, 1)])
+def test_cancellation_also_cancels_fallback(away: str, separate_leases: int) -> None:
     pipeline = Members(4, [["a", "b"], ["c"]], {"b": away})
     cascade = CascadePipeline(pipeline, pipeline)
     lease, answer = Rows(1, [(COLUMNS,)]), pipeline.submit
 
     def submit(asked: Rows, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
-        if asked is lease:
+        if options.only == ("a", "b"):
             answer(asked, options, done)
 
     pipeline.submit = submit
     cascade.submit(lease, RequestOptions(), lambda _: pytest.fail("nobody waits for it"))
-    assert len(pipeline.own) == 1 and not pipeline.own[0].released
+    assert [each.released for each in pipeline.own] == [0] * separate_leases
     cascade.cancel(lease)
-    assert pipeline.own[0].released == lease.released == 1
+    assert [each.released for each in pipeline.own] == [1] * separate_leases
+    assert lease.released == 1

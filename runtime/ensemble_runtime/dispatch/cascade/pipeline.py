@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -20,7 +19,8 @@ from numpy.typing import NDArray
 from ensemble_runtime.combine.early_exit import ExitThreshold
 from ensemble_runtime.combine.rules.base import ALL_ROWS, Array, Rows
 from ensemble_runtime.dispatch.cascade.audit import CascadeAudit, DriftDetector, ExitRecord
-from ensemble_runtime.dispatch.cascade.stages import CascadeStages, PartialSum, QuorumFallback, bytes_by_row
+from ensemble_runtime.dispatch.cascade.fallback import FallbackQuery, PartialSum, QuorumFallback
+from ensemble_runtime.dispatch.cascade.stages import CascadeStages, bytes_by_row
 from ensemble_runtime.dispatch.port import (
     COMPLETE,
     CascadeStatus,
@@ -71,7 +71,7 @@ class CascadePipeline:
         self.stages = CascadeStages(self.config)
         self.inputs = range(len(self.config.inputs))
         self.outcomes = self.stages.outcomes()
-        self.remaining = QuorumFallback(pipeline, self.stages)
+        self.remaining = QuorumFallback(pipeline, self.stages, loop)
         self.bypass_until = 0.0
         self._counts = counts or SharedCounters.alone(len(self.stages) + 4)
         self.counts = self._counts.own
@@ -317,13 +317,13 @@ class _CascadeRequest:
         quorum, age = cascade.config.serving.quorum, options.age + now - self.started
         assert quorum is not None
         lacking = quorum.min_members - len(present)
-        over = age * 1000 >= min(quorum.deadline_ms, (options.timeout or math.inf) * 1000)
-        if not others or (over and lacking <= 0):
+        timeout = options.timeout or cascade.config.serving.timeout_ms / 1000
+        # A request that has its quorum responds at the deadline. One that lacks it waits until its timeout.
+        max_age = timeout if lacking > 0 else min(timeout, quorum.deadline_ms / 1000)
+        if not others or (age >= max_age and lacking <= 0):
             self._finish_partial(known)
             return
-        fallback = RequestOptions(
-            options.priority, options.timeout, max(0, lacking), individually=True, age=age, only=others
-        )
+        fallback = RequestOptions(options.priority, options.timeout, max(0, lacking), individually=True, only=others)
         every = np.arange(self.lease.rows)[ALL_ROWS if rows is None else rows]
         for stage in range(self.stage + 1, len(stages)):
             cascade.counts[stage] += len(every)
@@ -334,7 +334,8 @@ class _CascadeRequest:
             else:
                 self.done(Outcome(outcome.verdict, dict(known.missing)))
 
-        cascade.remaining.submit(self.lease, every, known, fallback, done)
+        query = FallbackQuery(self.lease, every, known, fallback, arrived=now - age, max_age=max_age, done=done)
+        cascade.remaining.submit(query)
 
     def _finish_partial(self, known: PartialSum) -> None:
         """Complete the request with a partial response from the members that are present."""

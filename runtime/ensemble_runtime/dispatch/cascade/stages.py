@@ -1,11 +1,9 @@
-"""The stages of a cascade, their exit thresholds, and the fallback that reaches a quorum when members are missing."""
+"""The stages of a cascade and their exit thresholds."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
 from itertools import accumulate
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,7 +13,7 @@ from ensemble_runtime.combine.early_exit import ExitThreshold, StagedSum
 from ensemble_runtime.combine.rules.base import ALL_ROWS, Array, Rows
 from ensemble_runtime.config import Datatype, RuntimeConfig
 from ensemble_runtime.config.serving import Quorum
-from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, RequestOptions, Verdict
 
 _DEFAULT_OPTIONS = RequestOptions()
 
@@ -154,71 +152,6 @@ def to_ranges(rows: Rows) -> tuple[tuple[int, int], ...]:
             first = row
         last = row
     return (*found, (first, last - first + 1))
-
-
-@dataclass(frozen=True, slots=True)
-class PartialSum:
-    """The members' results so far for the undecided rows of a request."""
-
-    total: Array
-    """The weighted sum over the members that are present."""
-    present: tuple[str, ...]
-    missing: Mapping[str, str]
-    """The reason for each missing member."""
-
-
-class QuorumFallback:
-    """Queries all remaining members at once when members of a stage are missing.
-
-    It uses a separate lease: a late report on the original lease would be mistaken for one of the new results.
-    """
-
-    def __init__(self, pipeline: Pipeline[Any], stages: CascadeStages) -> None:
-        self._pipeline = pipeline
-        self._stages = stages
-        self._leases: dict[int, Any] = {}
-        """The separate leases, by the id of the original lease."""
-
-    def submit(
-        self,
-        lease: Any,
-        rows: NDArray[np.intp],
-        known: PartialSum,
-        options: RequestOptions,
-        done: Callable[[PartialSum, Outcome], None],
-    ) -> None:
-        """Query the members in `options.only`, then call `done` with the updated sum and the outcome."""
-        pipeline, names = self._pipeline, options.only or ()
-        try:
-            own = pipeline.lease(len(rows), lease.shapes)
-        except OverloadedError:
-            skipped = dict.fromkeys(names, "was skipped because the queue was full")
-            done(replace(known, missing={**known.missing, **skipped}), Outcome(Verdict.TIMED_OUT, skipped))
-            return
-        for index in range(len(pipeline.config.inputs)):
-            bytes_by_row(own.input(index), len(rows))[:] = bytes_by_row(lease.input(index), lease.rows)[rows]
-
-        def answered(outcome: Outcome) -> None:
-            del self._leases[id(lease)]
-            more = self._add_outputs(known, own, names, outcome)
-            pipeline.release(own)
-            done(more, outcome)
-
-        self._leases[id(lease)] = own
-        pipeline.submit(own, options, answered)
-
-    def cancel(self, lease: Any) -> None:
-        """Cancel the fallback query of a request, if there is one."""
-        if (own := self._leases.pop(id(lease), None)) is not None:
-            self._pipeline.cancel(own)
-
-    def _add_outputs(self, known: PartialSum, own: Any, names: Sequence[str], outcome: Outcome) -> PartialSum:
-        missing = {**known.missing, **outcome.missing}
-        if not outcome.answered:
-            return replace(known, missing=missing)
-        present = [name for name in names if name not in missing]
-        total = known.total + self._stages.sum_of(own, present, slice(None))
-        return PartialSum(total, (*known.present, *present), missing)
 
 
 def bytes_by_row(tensor: memoryview, rows: int) -> NDArray[np.uint8]:
