@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from ensemble_operator.data.values import convert_array, convert_values
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.batches import Batch, Selection, TableReader
+from ensemble_runtime.util.npz import load_numpy_file
 
 Array = NDArray[Any]
 
@@ -114,7 +115,7 @@ class NumpyReader(MappingReader):
         self.source = source
         self._kind = kind
         with self._report_errors():
-            loaded = np.load(stream, allow_pickle=False)
+            loaded = load_numpy_file(stream)
         super().__init__({"": loaded} if isinstance(loaded, np.ndarray) else loaded, source)
         self._loaded: dict[str, Array | list[Any]] = {}
 

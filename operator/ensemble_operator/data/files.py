@@ -132,6 +132,8 @@ def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = (), warn: Wa
     """
     import numpy as np
 
+    from ensemble_runtime.util.npz import write_npz
+
     try:
         match file.suffix.lower():
             case ".csv" | ".tsv":
@@ -149,7 +151,7 @@ def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = (), warn: Wa
                     raise DataError(f"{file}: .npy holds one array, but the outputs are {', '.join(arrays)}; use .npz")
                 np.save(file, np.asarray(next(iter(arrays.values()))), allow_pickle=False)
             case _:
-                np.savez(file, allow_pickle=False, **{name: np.asarray(x) for name, x in arrays.items()})
+                write_npz(file, {name: np.asarray(x) for name, x in arrays.items()})
     except OSError as error:
         raise DataError(f"{file}: {error.strerror or error}") from error
 

@@ -49,6 +49,7 @@ from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.util.npz import write_npz
 
 _ROWS_PER_REQUEST = 256
 _Outputs = Mapping[str, Any]
@@ -365,7 +366,7 @@ def _evaluate(
         request |= {"agreement": requested.agreement or under_load, "eased": under_load}
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "arrays.npz"
-        np.savez(file, allow_pickle=False, **arrays)
+        write_npz(file, arrays)
         (report,) = run_runtime_command("evaluate", document=request | {"arrays": str(file)})
     if "cascade" in report and (error := _cascade_error(spec, Cascade(same_answer=SameAnswer.ALWAYS))):
         report["cascade"]["refused"] = error

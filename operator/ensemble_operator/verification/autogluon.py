@@ -6,8 +6,6 @@ import tempfile
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-import numpy as np
-
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.messages import note_if_no_tty
 from ensemble_operator.verification.members import describe_data_file, request_outputs
@@ -16,6 +14,7 @@ from ensemble_runtime.config.autogluon import PredictorCheckRequest
 from ensemble_runtime.config.library_check import MemberCheck
 from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.config.transforms.autogluon import AutoGluonOptions
+from ensemble_runtime.util.npz import write_npz
 
 
 def check_predictor(served: ServedItems) -> MemberCheck:
@@ -44,6 +43,6 @@ def check_predictor(served: ServedItems) -> MemberCheck:
             is_stacked=is_stacked(served.spec.inputs),
         )
         arrays = {name: values.astype(str) if values.dtype == object else values for name, values in outputs.items()}
-        np.savez(request.served, allow_pickle=False, **arrays)
+        write_npz(request.served, arrays)
         (record,) = run_runtime_command("autogluon", "verify", document=request.model_dump(mode="json", by_alias=True))
     return MemberCheck.model_validate(record)

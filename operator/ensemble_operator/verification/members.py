@@ -8,8 +8,6 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import numpy as np
-
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.client.server import ServedModel
@@ -24,6 +22,7 @@ from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.library_check import DataFile, LibraryCheckRequest, MemberCheck
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.util.npz import write_npz
 
 _ROWS_PER_REQUEST = 256
 _TABULAR_TOLERANCE = Tolerance(1e-4)
@@ -105,7 +104,7 @@ def check_members(served: ServedRows, source: RowSource, tolerance: float | None
     }
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder:
         file = Path(folder, "served.npz")
-        np.savez(file, allow_pickle=False, **{name: x for name, x in served.outputs.items() if "@" in name})
+        write_npz(file, {name: x for name, x in served.outputs.items() if "@" in name})
         request = LibraryCheckRequest(
             members=tuple(members),
             inputs=spec.inputs,

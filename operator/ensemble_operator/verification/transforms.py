@@ -21,6 +21,7 @@ from ensemble_operator.verification.rows import RowSource
 from ensemble_operator.verification.samples import record_samples
 from ensemble_operator.verification.served_items import ServedItems
 from ensemble_runtime.config.library_check import MemberCheck
+from ensemble_runtime.util.npz import write_npz
 from ensemble_runtime.util.samples import Samples
 
 _MAX_ROW_BYTES = 2**27
@@ -56,7 +57,7 @@ def check_members_on_rows(
     manifest = update_spec(manifest, transforms=None, serving=serving)
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder, start_server(manifest) as server:
         source = RowSource(Path(folder, "rows.npz"), DataOptions(), len(rows.items))
-        np.savez(source.path, allow_pickle=False, **rows.inputs)
+        write_npz(source.path, rows.inputs)
         served_rows = serve_rows(server, source)
         checks = check_members(served_rows, source, tolerance) if compare else []
         is_mismatch = any(check.is_mismatch for check in checks)

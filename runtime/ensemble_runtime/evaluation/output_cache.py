@@ -25,6 +25,7 @@ from ensemble_runtime.evaluation.metrics import Array
 from ensemble_runtime.evaluation.trials import TrialResult, join_rows
 from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.storage.cache import FetchedModel
+from ensemble_runtime.util.npz import write_npz
 
 Ranges = dict[str, tuple[TensorRange, float]]
 """See `TrialResult.ranges`."""
@@ -109,7 +110,7 @@ class OutputCache:
         arrays["memory"] = np.array(results.memory_bytes)
         arrays["unknown"] = np.array(json.dumps(results.unknown_categories))
         buffer = io.BytesIO()
-        np.savez(buffer, allow_pickle=False, **arrays)
+        write_npz(buffer, arrays)
         self._open(member).write(self._name_entry(member, "outputs"), buffer.getbuffer())
 
     def read_ranges(self, member: Member, rows: Array) -> Ranges | None:

@@ -12,6 +12,7 @@ from pydantic import Field
 from ensemble_runtime.config import RuntimeConfig, Schema
 from ensemble_runtime.evaluation.agreement import OfflineCombiner
 from ensemble_runtime.evaluation.variants import VariantRunner
+from ensemble_runtime.util.npz import write_npz
 
 _MAX_MISSING_SHARE = 0.5
 """If a member lacks more rows, a server with its larger batches is the faster way to run them."""
@@ -48,7 +49,7 @@ def recall_outputs(request: RecallRequest, cache: Path, emit: Callable[[object],
     for index, spec in enumerate(config.outputs):
         arrays[spec.name] = combined[index]
         arrays |= {f"{spec.name}@{name}": own[index] for name, own in outputs.items()}
-    np.savez(request.folder / "outputs.npz", allow_pickle=False, **arrays)
+    write_npz(request.folder / "outputs.npz", arrays)
     return {
         "seconds": {variant.member.name: variant.seconds for variant in variants},
         "unknownCategories": {x.member.name: x.results.unknown_categories for x in variants if x.results is not None},

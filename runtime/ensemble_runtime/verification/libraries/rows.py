@@ -14,6 +14,7 @@ import numpy as np
 
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.library_check import DataFile
+from ensemble_runtime.util.npz import load_numpy_file
 from ensemble_runtime.verification.libraries.base import Array, NoReferenceError, Subject
 
 _COMPRESSION_SUFFIXES = (".gz", ".zst", ".zstd")
@@ -117,7 +118,7 @@ def _read(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
 
 
 def _read_numpy(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
-    loaded = np.load(file.path, allow_pickle=False)
+    loaded = load_numpy_file(file.path)
     arrays = {inputs[0].name: loaded} if isinstance(loaded, np.ndarray) else dict(loaded)
     columns = {name: values for name, values in arrays.items() if values.ndim == 1}
     for spec in inputs:
