@@ -20,14 +20,15 @@ RUN python3 -m venv /opt/builder \
 ENV INSTALL="/opt/builder/bin/pip --python /opt/ensembles/bin/python install --require-hashes --requirement"
 ARG VARIANT=onnx
 ARG TORCH_INDEX=
-# Wheels of another index have other hashes: torch itself is then pinned by its version alone, all the rest by hash.
+# Wheels of another index have other hashes: torch and torchvision are then pinned by version alone, the rest by hash.
 RUN set -eu; \
     lock=requirements/runtime-${VARIANT}.lock; \
     if [ "${VARIANT}" = full ] && [ -n "${TORCH_INDEX}" ]; then \
       awk '/^[a-z]/ {keep = !/^(torch|triton|cuda-|nvidia-[cn]|onnxruntime-gpu)/} keep' "$lock" > rest.lock; \
       ${INSTALL} requirements/runtime-onnx.lock; \
       ${INSTALL} rest.lock; \
-      /opt/builder/bin/pip --python /opt/ensembles/bin/python install --no-deps --index-url "${TORCH_INDEX}" "$(sed -n 's/^\(torch==[^ ]*\).*/\1/p' "$lock")"; \
+      pins=$(grep -oE '^(torch|torchvision)==[^ ]+' "$lock"); \
+      /opt/builder/bin/pip --python /opt/ensembles/bin/python install --no-deps --index-url "${TORCH_INDEX}" $pins; \
     else \
       ${INSTALL} "$lock"; \
     fi

@@ -1,27 +1,15 @@
-"""The lock files satisfy pyproject.toml."""
+"""The lock files satisfy pyproject.toml, and the images install them."""
 
+import os
 import re
-import tomllib
-from collections.abc import Iterator
+import subprocess
 from pathlib import Path
 
 import pytest
-from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-ROOT = Path(__file__).parents[2]
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-
-
-def required(extras: list[str]) -> Iterator[Requirement]:
-    """Return the project's requirements with these extras, including nested extras."""
-    yield from map(Requirement, PROJECT["dependencies"])
-    for extra in extras:
-        for requirement in map(Requirement, PROJECT["optional-dependencies"][extra]):
-            if canonicalize_name(requirement.name) == PROJECT["name"]:
-                yield from required(sorted(requirement.extras))
-            else:
-                yield requirement
+from support.doc_examples import ROOT
+from support.installations import list_requirements
 
 
 def pins(name: str) -> dict[str, str]:
@@ -43,7 +31,7 @@ def pins(name: str) -> dict[str, str]:
 )
 def test_lock_file_satisfies_requirements(lock: str, extras: list[str]) -> None:
     found = pins(lock)
-    for requirement in required(extras):
+    for requirement in list_requirements(extras):
         name = canonicalize_name(requirement.name)
         assert name in found, f"{name} is not in {lock}.lock: run `make lock`"
         assert requirement.specifier.contains(found[name]), f"{lock}.lock: run `make lock`"
@@ -71,3 +59,20 @@ def test_every_pin_has_a_hash_and_no_file_names_an_index(lock: Path) -> None:
     assert "index-url" not in text and "find-links" not in text
     blocks = re.split(r"^(?=[a-z])", text, flags=re.MULTILINE)[1:]
     assert blocks and all("--hash=sha256:" in block for block in blocks)
+
+
+def test_full_image_with_torch_index_lacks_only_gpu_packages(tmp_path: Path) -> None:
+    """Runs the Dockerfile's installation step, with a pip that prints what it would install."""
+    dockerfile = (ROOT / "runtime" / "Dockerfile").read_text().replace("\\\n", "")
+    (step,) = re.findall(r"^RUN (.*TORCH_INDEX.*)", dockerfile, re.MULTILINE)
+    (tmp_path / "requirements").symlink_to(ROOT / "requirements")
+    variables = {"VARIANT": "full", "TORCH_INDEX": "https://example.com/cpu", "INSTALL": "cat", "PATH": os.defpath}
+
+    script = step.replace("/opt/builder/bin/pip", "echo")
+    output = subprocess.check_output(["sh", "-c", script], cwd=tmp_path, env=variables, text=True)
+
+    locked = pins("runtime-full")
+    assert f"https://example.com/cpu torch=={locked['torch']} torchvision=={locked['torchvision']}\n" in output
+    installed = {canonicalize_name(name) for name in re.findall(r"([\w.-]+)==", output)}
+    for name in locked.keys() - installed:
+        assert name.startswith(("cuda-", "nvidia-", "onnxruntime-gpu", "triton"))

@@ -1,0 +1,85 @@
+"""Real installations of the project's wheel, with the lowest or the newest versions of its dependencies.
+
+Unlike those of `environments.py`, they share no package with this environment, and they need a package index.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import tomllib
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+from support.doc_examples import ROOT
+from support.environments import CACHE, UV
+from support.main_job import run
+
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+PYTHON_VERSIONS = [
+    classifier.rpartition(" ")[2]
+    for classifier in PROJECT["classifiers"]
+    if classifier.startswith("Programming Language :: Python :: ")
+]
+"""The declared versions, from the oldest to the newest."""
+
+
+def list_requirements(extras: Iterable[str]) -> list[Requirement]:
+    """Return the project's third-party requirements with these extras, and with the extras that they include."""
+    requirements = [Requirement(line) for line in PROJECT["dependencies"]]
+    for extra in extras:
+        for line in PROJECT["optional-dependencies"][extra]:
+            requirement = Requirement(line)
+            if requirement.name == PROJECT["name"]:
+                requirements += list_requirements(sorted(requirement.extras))
+            else:
+                requirements.append(requirement)
+    return list(dict.fromkeys(requirements))
+
+
+def install_project(folder: Path, wheel: Path, extras: Iterable[str], *, python: str, resolution: str) -> Path:
+    """Install the wheel into a new environment, and return its `bin` folder.
+
+    Args:
+        python: A version, such as `3.14`.
+        resolution: uv's strategy, `lowest-direct` or `highest`.
+    """
+    extras = list(extras)
+    run(UV, "venv", "--no-project", "--python", _provide_python(python), folder)
+    # uv counts only what the command names as direct, and would give the wheel's requirements their newest versions.
+    requirements = [f"{wheel}[{','.join(extras)}]", *list_requirements(extras)]
+    options = ["--python", folder / "bin" / "python", "--resolution", resolution, "--only-binary", ":all:"]
+    run(UV, "pip", "install", *options, *requirements, cwd=folder)
+    return folder / "bin"
+
+
+def _provide_python(version: str) -> Path:
+    """Return an interpreter of this version from the PATH, from conda-forge, or else from uv."""
+    name = f"python{version}"
+    on_path = shutil.which(name)
+    if on_path and _can_run(on_path, "--version"):  # pyenv has shims for versions that are not active
+        return Path(on_path)
+
+    prefix = CACHE.with_name("python") / version
+    from_conda = prefix / "bin" / name
+    if not _can_run(from_conda, "--version"):
+        channel = ["--override-channels", "--channel", "conda-forge"]
+        _can_run("micromamba", "create", "--yes", "--prefix", prefix, *channel, f"python={version}")
+    if from_conda.exists():
+        return from_conda
+
+    if not _can_run(UV, "python", "install", "--no-bin", version):
+        give_up = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
+        give_up(f"{name} is not on the PATH, and neither micromamba nor uv can install it")
+    return Path(run(UV, "python", "find", "--no-project", version).stdout.strip())
+
+
+def _can_run(*command: str | Path) -> bool:
+    try:
+        return subprocess.run(command, capture_output=True).returncode == 0
+    except FileNotFoundError:
+        return False
