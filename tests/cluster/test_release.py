@@ -11,6 +11,7 @@ import tarfile
 import tomllib
 import zipfile
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -22,6 +23,7 @@ from support.testbed.helm import Helm
 
 IMAGES = ("operator", "runtime-onnx", "runtime-full", "runtime-cuda12")
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+PREVIOUS_RELEASE = "a490328a"
 REGISTRY = "registry.example.com/ml"
 
 
@@ -78,6 +80,29 @@ def test_chart_and_install_yaml_name_the_released_images(dist: Path) -> None:
     jobs = yaml.safe_load((ROOT / ".github" / "workflows" / "release.yml").read_text())["jobs"]
     pushed = jobs["images"]["strategy"]["matrix"]["include"]
     assert images == {f"{REGISTRY}/{one['image']}:{VERSION}{one['suffix']}" for one in pushed}
+
+
+def render_operator(helm: Helm, chart: Path) -> dict[str, Any]:
+    objects = yaml.safe_load_all(helm("template", "ensembles", str(chart), "--show-only", "templates/deployment.yaml"))
+    (deployment,) = objects
+    return deployment["spec"]
+
+
+def test_upgrade_from_the_previous_chart_replaces_the_operator(helm: Helm, tmp_path: Path) -> None:
+    """A Deployment replaces its pods only if their template changes, and its selector must not change."""
+    archive = subprocess.run(["git", "archive", PREVIOUS_RELEASE, "charts", "crds"], cwd=ROOT, capture_output=True)
+    if archive.returncode != 0:
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(f"this checkout lacks {PREVIOUS_RELEASE}")
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
+
+    old = render_operator(helm, tmp_path / "charts" / "ensembles")
+    new = render_operator(helm, ROOT / "charts" / "ensembles")
+
+    (old_container,) = old["template"]["spec"]["containers"]
+    (new_container,) = new["template"]["spec"]["containers"]
+    assert new_container["image"].endswith(f"/ensemble-operator:{VERSION}")
+    assert new_container["image"] != old_container["image"]
+    assert new["selector"] == old["selector"]
 
 
 def test_install_yaml_installs_into_an_empty_cluster(dist: Path, tmp_path: Path) -> None:

@@ -7,10 +7,15 @@ import sys
 import tomllib
 from importlib.metadata import version
 from pathlib import Path
+from types import SimpleNamespace
 
+import onnxruntime
 import pytest
+from onnx import TensorProto, helper
 
 from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_runtime.backends.onnx import session
+from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.optional_dependencies import EXTRAS
 
@@ -60,6 +65,24 @@ def test_model_format_names_missing_extra(tmp_path: Path) -> None:
     read = f"read_signature(Path({str(file)!r}), ModelFormat.ONNX)"
     done = run(f"{absent}; from ensemble_runtime.backends.registry import *; {read}")
     assert done.stderr.endswith(f"ONNX needs a package: onnx is not installed; {suggest_extras('runtime')}\n")
+
+
+@pytest.mark.parametrize(("python", "remedy"), [((3, 13), "tokenizers"), ((3, 14), "use Python 3.11 to 3.13")])
+def test_graph_with_custom_operators_names_a_remedy_that_works(
+    python: tuple[int, int], remedy: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = helper.make_node("StringUpper", ["x"], ["y"], domain="ai.onnx.contrib")
+    x, y = (helper.make_tensor_value_info(name, TensorProto.STRING, ["rows"]) for name in "xy")
+    opsets = [helper.make_opsetid("", 17), helper.make_opsetid("ai.onnx.contrib", 1)]
+    model = helper.make_model(helper.make_graph([node], "upper", [x], [y]), opset_imports=opsets, ir_version=9)
+    options = onnxruntime.SessionOptions()
+    monkeypatch.setitem(sys.modules, "onnxruntime_extensions", None)
+    monkeypatch.setattr(session, "sys", SimpleNamespace(version_info=python))
+
+    with pytest.raises(ModelInvalidError, match="onnxruntime-extensions") as caught:
+        session.retry_with_extensions(options, lambda: onnxruntime.InferenceSession(model.SerializeToString(), options))
+
+    assert remedy in str(caught.value)
 
 
 def test_local_file_does_not_shadow_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import runpy
 import shutil
 import subprocess
@@ -9,8 +10,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from packaging.specifiers import SpecifierSet
 
 from support.doc_examples import ROOT
+from support.installations import PROJECT, PYTHON_VERSIONS
 
 SCRIPT = ROOT / "tools" / "release.py"
 RELEASE = runpy.run_path(str(SCRIPT))
@@ -30,8 +33,25 @@ def test_set_version_updates_every_copy(checkout: Path) -> None:
     old = RELEASE["read_version"](checkout)
     RELEASE["set_version"]("31.4.15", checkout)
     assert RELEASE["read_version"](checkout) == "31.4.15"
-    for name in ("charts/ensembles/Chart.yaml", "docs/tutorials/kubernetes.md", "examples/kubernetes/pvc.yaml"):
+    names = ("README.md", "charts/ensembles/Chart.yaml", "docs/tutorials/kubernetes.md", "examples/kubernetes/pvc.yaml")
+    for name in names:
         assert "31.4.15" in (checkout / name).read_text() and old not in (checkout / name).read_text()
+
+
+def test_newest_release_in_the_changelog_is_this_version() -> None:
+    headings = re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    releases = [heading for heading in headings if heading != "Unreleased"]
+    assert releases[0] == RELEASE["read_version"]()
+
+
+def test_declared_and_documented_python_versions_agree() -> None:
+    accepted = SpecifierSet(PROJECT["requires-python"])
+    assert list(accepted.filter(f"3.{minor}" for minor in range(30))) == PYTHON_VERSIONS
+
+    pages = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *ROOT.glob("docs/**/*.md")]
+    text = "\n".join(page.read_text() for page in pages)
+    documented = set(re.findall(r"Python 3\.\d+ (?:to 3\.\d+|or later|or newer)", text))
+    assert documented == {f"Python {PYTHON_VERSIONS[0]} to {PYTHON_VERSIONS[-1]}"}
 
 
 def test_differing_chart_version_is_rejected(checkout: Path) -> None:
