@@ -1,60 +1,31 @@
-"""From a wheel, `init --data`, `verify --write`, `up` and `predict` give the libraries' own results."""
+"""From a wheel, `init --data`, `verify --write`, `up` and `predict` give the libraries' own results.
+
+tests/smoke runs this job in `make test`. These are its variants with pickled code and with published models.
+"""
 
 from __future__ import annotations
 
 import json
 import os
-import shutil
-import socket
-import subprocess
-import sys
-import sysconfig
-import time
-import urllib.request
-import venv
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 import pytest
 
-from support.doc_examples import ROOT
+from support.main_job import read_cells, run, serve
 from support.messy_blend import MODEL_FILES, write_blend
+from support.wheels import install_wheel
 
 pytestmark = pytest.mark.timeout(1500)
 
-START_SECONDS = 300
 REVIEW = "The first hour is a delight, warm and clever. " * 80 + "Then it collapses into a dull, insulting mess. " * 40
 TEXTS = ["A wonderful film.", REVIEW, " ".join(reversed(REVIEW.split(". "))), "naïve café — “awful” 🙂 " * 300]
 
 
 @pytest.fixture(scope="module")
 def ensemblectl(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Install the wheel into a new environment, which borrows only the third-party packages of this one."""
-    folder = tmp_path_factory.mktemp("wheel")
-    source = folder / "source"
-    for name in ("operator", "runtime"):
-        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__", "*.egg-info"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, source)
-    build = [sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", folder, source]
-    subprocess.run(build, check=True, capture_output=True)
-    shutil.rmtree(source)
-    venv.create(folder / "venv", symlinks=True)
-    install = [
-        sys.executable,
-        "-m",
-        "pip",
-        "--python",
-        folder / "venv/bin/python",
-        "install",
-        "--no-deps",
-        "--no-index",
-    ]
-    subprocess.run([*install, *folder.glob("*.whl")], check=True, capture_output=True)
-    (packages,) = folder.glob("venv/lib/*/site-packages")
-    (packages / "borrowed.pth").write_text(sysconfig.get_path("purelib"))
-    return folder / "venv/bin/ensemblectl"
+    return install_wheel(tmp_path_factory.mktemp("wheel"))
 
 
 @pytest.fixture(autouse=True)
@@ -62,12 +33,6 @@ def _own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HF_HOME", os.environ.get("HF_HOME", str(Path.home() / ".cache" / "huggingface")))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-
-
-def run(*command: object) -> subprocess.CompletedProcess[str]:
-    done = subprocess.run(list(map(str, command)), capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done
 
 
 def run_main_job(ensemblectl: Path, *init_arguments: str) -> tuple[np.ndarray, list[dict]]:
@@ -79,33 +44,11 @@ def run_main_job(ensemblectl: Path, *init_arguments: str) -> tuple[np.ndarray, l
         run(ensemblectl, "verify", "ensemble.yaml", "--data", "rows.csv", "--write", "-o", "json").stdout
     )
     assert {member["result"] for member in report["members"]} == {"match"}, report
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    url = f"http://127.0.0.1:{port}"
-    with subprocess.Popen([ensemblectl, "up", "ensemble.yaml", "--port", str(port)]) as server:
-        try:
-            wait_until_ready(url, server)
-            run(ensemblectl, "predict", url, "--data", "rows.csv", "--save", "served.npz")
-            with urllib.request.urlopen(f"{url}/metrics") as response:
-                lines = response.read().decode().splitlines()
-        finally:
-            server.terminate()
-    verified = [float(line.split()[-1]) for line in lines if line.startswith("ensemble_cell_verified")]
-    assert verified and all(verified)
+    with serve(ensemblectl, "ensemble.yaml") as url:
+        run(ensemblectl, "predict", url, "--data", "rows.csv", "--save", "served.npz")
+        assert {cell["verification"] for cell in read_cells(url, "job")} == {"Verified"}
     with np.load("served.npz") as served:
         return served[served.files[0]], report["members"]
-
-
-def wait_until_ready(url: str, server: subprocess.Popen[bytes]) -> None:
-    deadline = time.monotonic() + START_SECONDS
-    while server.poll() is None and time.monotonic() < deadline:
-        try:
-            urllib.request.urlopen(f"{url}/v2/health/ready").close()
-            return
-        except OSError:
-            time.sleep(0.2)
-    pytest.fail(f"the server did not become ready; exit code {server.poll()}")
 
 
 @pytest.mark.slow
