@@ -33,7 +33,7 @@ from ensemble_runtime.transforms.base import (
     TransformContext,
     TransformError,
 )
-from ensemble_runtime.util.nifti import InvalidNiftiError, check_nifti, format_size, is_compressed
+from ensemble_runtime.util.nifti import InvalidNiftiError, check_nifti, format_size, has_finite_voxels, is_compressed
 
 Properties = dict[str, Any]
 """nnU-Net's record of a scan: its geometry, and how it was cropped and resampled."""
@@ -77,10 +77,18 @@ class NnUNet(Transform[NnUNetOptions]):
     def _check_files(self, item: Tensors) -> None:
         sizes = {}
         for spec in self.context.items.inputs:
+            content = item[spec.name].tobytes()
             try:
-                sizes[spec.name] = check_nifti(item[spec.name].tobytes(), self.options.max_voxels).size
+                header = check_nifti(content, self.options.max_voxels)
             except InvalidNiftiError as error:
                 raise InvalidItemError(f"{spec.name}: {error}") from error
+            # SimpleITK reads such voxels as 0, which is water in a CT scan, and the mask would look plausible.
+            if not has_finite_voxels(content, header):
+                raise InvalidItemError(
+                    f"{spec.name}: got NaN or infinite voxels, expected finite ones; replace them, for example with "
+                    "the intensity of the background"
+                )
+            sizes[spec.name] = header.size
         if len(set(sizes.values())) > 1:
             listed = ", ".join(f"{format_size(size)} in {name}" for name, size in sizes.items())
             raise InvalidItemError(f"got {listed}, expected one size; resample the channels to one grid")
@@ -107,8 +115,11 @@ class NnUNet(Transform[NnUNetOptions]):
 
     def _check_voxels(self, voxels: Array, properties: Properties) -> None:
         """Reject values that would silently give an empty mask, and a spacing that would exhaust the memory."""
+        # The stored voxels are finite, but the reader has scaled them and converted them to FP32.
         if not (math.isfinite(voxels.min()) and math.isfinite(voxels.max())):
-            raise InvalidItemError("the scan has NaN or infinite voxels; replace them, for example with 0")
+            raise InvalidItemError(
+                "the scan has voxels that are infinite in FP32; rescale them, or correct `scl_slope` in its header"
+            )
 
         size = [voxels.shape[1 + axis] for axis in self._plans.transpose_forward]
         resampled = tuple(compute_new_shape(size, *self._get_spacings(properties)).tolist())

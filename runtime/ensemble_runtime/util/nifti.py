@@ -1,6 +1,7 @@
 """Checks an untrusted NIfTI file before a library reads it.
 
-ITK allocates what the header claims, and fills the voxels that a truncated file lacks with zeros.
+ITK allocates what the header claims, and fills the voxels that a truncated file lacks with zeros. It also replaces NaN
+and infinite voxels with zeros, so they cannot be detected in the array that it returns.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ import zlib
 from dataclasses import dataclass
 from typing import BinaryIO
 
+import numpy as np
+
 _HEADER_BYTES = 348
 _NIFTI2_HEADER_BYTES = 540
 _MAX_EXTRA_BYTES = 2**24
@@ -20,6 +23,7 @@ _MAX_EXTRA_BYTES = 2**24
 _CHUNK_BYTES = 2**20
 _VOXEL_BYTES = {2: 1, 4: 2, 8: 4, 16: 4, 64: 8, 256: 1, 512: 2, 768: 4, 1024: 8, 1280: 8}
 """By NIfTI's code of each integer and floating-point type."""
+_FLOAT_DTYPES = {16: "f4", 64: "f8"}
 
 
 class InvalidNiftiError(ValueError):
@@ -34,6 +38,10 @@ class NiftiHeader:
     """Voxels along x, y and, for a volume, z."""
     total_bytes: int
     """The uncompressed length of the file."""
+    voxel_offset: int
+    """The position of the first voxel in the uncompressed file."""
+    float_dtype: str | None
+    """NumPy's type of the voxels with their byte order, such as `<f4`. It is None for integers."""
 
 
 def is_compressed(content: bytes | memoryview) -> bool:
@@ -47,9 +55,7 @@ def check_nifti(content: bytes, max_voxels: int) -> NiftiHeader:
     Raises:
         InvalidNiftiError: The file is of another format, truncated or damaged, has several channels, or is too large.
     """
-    stream: BinaryIO | gzip.GzipFile = io.BytesIO(content)
-    if is_compressed(content):
-        stream = gzip.GzipFile(fileobj=stream)
+    stream = _open_stream(content)
     try:
         header = _parse_header(stream.read(_HEADER_BYTES), max_voxels)
         length = _HEADER_BYTES + _count_bytes(stream, header.total_bytes + _MAX_EXTRA_BYTES)
@@ -67,9 +73,33 @@ def check_nifti(content: bytes, max_voxels: int) -> NiftiHeader:
     return header
 
 
+def has_finite_voxels(content: bytes, header: NiftiHeader) -> bool:
+    """Return whether no stored voxel is NaN or infinite. It needs constant memory.
+
+    Args:
+        content: A file that `check_nifti` has accepted.
+        header: The result of that check.
+    """
+    if header.float_dtype is None:
+        return True
+    stream = _open_stream(content)
+    stream.seek(header.voxel_offset)
+    for position in range(header.voxel_offset, header.total_bytes, _CHUNK_BYTES):
+        chunk = stream.read(min(_CHUNK_BYTES, header.total_bytes - position))
+        if not np.isfinite(np.frombuffer(chunk, header.float_dtype)).all():
+            return False
+    return True
+
+
 def format_size(size: tuple[int, ...]) -> str:
     """Format a size as `512 x 512 x 300`."""
     return " x ".join(map(str, size))
+
+
+def _open_stream(content: bytes) -> BinaryIO | gzip.GzipFile:
+    """Return a stream of the uncompressed file."""
+    stream = io.BytesIO(content)
+    return gzip.GzipFile(fileobj=stream) if is_compressed(content) else stream
 
 
 def _count_bytes(stream: BinaryIO | gzip.GzipFile, limit: int) -> int:
@@ -104,7 +134,12 @@ def _parse_header(raw: bytes, max_voxels: int) -> NiftiHeader:
         raise InvalidNiftiError(f"pixdim: got {list(spacing)}, expected the spacing of the voxels")
     if not _HEADER_BYTES <= offset <= _MAX_EXTRA_BYTES:
         raise InvalidNiftiError(f"vox_offset: got {offset:g}, expected {_HEADER_BYTES} to {_MAX_EXTRA_BYTES:,}")
-    return NiftiHeader(size, int(offset) + math.prod(size) * _VOXEL_BYTES[datatype])
+    return NiftiHeader(
+        size=size,
+        total_bytes=int(offset) + math.prod(size) * _VOXEL_BYTES[datatype],
+        voxel_offset=int(offset),
+        float_dtype=order + _FLOAT_DTYPES[datatype] if datatype in _FLOAT_DTYPES else None,
+    )
 
 
 def _find_byte_order(raw: bytes) -> str:

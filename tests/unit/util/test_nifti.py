@@ -5,13 +5,15 @@ from __future__ import annotations
 import gzip
 import math
 import struct
+from collections.abc import Callable
 from contextlib import suppress
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ensemble_runtime.util.nifti import InvalidNiftiError, check_nifti
+from ensemble_runtime.util.nifti import InvalidNiftiError, check_nifti, has_finite_voxels
 from support.nnunet.volumes import HEADER_BYTES, encode_header
 
 LIMIT = 1000
@@ -52,6 +54,32 @@ def test_complete_volume_is_accepted(size: tuple[int, ...], order: str) -> None:
 def test_bad_file_is_rejected_with_its_cause(content: bytes, message: str) -> None:
     with pytest.raises(InvalidNiftiError, match=message):
         check_nifti(content, LIMIT)
+
+
+@pytest.mark.parametrize("encode", [bytes, gzip.compress], ids=["nii", "nii.gz"])
+@pytest.mark.parametrize("dtype", ["<f4", ">f4", "<f8", ">f8"])
+@pytest.mark.parametrize(("index", "value"), [(0, math.nan), (-1, math.nan), (1000, math.inf), (-1, -math.inf)])
+def test_one_voxel_that_is_not_finite_is_found(index: int, value: float, dtype: str, encode: Callable) -> None:
+    size = (65, 64, 64)  # more than one chunk
+    raw_header = encode_header(size, dtype[1:], order=dtype[0])
+    voxels = np.zeros(math.prod(size), dtype)
+    finite = encode(raw_header + voxels.tobytes())
+    header = check_nifti(finite, voxels.size)
+    assert has_finite_voxels(finite, header)
+
+    voxels[index] = value
+    assert not has_finite_voxels(encode(raw_header + voxels.tobytes()), header)
+
+
+def test_bytes_that_are_not_float_voxels_may_look_like_nan() -> None:
+    nan_bytes = b"\xff" * 16
+    integers = encode_header((4, 2), "i2") + nan_bytes
+    assert has_finite_voxels(integers, check_nifti(integers, LIMIT))
+
+    raw_header = bytearray(encode_header((4, 2), "f4"))
+    struct.pack_into("<f", raw_header, 108, HEADER_BYTES + len(nan_bytes))
+    padded = bytes(raw_header) + nan_bytes + bytes(32) + nan_bytes
+    assert has_finite_voxels(padded, check_nifti(padded, LIMIT))
 
 
 def test_every_truncation_is_rejected() -> None:
