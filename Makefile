@@ -14,13 +14,19 @@ LOCK := $(COMPILE) --python-platform linux
 LOCK_HERE := $(COMPILE) --universal pyproject.toml requirements/build.in
 IMAGE_EXTRAS := $(addprefix --extra ,azure cli-core data grpc openvino otel s3 tokenizers trees)
 INSTALL := $(BIN)/python -m pip install --disable-pip-version-check
+UV_INSTALL := $(BIN)/uv pip install --python $(BIN)/python
 # Builds Kubernetes and the images where they are missing, then runs a command where real nodes may start.
 ENCLOSED = $(BIN)/python tests/support/testbed/enclosure.py
 # A machine that is lent for its GPU may have torch, but no network to make .venv with.
 TORCH_PYTHON = $(firstword $(wildcard $(BIN)/python) $(PYTHON))
 CODE := operator runtime tests examples benchmarks tools charts
 REGISTRY ?= localhost
-SLOW_TESTS ?= tests/cluster tests/integration tests/unit
+# tests/compatibility is apart, because all of it needs a network. tests/unit/test_tiers.py checks that no test is left out.
+TESTS := tests/cluster tests/integration tests/smoke tests/unit
+SLOW_TESTS ?= $(TESTS)
+# The markers of `make test-system`, and those that CI leaves to the scheduled workflow.
+SYSTEM := cluster or browser or proxy or extended
+SCHEDULED := slow or hub
 BENCHMARKS := $(shell sed -n 's/^bench-\([a-z0-9-]*\):.*/\1/p' Makefile)
 
 # The tests start hundreds of Python processes, and without cached bytecode each would compile the sources again.
@@ -28,7 +34,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
+.PHONY: help venv demo test test-integration test-compatibility test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds reference docs release lock clean \
 	test-gpu test-hub test-quick test-parsers bench-real bench-score bench-logging bench-trees bench-autogluon bench-autoscale bench-plumbing bench-grpc bench-folds bench-nnunet bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-first-response bench-images bench-partition bench-partition-gpu \
 	bench-gpu bench-photos bench-yolo bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
 
@@ -42,25 +48,32 @@ demo: $(DEMO_READY) ## Train five members, serve them as one ensemble, show what
 demo-torch: $(TORCH_READY) ## The same with neural networks in three formats; downloads torch (3 GB)
 	$(BIN)/python examples/digits/demo.py --torch $(ARGS)
 
-test: lint typecheck ## Check style, types and layers, then run the unit and integration tests
-	$(BIN)/pytest tests/integration tests/unit --numprocesses 3 --durations 10 -m "not (slow or hub or browser or proxy or extended)"
+test: lint ## Check style and layers, then run the fast unit tests and the smoke tests (five minutes)
+	$(BIN)/pytest tests/smoke tests/unit --numprocesses 2 --durations 10 -m "not (lengthy or $(SYSTEM) or $(SCHEDULED))"
+
+test-integration: typecheck ## Check types, then run the integration tests and the lengthy unit tests
+	$(BIN)/pytest tests/integration tests/smoke tests/unit --numprocesses 3 --durations 10 \
+		-m "(integration or lengthy) and not ($(SYSTEM) or $(SCHEDULED))"
+
+test-compatibility: $(DEV_READY) ## Run the quick start with the lowest versions, and on the newest Python (needs PyPI)
+	$(BIN)/pytest tests/compatibility --numprocesses 2 --durations 10 -m "not ($(SCHEDULED))"
 
 test-system: announce $(DEV_READY) ## Run the cluster, browser, proxy and extended tests (needs root, Go, Chromium and nginx)
 	$(BIN)/python tests/support/downloads.py system
-	$(ENCLOSED) $(BIN)/pytest tests/cluster tests/integration tests/unit --numprocesses 3 --durations 10 \
-		-m "(cluster or browser or proxy or extended) and not (slow or hub)"
+	$(ENCLOSED) $(BIN)/pytest $(TESTS) --numprocesses 3 --durations 10 -m "($(SYSTEM)) and not ($(SCHEDULED))"
 
-test-all: test test-system ## Run both of the above
+test-all: test test-integration test-compatibility test-system ## Run all that CI runs
 
 test-slow: $(DEV_READY) ## Run the slow tests: node failures, fault injection and exhaustive variants
 	$(BIN)/python tests/support/downloads.py slow
 	$(ENCLOSED) $(BIN)/pytest $(SLOW_TESTS) --numprocesses 3 --durations 10 -m "slow and not hub"
 
-test-hub: $(DEV_READY) ## Run the tests that need a network: published models from Hugging Face, and the locked CUDA wheels
-	$(BIN)/pytest tests/integration tests/unit --durations 10 -m hub
+test-hub: $(DEV_READY) ## Run the long tests that need a network: published models from Hugging Face, and wheels from PyPI
+	$(BIN)/pytest tests/compatibility --durations 10 -m "$(SCHEDULED)"
+	$(BIN)/pytest $(TESTS) --durations 10 -m hub
 
-test-quick: $(DEV_READY) ## Run the unit tests that start no server
-	$(BIN)/pytest tests/unit --numprocesses 2 -m "not slow and not measures"
+test-quick: $(DEV_READY) ## Run only the fast unit tests
+	$(BIN)/pytest tests/unit --numprocesses 2 -m "not (lengthy or $(SYSTEM) or $(SCHEDULED))"
 
 test-parsers: $(DEV_READY) ## Run the gateway's property tests with 20,000 examples each instead of 100
 	ENSEMBLES_EXAMPLES=20000 $(BIN)/pytest --timeout 3600 tests/unit/gateway
@@ -260,9 +273,15 @@ $(TORCH_READY): $(DEMO_READY)
 	$(INSTALL) --no-build-isolation --editable '.[torch]'
 	@touch $@
 
-$(DEV_READY): pyproject.toml requirements/dev.lock | $(BIN)/python
-	$(INSTALL) --require-hashes --requirement requirements/dev.lock
-	$(INSTALL) --no-build-isolation --no-deps --editable .
+# pip installs only uv, in the version and with the hashes of the lock file.
+$(BIN)/uv: | $(BIN)/python
+	awk '/^[a-z]/ {keep = /^uv==/} keep' requirements/dev.lock >$(VENV)/uv.lock
+	$(INSTALL) --quiet --require-hashes --requirement $(VENV)/uv.lock
+
+$(DEV_READY): pyproject.toml requirements/dev.lock | $(BIN)/uv
+	@echo "Installing the development tools and libraries, torch among them, into $(VENV)"
+	$(UV_INSTALL) --compile-bytecode --require-hashes --requirement requirements/dev.lock
+	$(UV_INSTALL) --no-build-isolation --no-deps --editable .
 	@touch $@ $(DEMO_READY) $(TORCH_READY)
 
 # Both distributions of ONNX Runtime write into the same folder.

@@ -15,6 +15,7 @@ from hypothesis import settings
 from xdist.scheduler import LoadScopeScheduling
 
 from ensemble_operator.cli.output import show_messages_on_stderr
+from support.tiers import MARKED_FOLDERS
 
 # Examples have no deadline, because timings belong in benchmarks. CI draws the same examples in every run.
 EXAMPLES = int(os.environ.get("ENSEMBLES_EXAMPLES", "100"))
@@ -25,8 +26,9 @@ settings.load_profile("ensembles")
 # for, which makes LightGBM, XGBoost and torch many times slower. Child processes inherit the setting.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
-CLUSTER_TESTS = Path(__file__).parent / "cluster"
+TESTS = Path(__file__).parent
 SERIAL_GROUPS = (
+    "tests/smoke/",
     "tests/cluster/machines/",
     "tests/cluster/",
     "tests/integration/members/",
@@ -39,10 +41,11 @@ SERIAL_GROUPS = (
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests in tests/cluster, before `-m` selects by marker."""
+    """Mark tests by their folder, before `-m` selects by marker."""
     for item in items:
-        if item.path.is_relative_to(CLUSTER_TESTS):
-            item.add_marker(pytest.mark.cluster)
+        folder = item.path.relative_to(TESTS).parts[0]
+        if folder in MARKED_FOLDERS:
+            item.add_marker(folder)
 
 
 def pytest_configure() -> None:

@@ -11,7 +11,7 @@ permissions:
 
 jobs:
   test:
-    name: Lint, types, unit, integration and cluster tests
+    name: Lint, types, and all tests that are not scheduled
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
@@ -19,21 +19,7 @@ jobs:
         with:
           persist-credentials: false
           fetch-depth: 0  # the upgrade tests run earlier releases
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.11"
-      - uses: actions/setup-go@v6
-        with:
-          go-version: "1.26"
-          cache: false
-      # With micromamba, the tests take most of Kubernetes from conda-forge instead of building it.
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - name: Free disk space for torch and the test cluster
-        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup /usr/share/swift /opt/hostedtoolcache/CodeQL
-      - name: Install the keys that debootstrap needs for the test images
-        run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
+      - uses: ./.github/actions/prepare-runner
       # The test cluster's nodes need root. The tests also run actionlint on these workflows.
       - name: Run the tests
         run: sudo env "PATH=$PATH" .ci/run

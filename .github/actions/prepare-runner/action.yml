@@ -1,0 +1,26 @@
+name: Prepare the runner
+description: Installs Python, Go and the Debian packages that the tests need.
+
+runs:
+  using: composite
+  steps:
+    - uses: actions/setup-python@v6
+      with:
+        python-version: "3.11"
+    - uses: actions/setup-go@v6
+      with:
+        go-version: "1.26"
+        cache: false
+    # With micromamba, the tests take most of Kubernetes from conda-forge instead of building it.
+    - uses: mamba-org/setup-micromamba@v2
+      with:
+        init-shell: none
+    - name: Free disk space for torch and the test cluster
+      shell: bash
+      run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup /usr/share/swift /opt/hostedtoolcache/CodeQL
+    - name: Install the keys that debootstrap needs for the test images
+      shell: bash
+      run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
+    - name: Install the Debian packages
+      shell: bash
+      run: sudo env "PATH=$PATH" .ci/install-packages
