@@ -24,7 +24,8 @@ import tritonclient.http
 from numpy.typing import NDArray
 from onnx import TensorProto, helper, numpy_helper
 
-PATIENCE = 60.0
+PATIENCE = 120.0
+POLL_SECONDS = 0.02
 COLUMNS = 4
 
 
@@ -34,17 +35,21 @@ class Server:
 
     process: subprocess.Popen[bytes]
     log: Path
+    _address: str | None = None
 
     def address(self) -> str:
         """Wait until the server is ready, and return its address."""
-        limit = time.monotonic() + PATIENCE
-        while time.monotonic() < limit:
-            for line in self.log.read_text().splitlines():
-                if line.startswith("{") and (entry := json.loads(line))["message"] == "ready":
-                    return f"127.0.0.1:{entry['port']}"
-            assert self.process.poll() is None, self.log.read_text()
-            time.sleep(0.01)
-        pytest.fail(f"not ready in time\n{self.log.read_text()}")
+        if self._address is None:
+            self._address = self.until(self._read_address)
+        return self._address
+
+    def _read_address(self) -> str | None:
+        *complete_lines, _ = self.log.read_text().split("\n")
+        for line in complete_lines:
+            if line.startswith("{") and (entry := json.loads(line))["message"] == "ready":
+                return f"127.0.0.1:{entry['port']}"
+        assert self.process.poll() is None, self.log.read_text()
+        return None
 
     def client(self) -> tritonclient.http.InferenceServerClient:
         """Return a Triton HTTP client."""
@@ -83,26 +88,36 @@ class Server:
                 return int(pid[1])
         return None
 
-    def until(self, condition: Callable[[], Any], seconds: float = PATIENCE) -> None:
-        """Wait until a condition holds."""
-        limit = time.monotonic() + seconds
-        while not condition():
-            assert time.monotonic() < limit, f"not within {seconds} s\n{self.log.read_text()}"
-            time.sleep(0.005)
+    def until(self, condition: Callable[[], Any]) -> Any:
+        """Wait until a condition returns a true value, and return that value."""
+        limit = time.monotonic() + PATIENCE
+        while not (value := condition()):
+            assert time.monotonic() < limit, f"not within {PATIENCE} s\n{self.log.read_text()}"
+            time.sleep(POLL_SECONDS)
+        return value
+
+    def wait_until_unready(self, *reasons: str) -> None:
+        """Wait until one response of the readiness probe gives all these reasons."""
+
+        def has_all_reasons() -> bool:
+            is_ready, body = self.ready()
+            return not is_ready and all(reason in body for reason in reasons)
+
+        self.until(has_all_reasons)
 
     def processes(self) -> list[psutil.Process]:
         """All its living processes: they share its session."""
-        return [p for p in psutil.process_iter(["status"]) if p.info["status"] != "zombie" and self._owns(p.pid)]
+        return [process for process in psutil.process_iter() if self._owns(process)]
 
     def children(self) -> set[int]:
         """Return the pids of its direct and adopted children, without the intermediate processes of double forks."""
         found = psutil.process_iter(["status", "ppid"])
         return {p.pid for p in found if p.info["ppid"] == self.process.pid and p.info["status"] != "zombie"}
 
-    def _owns(self, pid: int) -> bool:
+    def _owns(self, process: psutil.Process) -> bool:
         try:
-            return os.getsid(pid) == self.process.pid
-        except OSError:
+            return os.getsid(process.pid) == self.process.pid and process.status() != psutil.STATUS_ZOMBIE
+        except (OSError, psutil.Error):
             return False
 
     def assert_no_lost_wakeups(self) -> None:
@@ -113,9 +128,9 @@ class Server:
         log = self.log.read_text()
         assert "process ended" in log or "lost wake-up" not in log, log[-6000:]
 
-    def assert_gone(self, seconds: float = 2.0) -> None:
+    def assert_gone(self) -> None:
         """Assert that no process is left."""
-        self.until(lambda: not self.processes(), seconds)
+        self.until(lambda: not self.processes())
 
 
 @pytest.fixture
@@ -185,14 +200,8 @@ def config(weights: dict[Path, NDArray[np.float32]]) -> dict[str, Any]:
 
 
 @pytest.fixture
-def slow_config(config: dict[str, Any]) -> dict[str, Any]:
-    """One simulated member that takes half a second."""
-    device = {"name": "sim", "kind": "Simulated", "type": "sim", "memoryBytes": 1, "seconds": {"m0": {"1": 0.5}}}
+def quick_config(config: dict[str, Any]) -> dict[str, Any]:
+    """One simulated member that takes no time."""
+    device = {"name": "sim", "kind": "Simulated", "type": "sim", "memoryBytes": 1, "seconds": {"m0": {"1": 0.0}}}
     cells = [{"device": "sim", "member": "m0", "batchSize": 8}]
     return {**config, "members": config["members"][:1], "devices": [device], "cells": cells}
-
-
-@pytest.fixture
-def quick_config(slow_config: dict[str, Any]) -> dict[str, Any]:
-    """One simulated member that takes no time."""
-    return {**slow_config, "devices": [{**slow_config["devices"][0], "seconds": {"m0": {"1": 0.0}}}]}

@@ -20,6 +20,7 @@ import torch
 from numpy.typing import NDArray
 from tritonclient.utils import InferenceServerException
 
+from support.suspension import HOUR_MS, suspended
 from support.testbed.processes import free_ports
 
 Serve = Callable[..., Any]
@@ -43,9 +44,10 @@ def test_outputs_match_models_while_processes_die(
     server = serve(config)
     mean = np.mean(list(weights.values()), axis=0)
     stop = False
+    answers = [0] * 4
 
-    def ask(seed: int) -> int:
-        random, answers = np.random.default_rng(seed), 0
+    def ask(seed: int) -> None:
+        random = np.random.default_rng(seed)
         while not stop:
             rows = random.random((int(random.integers(1, 20)), 4), "f4")
             try:
@@ -56,38 +58,39 @@ def test_outputs_match_models_while_processes_die(
                 assert "is not ready" in error.message()
                 continue
             np.testing.assert_allclose(found, rows @ mean, rtol=1e-5)
-            answers += 1
-        return answers
+            answers[seed] += 1
+
+    def wait_for_every_client() -> None:
+        before = np.array(answers)
+        server.until(lambda: all(answers > before) or any(client.done() for client in clients))
 
     server.address()
     with ThreadPoolExecutor(4) as pool:
         clients = [pool.submit(ask, seed) for seed in range(4)]
         try:
             for role in ("m0@cpu", "combiner", "forge", "m1@cpu"):
+                wait_for_every_client()
                 pid = server.pid(role)
                 assert pid
                 _kill(pid)
                 server.until(lambda role=role, pid=pid: server.pid(role) not in (None, pid))
                 server.until(lambda: server.ready()[0])
+            wait_for_every_client()
         finally:
             stop = True
-        assert all(client.result(60) for client in clients)
+        for client in clients:
+            client.result()
     server.process.send_signal(signal.SIGTERM)
     assert server.process.wait(30) == 0
     server.assert_gone()
 
 
 def test_not_ready_while_member_has_no_worker(serve: Serve, config: dict[str, Any]) -> None:
-    server = serve(config)
+    server = serve(config | {"serving": {"memberTimeoutMs": HOUR_MS}})
     assert server.ready()[0]
-    for _ in range(3):  # the restart backoff grows each time
-        server.until(lambda: server.pid("m0@cpu"))
-        pid = server.pid("m0@cpu")
-        _kill(pid)
-        server.until(lambda pid=pid: server.pid("m0@cpu") != pid)
-    ready, body = server.ready()
-    assert not ready
-    assert "no worker is ready for m0" in json.loads(body)["error"]
+    with suspended(server.pid("forge")):  # which would fork the replacement
+        _kill(server.pid("m0@cpu"))
+        server.wait_until_unready("no worker is ready for m0")
     server.until(lambda: server.ready()[0])
     assert server.infer(np.ones((1, 4), "f4")).shape == (1, 3)
 
@@ -98,14 +101,11 @@ def test_killed_gateway_restarts_on_same_ports(serve: Serve, config: dict[str, A
     host, port = server.address().split(":")
     for _ in range(2):
         pid = server.pid("gateway")
-        server.process.send_signal(signal.SIGSTOP)  # so that the supervisor does not restart it yet
-        try:
+        with suspended(server.process.pid):  # so that the supervisor does not restart it yet
             _kill(pid)
             server.until(lambda pid=pid: psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
             for each in (int(port), ports["pagePort"]):  # grpcio cannot inherit the supervisor's socket
                 assert not _refused(host, each)
-        finally:
-            server.process.send_signal(signal.SIGCONT)
         server.until(lambda pid=pid: _answers(server) and server.pid("gateway") not in (None, pid))
         server.until(lambda: server.ready()[0])
         assert server.infer(np.ones((9, 4), "f4")).shape == (9, 3)
@@ -132,18 +132,21 @@ def test_sigkill_of_supervisor_leaves_no_process(serve: Serve, config: dict[str,
     host, port = server.address().split(":")
     server.until(lambda: len(server.processes()) == 7)  # supervisor, gateway, combiner, forge and its spare, two cells
     server.process.send_signal(signal.SIGKILL)
-    server.assert_gone(2.0)
+    server.assert_gone()
     # A process is a zombie already when its last threads still hold its sockets.
-    server.until(lambda: _refused(host, int(port)), 2.0)
+    server.until(lambda: _refused(host, int(port)))
 
 
-def test_sigterm_drains_in_flight_request(serve: Serve, slow_config: dict[str, Any]) -> None:
-    server = serve(slow_config)
+def test_sigterm_drains_in_flight_request(serve: Serve, quick_config: dict[str, Any]) -> None:
+    server = serve(quick_config | {"serving": {"drainMs": HOUR_MS, "memberTimeoutMs": HOUR_MS}})
+    host, port = server.address().split(":")
     rows = np.arange(8, dtype="f4").reshape(2, 4)
     with ThreadPoolExecutor(1) as pool:
-        answer = pool.submit(server.infer, rows)
-        server.until(lambda: sum(server.metric("ensemble_inference_pending_request_count").values()) == 1)
-        server.process.send_signal(signal.SIGTERM)
+        with suspended(server.pid("m0@sim")):
+            answer = pool.submit(server.infer, rows)
+            server.until(lambda: sum(server.metric("ensemble_inference_pending_request_count").values()) == 1)
+            server.process.send_signal(signal.SIGTERM)
+            server.until(lambda: _refused(host, int(port)))
         expected = rows.mean(axis=1, keepdims=True) + np.arange(3) / 3
         np.testing.assert_allclose(answer.result(30), expected, rtol=1e-6)
     assert server.process.wait(30) == 0
@@ -223,6 +226,8 @@ def _refused(host: str, port: int) -> bool:
         socket.create_connection((host, port), timeout=10).close()
     except ConnectionRefusedError:
         return True
+    except ConnectionResetError:  # the listener was closed during the handshake
+        return False
     return False
 
 

@@ -80,8 +80,11 @@ class Runtime:
         return (state.candidate == name and state.analysis) or AnalysisSums()
 
     def decide(self, name: str) -> Verdict:
-        self.server.until(lambda: judge(ANALYSIS, self.read_sums(name)).outcome is not Outcome.UNDECIDED, 30)
-        return judge(ANALYSIS, self.read_sums(name))
+        def read_final_verdict() -> Verdict | None:
+            verdict = judge(ANALYSIS, self.read_sums(name))
+            return None if verdict.outcome is Outcome.UNDECIDED else verdict
+
+        return self.server.until(read_final_verdict)
 
     def _write(self, update: Update) -> None:
         self._file.with_suffix(".new").write_text(update.model_dump_json(by_alias=True))

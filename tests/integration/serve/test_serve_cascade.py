@@ -16,8 +16,10 @@ import requests
 import tritonclient.http
 from numpy.typing import NDArray
 from onnx import TensorProto, helper, numpy_helper
+from tritonclient.utils import InferenceServerException
 
 from ensemble_operator.client.server import cascade_counts, discover_model
+from support.suspension import HOUR_MS, suspended
 
 MEMBERS, COLUMNS, CLASSES = 5, 6, 4
 FOLDS = [["m0", "m1", "m4"]]
@@ -205,49 +207,61 @@ def test_thresholds_exit_rows_and_audits_report_agreement(
 
 
 def test_thresholds_relax_under_load_before_rejecting(serve: Callable[..., Any], cascade: dict[str, Any]) -> None:
-    """The capacity is two requests of eight rows."""
+    """The capacity is two requests, and a third one waits."""
     stages, eased = [["m4"], ["m1"]], {"agreement": 0.6, "thresholds": [0, 0]}
     cascade["combination"]["cascade"] = {"sameAnswer": "Always", "stages": stages, "underLoad": eased}
-    cascade["serving"] = {"queueRequests": 2}
+    cascade["serving"] = {"queueRequests": 2, "memberTimeoutMs": HOUR_MS}
     server = serve(cascade)
 
-    def reported_agreements(_: int) -> set[Any]:
-        client = server.client()
-        found = {ask(client, ROWS).get_response().get("parameters", {}).get("agreement") for _ in range(20)}
-        client.close()
-        return found
+    def request_agreement(**options: Any) -> float | None:
+        tensor = tritonclient.http.InferInput("x", list(ROWS.shape), "FP32").set_data_from_numpy(ROWS)
+        with server.client() as client:
+            response = client.infer("ensemble", [tensor], **options).get_response()
+        return response.get("parameters", {}).get("agreement")
 
-    with ThreadPoolExecutor(8) as pool:
-        assert 0.6 in set().union(*pool.map(reported_agreements, range(8)))
+    worker = server.pid(",".join(f"m{i}@cpu" for i in range(MEMBERS)))
+    with ThreadPoolExecutor(3) as pool:
+        with suspended(worker):
+            responses = [pool.submit(request_agreement) for _ in range(3)]
+            server.until(lambda: sum(server.metric("ensemble_inference_pending_requests").values()) == 2)
+            # No metric counts the requests that wait for capacity. This one shows that the gateway has seen one.
+            with pytest.raises(InferenceServerException, match="try again later"):
+                request_agreement(timeout=100_000)  # microseconds
+        assert 0.6 in [response.result() for response in responses]
     (relaxed,) = server.metric("ensemble_cascade_relaxed_requests_total").values()
     assert relaxed > 0
-    assert reported_agreements(0) == {None}
+    assert request_agreement() is None
 
 
 def test_quorum_responds_while_member_hangs(serve: Callable[..., Any], cascade: dict[str, Any]) -> None:
     """The class comes from the other members; once the member is back, the first stage decides rows again."""
-    cascade["serving"] = {"hosting": "Isolated", "quorum": {"minMembers": 4, "deadlineMs": 200}}
+    quorum = {"minMembers": 4, "deadlineMs": 200}
+    cascade["serving"] = {"hosting": "Isolated", "quorum": quorum, "memberTimeoutMs": HOUR_MS}
     server = serve(cascade)
     client = server.client()
-    everything = ask(client, ROWS, return_members=True)
+    everything = ask(client, ROWS, return_members=True, min_members=MEMBERS, deadline=200)
     logits = np.stack([everything.as_numpy(f"y@m{i}") for i in range(MEMBERS - 1)])
     shares = np.exp(logits) / np.exp(logits).sum(axis=-1, keepdims=True)
     expected = shares.mean(axis=0)
 
-    os.kill(server.pid("m4@cpu"), signal.SIGSTOP)
-    for part in (ROWS, ROWS, ROWS[:1], ROWS[:3]):
-        answer = ask(client, part)
-        document = answer.get_response()["parameters"]
-        assert (document["partial"], document["members_used"]) == (True, "m0,m1,m2,m3")
-        assert document["members_missing"] == "m4: did not answer in time"
-        np.testing.assert_allclose(answer.as_numpy("y"), expected[: len(part)], rtol=1e-4)
-    os.kill(server.pid("m4@cpu"), signal.SIGCONT)
+    with suspended(server.pid("m4@cpu")):
+        for part in (ROWS, ROWS, ROWS[:1], ROWS[:3]):
+            answer = ask(client, part)
+            document = answer.get_response()["parameters"]
+            assert (document["partial"], document["members_used"]) == (True, "m0,m1,m2,m3")
+            assert document["members_missing"] == "m4: did not answer in time"
+            np.testing.assert_allclose(answer.as_numpy("y"), expected[: len(part)], rtol=1e-4)
 
-    def used() -> set[str]:
-        answers = [ask(client, row[None]).get_response().get("parameters", {}) for row in ROWS]
-        return {document.get("members_used", "all") for document in answers}
+    last_stages = set()
 
-    server.until(lambda: used() == {"m0,m1,m4", "m0,m1,m2,m4", "all"})
+    def has_exited_at_every_stage() -> bool:
+        for row in ROWS:
+            document = ask(client, row[None]).get_response().get("parameters", {})
+            if not document.get("partial"):
+                last_stages.add(document.get("members_used", "all"))
+        return last_stages == {"m0,m1,m4", "m0,m1,m2,m4", "all"}
+
+    server.until(has_exited_at_every_stage)
     client.close()
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import queue
 import signal
 import ssl
 import threading
@@ -12,6 +13,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,20 +22,21 @@ import pytest
 import tritonclient.grpc
 import tritonclient.http
 import tritonclient.utils.shared_memory as shared
-from tritonclient.utils import InferenceServerException
 
+from support.suspension import HOUR_MS, suspended
 from support.testbed.certificates import certificate
 from support.testbed.processes import free_ports
 
 ROLES = "gateway", "gateway-2"
 CONNECTIONS = 4
+GRPC_CONNECTIONS = 30
 
 
 @pytest.fixture
 def server(serve: Callable[..., Any], quick_config: dict[str, Any]) -> Any:
     """A server with two gateways that also share the gRPC port."""
     (port,) = free_ports(1)
-    serving = {"gateways": 2, "sharedMemory": True, "grpcPort": port}
+    serving = {"gateways": 2, "sharedMemory": True, "grpcPort": port, "memberTimeoutMs": HOUR_MS}
     return serve({**quick_config, "serving": serving})
 
 
@@ -45,12 +48,8 @@ def connections(server: Any) -> Iterator[dict[str, list[http.client.HTTPConnecti
         found = {}
         for role, other in zip(ROLES, reversed(ROLES), strict=True):
             opened = [http.client.HTTPConnection(host, int(port), timeout=30) for _ in range(CONNECTIONS)]
-            os.kill(server.pid(other), signal.SIGSTOP)
-            try:
-                with ThreadPoolExecutor(CONNECTIONS) as pool:
-                    [*pool.map(infer, opened)]
-            finally:
-                os.kill(server.pid(other), signal.SIGCONT)
+            with suspended(server.pid(other)), ThreadPoolExecutor(CONNECTIONS) as pool:
+                [*pool.map(infer, opened)]
             for one in opened:
                 stack.enter_context(closing(one))
             found[role] = opened
@@ -147,34 +146,36 @@ def test_each_gateway_serves_grpc_with_tls(
 ) -> None:
     (port,), (made, key) = free_ports(1), certificate(tmp_path, "server", "IP:127.0.0.1")
     files = {"certificateFile": str(made), "keyFile": str(key)}
-    server = serve({**quick_config, "serving": {"gateways": 2, "grpcPort": port, "tls": files}})
+    serving = {"gateways": 2, "grpcPort": port, "tls": files, "memberTimeoutMs": HOUR_MS}
+    server = serve(quick_config | {"serving": serving})
     host, own = server.address().split(":")
-    ssl.get_server_certificate((host, int(own)))  # gRPC starts before HTTPS
+    ssl.get_server_certificate((host, int(own)))
     tensor = tritonclient.grpc.InferInput("x", [1, 4], "FP32")
     tensor.set_data_from_numpy(np.ones((1, 4), "f4"))
-    entries = [json.loads(line) for line in server.log.read_text().splitlines() if line.startswith("{")]
-    gateways = {entry["process"] for entry in entries if "over gRPC" in entry["message"]}
-    assert len(gateways) == len(ROLES)
+
+    def list_grpc_gateways() -> set[int]:
+        *complete_lines, _ = server.log.read_text().split("\n")
+        return {json.loads(line)["process"] for line in complete_lines if "over gRPC" in line}
+
+    server.until(lambda: len(list_grpc_gateways()) == len(ROLES))
     options = [("grpc.use_local_subchannel_pool", 1)]
+    for stopped in list_grpc_gateways():
+        responses = queue.SimpleQueue[Any]()
+        with ExitStack() as clients, suspended(stopped):
+            # The kernel assigns each connection to either gateway, so some reach the one that runs.
+            for _ in range(GRPC_CONNECTIONS):
+                client = tritonclient.grpc.InferenceServerClient(
+                    f"127.0.0.1:{port}", ssl=True, root_certificates=str(made), channel_args=options
+                )
+                clients.enter_context(client)
+                client.async_infer("ensemble", [tensor], partial(put_response, responses))
+            result, error = responses.get(timeout=120)
+        assert error is None
+        np.testing.assert_allclose(result.as_numpy("y"), [1 + np.arange(3) / 3], rtol=1e-6)
 
-    def try_infer() -> Any:
-        """Return None if the kernel assigned the connection to the stopped gateway."""
-        with tritonclient.grpc.InferenceServerClient(
-            f"127.0.0.1:{port}", ssl=True, root_certificates=str(made), channel_args=options
-        ) as client:
-            try:
-                return client.infer("ensemble", [tensor], client_timeout=0.5).as_numpy("y")
-            except InferenceServerException as error:
-                assert error.status() == "StatusCode.DEADLINE_EXCEEDED"
-                return None
 
-    for stopped in gateways:
-        os.kill(stopped, signal.SIGSTOP)
-        try:
-            output = next(result for _ in range(40) if (result := try_infer()) is not None)
-        finally:
-            os.kill(stopped, signal.SIGCONT)
-        np.testing.assert_allclose(output, [1 + np.arange(3) / 3], rtol=1e-6)
+def put_response(responses: queue.SimpleQueue[Any], result: Any, error: Exception | None) -> None:
+    responses.put((result, error))
 
 
 def test_all_gateways_drain_on_sigterm(server: Any, connections: dict[str, list[Any]]) -> None:

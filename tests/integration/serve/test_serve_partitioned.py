@@ -138,8 +138,8 @@ def test_hung_second_process_restarts_cell_with_same_file(serve: Serve, stack: P
     stack.write_bytes(other)
     pid = server.pid(ROLE)
     os.kill(pid, signal.SIGKILL)
-    server.until(lambda: "was overwritten" in server.ready()[1])
-    assert all(hashlib.sha256(content).hexdigest() in server.ready()[1] for content in (original, other))
+    digests = [hashlib.sha256(content).hexdigest() for content in (original, other)]
+    server.wait_until_unready("was overwritten", *digests)
     stack.write_bytes(original)
     server.until(lambda: server.ready()[0])
     check(server, whole)

@@ -150,8 +150,9 @@ def test_engine_that_crashes_in_the_background_fails_no_request(serve, config, f
     server.address()
     with send_traffic(server) as wait_for_responses:
         wait_for_responses()
-        fault.write_text("crash")
-        server.until(lambda: not is_tuning(server))
+        # Replaced at once, because the engine's build would succeed if it read an empty file.
+        fault.with_suffix(".new").write_text("crash")
+        fault.with_suffix(".new").replace(fault)
+        server.until(lambda: not is_tuning(server) and "autotuning failed" in server.log.read_text())
         wait_for_responses()
-    assert "autotuning failed" in server.log.read_text()
     assert list_engines(server) == [["reference"], ["reference"]]

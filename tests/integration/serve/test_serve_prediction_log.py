@@ -24,6 +24,7 @@ from onnx import TensorProto, helper
 from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.updates import Update, Version
 from ensemble_runtime.gateway.telemetry.prediction_log import _to_nested_lists
+from support.suspension import HOUR_MS, suspended
 
 ROWS = np.random.default_rng(1).normal(size=(20, 4)).astype(np.float32)
 WRITTEN, DROPPED = "ensemble_inference_logged_requests_total", "ensemble_inference_log_dropped_requests_total"
@@ -145,11 +146,13 @@ def test_partial_response_has_null_for_missing_member(
     serve: Callable[..., Any], config: dict[str, Any], tmp_path: Path
 ) -> None:
     config["devices"].append(
-        {"name": "sim", "kind": "Simulated", "type": "sim", "memoryBytes": 1, "seconds": {"m1": {"1": 0.3}}}
+        {"name": "sim", "kind": "Simulated", "type": "sim", "memoryBytes": 1, "seconds": {"m1": {"1": 0.0}}}
     )
     config["cells"][1] |= {"device": "sim", "batchSize": 1}
+    config["serving"] = {"memberTimeoutMs": HOUR_MS}
     server = serve(with_log(config, tmp_path / "log", flushSeconds=0.1))
-    infer(server, ROWS[:8], request_id="partial", parameters={"min_members": 1, "deadline": 200})
+    with suspended(server.pid("m1@sim")):
+        infer(server, ROWS[:8], request_id="partial", parameters={"min_members": 1, "deadline": 200})
     server.until(lambda: sum(server.metric(WRITTEN).values()) == 1)
 
     (logged,) = stop_and_read(server, tmp_path / "log").values()
@@ -192,7 +195,7 @@ def test_failures_are_counted_and_fail_no_request(
     folder = tmp_path / "log"
     server = serve(with_log(quick_config, folder, flushSeconds=0.1, bufferMib=1, maxSizeMib=1))
     infer(server, np.zeros((4096, 4), np.float32))
-    assert count_dropped(server, "buffer_full") == 1
+    server.until(lambda: count_dropped(server, "buffer_full") == 1)
 
     folder.rmdir()
     folder.touch()
@@ -238,7 +241,7 @@ def test_hung_object_store_delays_no_request_and_no_shutdown(
         with silent.accept()[0]:
             for _ in range(6):  # three of them fit
                 infer(server, np.zeros((1000, 4), np.float32))
-            assert count_dropped(server, "buffer_full") == 3
+            server.until(lambda: count_dropped(server, "buffer_full") == 3)
             server.process.terminate()
             assert server.process.wait(30) == 0
 

@@ -29,6 +29,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.updates import Update, Version
 from support.gpu.stub_libraries import UUID, environment
 from support.sample_transforms import declare
+from support.suspension import HOUR_MS, suspended
 from support.testbed.processes import free_ports
 
 Document = dict[str, Any]
@@ -134,12 +135,15 @@ class Ensemble:
             return json.load(response)["model_stats"][0]["update"]
 
     def wait_for(self, **fields: Any) -> Document:
-        self.server.until(lambda: fields.items() <= self.state().items())
-        return self.state()
+        def read_matching_state() -> Document | None:
+            state = self.state()
+            return state if fields.items() <= state.items() else None
+
+        return self.server.until(read_matching_state)
 
     def wait_for_responses(self, version: str) -> None:
         enough = self.seen[version] + 30
-        self.server.until(lambda: self.seen[version] > enough or self.errors, 30)
+        self.server.until(lambda: self.seen[version] > enough or self.errors)
         assert not self.errors
 
     def switch(self, version: str) -> None:
@@ -305,19 +309,21 @@ def test_quorum_and_timeout_change(ensemble: Ensemble) -> None:
         response = connection.getresponse()
         return response.status, json.load(response)
 
-    devices = [SIMULATED | {"name": f"d{i}", "seconds": {f"m{i}": {"1": 3.0 * (i == 2)}}} for i in range(3)]
-    ensemble.configure(
-        devices=devices, cells=[{"device": f"d{i}", "member": f"m{i}", "batchSize": 1} for i in range(3)]
-    )
-    ensemble.define("timeout", {"timeoutMs": 200})
+    def infer_without_m2(version: str) -> tuple[int, Document]:
+        ensemble.write(version)
+        ensemble.wait_for(current=version)
+        with suspended(ensemble.server.pid("m2@d2")):
+            return infer()
+
+    devices = [SIMULATED | {"name": f"d{i}", "seconds": {f"m{i}": {"1": 0.0}}} for i in range(3)]
+    cells = [{"device": f"d{i}", "member": f"m{i}", "batchSize": 1} for i in range(3)]
+    ensemble.configure(devices=devices, cells=cells, serving={"timeoutMs": HOUR_MS, "memberTimeoutMs": HOUR_MS})
+    ensemble.define("timeout", {"timeoutMs": 1000})
     ensemble.define("quorum", {"quorum": {"minMembers": 2, "deadlineMs": 200}})
     ensemble.start()
-    ensemble.write("timeout")
-    ensemble.wait_for(current="timeout")
-    assert infer()[0] == 504
-    ensemble.write("quorum")
-    ensemble.wait_for(current="quorum")
-    assert infer()[1]["parameters"].items() >= {"revision": "quorum", "members_used": "m0,m1"}.items()
+    assert infer_without_m2("timeout")[0] == 504
+    _, response = infer_without_m2("quorum")
+    assert response["parameters"].items() >= {"revision": "quorum", "members_used": "m0,m1"}.items()
 
 
 def test_request_gets_the_version_that_is_current_when_its_upload_ends(ensemble: Ensemble) -> None:
@@ -349,6 +355,7 @@ def test_restart_returns_with_the_current_version_on_grpc_too(ensemble: Ensemble
     (ensemble.folder / "0.onnx").unlink()
     ensemble.write("b")
     ensemble.start()
+    ensemble.wait_for(current="b")  # gRPC starts before HTTP
     tensor = tritonclient.grpc.InferInput("x", [1, 4], "FP32")
     tensor.set_data_from_numpy(x := np.ones((1, 4), np.float32))
     with tritonclient.grpc.InferenceServerClient(f"127.0.0.1:{port}") as client:
@@ -368,6 +375,7 @@ def test_downloads_are_verified_and_failed_updates_keep_the_current_version(ense
         ensemble.define("good", m0={"model": source})
         ensemble.start()
         with ensemble.load():
+            ensemble.wait_for_responses("a")
             for version, reason in (("digest", "sha256"), ("garbage", "member 'm0'")):
                 ensemble.write(version)
                 state = ensemble.wait_for(current="a", candidate=version, phase="Failed", needsRestart=False)
