@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import time
 from base64 import b64decode
 from pathlib import Path
 from typing import Any, Self
 
+import pytest
 import websocket
 
 PATIENCE = 60.0
@@ -25,6 +27,15 @@ QUIET = (
     "--remote-debugging-port=0",
     "--remote-allow-origins=*",
 )
+
+
+def find_chromium() -> str:
+    """Return the path of Chromium. Without it the test is skipped, except in CI."""
+    program = shutil.which("chromium")
+    if program is None and os.environ.get("CI") != "true":
+        pytest.skip("apt-get install chromium")
+    assert program, "there is no chromium"
+    return program
 
 
 class Browser:

@@ -9,25 +9,77 @@ import re
 import runpy
 import subprocess
 import sys
+import threading
+from collections.abc import Iterator
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 import yaml
 
+from support.browser import Browser, find_chromium
 from support.doc_examples import ROOT
 
 DOCS = ROOT / "docs"
 SOURCES = [*ROOT.glob("operator/ensemble_operator/**/*.py"), *ROOT.glob("runtime/ensemble_runtime/**/*.py")]
-FEATURES = """
-    dynamic batching, backpressure, throughput, latency, quorum, early exit, cascade, shadow, canary, A/B, preprocess,
-    API key, authentication, TLS, CORS, RBAC, rate limit, NetworkPolicy, HPA, autoscal, leader election, zero-downtime,
-    rolling update, rollback, graceful, liveness, readiness, preemption, PriorityClass, Ingress, Gateway API, GitOps,
-    Argo CD, air-gap, Karpenter, Kueue, MIG, DRA, web UI, gRPC, Open Inference Protocol, KServe, Triton, perf_analyzer,
-    Prometheus, Grafana, OpenTelemetry, ONNX, TorchScript, PyTorch, scikit-learn, XGBoost, LightGBM, TensorRT, OpenVINO,
-    Hugging Face, S3, PVC, multi-label, regression, quantile, segmentation, detection, embedding, uncertainty,
-    MC dropout, stacking, soft vote, plug-in, exit code, tutorial, troubleshoot, SBOM
-"""
-"""The names that people search for. For a feature that the product lacks, a page must say so."""
+FEATURES = {
+    "how-to/tune-performance/": ["dynamic batching", "throughput", "latency", "quorum"],
+    "how-to/cascades/": ["early exit", "cascade"],
+    "how-to/shadow/": ["shadow", "canary", "A/B"],
+    "how-to/python-members/": ["preprocess"],
+    "how-to/secure-the-gateway/": ["API key", "authentication", "TLS", "CORS", "rate limit"],
+    "how-to/autoscale/": ["HPA", "autoscal"],
+    "how-to/install/": ["leader election", "air-gap", "Dynamic Resource Allocation"],
+    "how-to/rollouts/": ["zero-downtime", "rolling update", "rollback"],
+    "how-to/operations/": ["graceful"],
+    "how-to/share-a-cluster/": ["preemption", "PriorityClass"],
+    "how-to/share-gpus/": ["MIG"],
+    "how-to/expose/": ["Ingress", "Gateway API"],
+    "how-to/gitops/": ["GitOps", "Argo CD"],
+    "how-to/cluster-add-ons/": ["Karpenter", "Kueue"],
+    "how-to/send-requests/": ["web UI", "KServe", "Triton", "perf_analyzer"],
+    "how-to/monitor/": ["Prometheus", "Grafana", "OpenTelemetry"],
+    "how-to/export/": ["ONNX"],
+    "how-to/tree-models/": ["scikit-learn", "XGBoost", "LightGBM"],
+    "how-to/engines/": ["TensorRT", "OpenVINO"],
+    "how-to/load-models/": ["S3", "PVC", "PyTorch"],
+    "how-to/tasks/classification/": ["multi-label", "stacking", "soft vote"],
+    "how-to/tasks/regression/": ["regression", "quantile"],
+    "how-to/tasks/segmentation/": ["segmentation"],
+    "how-to/tasks/detection/": ["detection"],
+    "how-to/tasks/embeddings/": ["embedding"],
+    "how-to/tasks/uncertainty/": ["uncertainty", "MC dropout"],
+    "how-to/write-a-plugin/": ["plug-in"],
+    "how-to/troubleshooting/": ["troubleshoot"],
+    "tutorials/hugging-face/": ["Hugging Face"],
+    "tutorials/kubernetes/": ["tutorial"],
+    "reference/inference-api/": ["backpressure", "liveness", "readiness", "gRPC", "Open Inference Protocol"],
+    "reference/formats/": ["TorchScript"],
+    "reference/cli/": ["exit code"],
+    "design/security/": ["RBAC", "NetworkPolicy", "SBOM"],
+    "reference/helm-values/": ["DRA"],
+}
+"""Pages, and the names by which people search for them. For a feature that the product lacks, a page must say so."""
+MAX_RANK = 10
+"""The number of pages that the theme shows before the reader scrolls for more."""
+SEARCH = """(async (queries) => {
+    const [SETUP, QUERY] = [0, 2];
+    const worker = new Worker(JSON.parse(document.getElementById("__config").textContent).search);
+    const send = (type, data) => new Promise((resolve, reject) => {
+        worker.onmessage = (event) => resolve(event.data.data);
+        worker.onerror = reject;
+        worker.postMessage({type, data});
+    });
+    const index = await (await fetch("search/search_index.json")).json();
+    await send(SETUP, {...index, options: {}});
+    const pages = {};
+    for (const query of queries) {
+        const result = await send(QUERY, query);
+        pages[query] = result.items.map((sections) => sections[0].location.split("#")[0]);
+    }
+    return pages;
+})"""
+"""Runs queries in the theme's search worker, as its search box does, and returns the pages of each, best first."""
 
 
 @pytest.fixture(scope="module")
@@ -57,13 +109,24 @@ def test_build_fails_on_unlisted_page_and_broken_anchor(tmp_path: Path) -> None:
     assert result.returncode == 1 and "Aborted with 2 warnings" in result.stdout + result.stderr
 
 
-def test_search_finds_each_feature_by_its_usual_name(site: Path) -> None:
-    """The home page does not count, because it only lists the features."""
-    entries = json.loads((site / "search" / "search_index.json").read_text())["docs"]
-    text = " ".join(f"{one['title']} {one['text']}" for one in entries if one["location"].partition("#")[0])
-    text = " ".join(text.split())
-    names = [name.strip() for name in FEATURES.split(",")]
-    assert not [name for name in names if not re.search(rf"\b{name}", text, 0 if name.isupper() else re.IGNORECASE)]
+@pytest.fixture
+def site_url(site: Path) -> Iterator[str]:
+    handler = functools.partial(SimpleHTTPRequestHandler, directory=site)
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+
+
+@pytest.mark.browser
+def test_search_finds_each_feature_by_its_usual_name(site_url: str, tmp_path: Path) -> None:
+    expected = {name: page for page, names in FEATURES.items() for name in names}
+    with Browser(find_chromium(), tmp_path) as browser:
+        browser.open(site_url)
+        browser.shows("search", where="#__config")
+        results = browser.run(f"{SEARCH}({json.dumps(list(expected))})")
+    missed = {name: results[name] for name, page in expected.items() if page not in results[name][:MAX_RANK]}
+    assert not missed
 
 
 def test_home_page_links_to_every_page() -> None:

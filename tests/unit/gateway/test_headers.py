@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
 from dataclasses import replace
 
+import h11
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -120,9 +123,41 @@ def test_other_requests_fall_back_to_aiohttp(parser: HeaderParser, raw: bytes) -
     assert parser.get_cached(raw) is None
 
 
-@given(st.binary(max_size=200))
-def test_random_bytes_fall_back_to_aiohttp(noise: bytes) -> None:
-    assert HeaderParser(TARGETS, 1000).parse(noise + b"\r\n\r\n") is None
+MUTATION_BYTES = b"\x00\t\n\r :,-0x\xff"
+
+
+def mutate(raw: bytes) -> Iterator[bytes]:
+    """Yield each variant of a header block in which one byte is deleted, replaced or inserted."""
+    for position in range(len(raw.rstrip())):
+        before = raw[:position]
+        yield before + raw[position + 1 :]
+        for byte in MUTATION_BYTES:
+            yield before + bytes([byte]) + raw[position + 1 :]
+            yield before + bytes([byte]) + raw[position:]
+
+
+def test_mutated_headers_fall_back_or_agree_with_another_parser(parser: HeaderParser) -> None:
+    """The reference is h11, because aiohttp and the fast lane are both built on llhttp."""
+    # Without its first letter, each of these headers is a reason to fall back.
+    valid = head("XTransfer-Encoding: chunked", "XContent-Length: 7", "XHost: b", "XExpect: a", length="200")
+    accepted = {}
+    for mutant in mutate(valid):
+        raw = mutant[: mutant.index(b"\r\n\r\n") + 4]  # the fast lane parses up to the first empty line
+        parsed = parser.parse(raw)
+        if parsed is not None:
+            accepted[raw] = parsed
+
+    assert {parsed.length for parsed in accepted.values()} >= {20, 200}
+    for raw, parsed in accepted.items():
+        reference = h11.Connection(h11.SERVER)
+        # Unlike h11, llhttp skips leading empty lines and repeated spaces. RFC 9112 allows both (2.2 and 3).
+        reference.receive_data(re.sub(rb" +", b" ", raw.lstrip(b"\r\n")))
+        request = reference.next_event()  # raises if the headers are invalid
+        fields = dict(request.headers)
+        assert (request.method, request.target.decode(), request.http_version) == (b"POST", TARGETS[0], b"1.1"), raw
+        assert int(fields[b"content-length"]) == parsed.length <= 1000, raw
+        assert fields.keys().isdisjoint({b"transfer-encoding", b"expect"}), raw
+        assert reference.trailing_data[0] == b"", raw
 
 
 @pytest.mark.parametrize(
