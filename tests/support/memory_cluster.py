@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import math
 from collections import Counter
 from typing import Any
 
@@ -68,10 +68,10 @@ class Cluster:
 
 
 class InProcessScheduler:
-    """Runs the scheduler in this process."""
+    """Runs the scheduler in this process. It has no time limit, so plans do not depend on the machine's speed."""
 
     def __init__(self) -> None:
         self.scheduler = Scheduler(600 * 2**20, {})
 
     async def decide(self, state: ClusterState, seconds: float) -> Decisions:
-        return self.scheduler(state, time.monotonic() + seconds)
+        return self.scheduler(state, math.inf)

@@ -2,6 +2,7 @@
 
 import os
 import time
+from pathlib import Path
 
 from ensemble_operator.controller.decision import (
     ClusterOverview,
@@ -35,9 +36,14 @@ def fail_on_request():
     return decide
 
 
-def plan_slowly():
+def plan_until_released():
+    """Create the file that the input's `pool_shapes` names, and return once the test has deleted it."""
+
     def decide(state, deadline):
-        time.sleep(0.5)
+        gate = Path(state.pool_shapes)
+        gate.touch()
+        while gate.exists():
+            time.sleep(0.01)
         return Decisions()
 
     return decide

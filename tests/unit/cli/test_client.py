@@ -21,6 +21,7 @@ from ensemble_operator.data.files import read_rows
 from ensemble_operator.errors import ServerRefusedError, ServerUnreachableError
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError
+from support.load_clock import RESPONSES_PER_SECOND, use_response_clock
 
 
 class Fake(Protocol):
@@ -109,12 +110,13 @@ def test_malformed_response_is_rejected(fake: Fake, body: bytes) -> None:
         predict(discover_model(fake.url), {"x": np.ones((1, 4))}, rows_per_request=1, parameters={})
 
 
-def test_load_test_counts_only_the_measurement_window(fake: Fake) -> None:
+def test_load_test_counts_only_the_measurement_window(fake: Fake, monkeypatch: pytest.MonkeyPatch) -> None:
+    use_response_clock(monkeypatch)
     fake.rejections = 1
     result = generate_load(discover_model(fake.url), Load(connections=2, rows=3, seconds=0.5))
-    assert 0 < result.requests <= len(fake.rows_seen)
+    assert result.requests == 0.5 * RESPONSES_PER_SECOND < len(fake.rows_seen)
     assert set(fake.rows_seen) == {3}
-    assert len(fake.tensors_seen) == min(8, len(fake.rows_seen))  # a cascade needs varied rows
+    assert len(fake.tensors_seen) == 8  # a cascade needs varied rows
     assert result.rejected == 1
     assert result.rows_per_second == result.requests * 3 / 0.5
     document = result.document()

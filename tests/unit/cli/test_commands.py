@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import subprocess
 import sys
@@ -210,7 +211,7 @@ def test_plan_is_printed_if_explanation_is_interrupted(
     monkeypatch.setattr(plan_command, "render_explanation", interrupted)
     for output in (OutputFormat.TABLE, OutputFormat.JSON):
         with pytest.raises(KeyboardInterrupt):
-            plan_command.show_plan(manifest, [], measure=False, seconds=10, change={}, page=None, output=output)
+            plan_command.show_plan(manifest, [], measure=False, seconds=math.inf, change={}, page=None, output=output)
         assert "big" in capsys.readouterr().out
 
 

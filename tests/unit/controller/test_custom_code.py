@@ -1,6 +1,6 @@
 """The administrator's `allowCustomCode` governs Python members and per-ensemble images."""
 
-import time
+import math
 
 import pytest
 
@@ -55,7 +55,7 @@ PROFILE = make_object(
 
 
 def decide(*bodies, **policy):
-    return Scheduler(0, {}, **policy)(cluster_state(NODE, *bodies), time.monotonic() + 20).ensembles["n", "e"]
+    return Scheduler(0, {}, **policy)(cluster_state(NODE, *bodies), math.inf).ensembles["n", "e"]
 
 
 @pytest.mark.parametrize("field", CUSTOM)

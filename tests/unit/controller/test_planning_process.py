@@ -21,6 +21,7 @@ from ensemble_operator.controller.planning_process import (
     diff_fields,
     patch_fields,
 )
+from support.testbed.processes import wait_for
 
 MAPPINGS = st.dictionaries(st.integers(0, 5), st.text(max_size=2), max_size=6)
 
@@ -98,16 +99,16 @@ def test_next_call_succeeds_after_an_error_or_exit(deciders):
     asyncio.run(scenario())
 
 
-def test_event_loop_runs_during_planning(deciders):
+def test_event_loop_runs_during_planning(deciders, tmp_path):
     async def scenario():
-        worker = PlanningProcess(deciders.plan_slowly)
+        worker = PlanningProcess(deciders.plan_until_released)
         try:
-            planning = asyncio.create_task(worker.decide(ClusterState(), 10))
-            turns = 0
-            while not planning.done():
-                await asyncio.sleep(0.01)
-                turns += 1
-            assert turns > 5
+            gate = tmp_path / "gate"
+            planning = asyncio.create_task(worker.decide(ClusterState(pool_shapes=str(gate)), 10))
+            await asyncio.to_thread(wait_for, gate.exists, "the start of planning")
+            assert not planning.done()
+            gate.unlink()
+            await planning
         finally:
             worker.close()
 

@@ -8,6 +8,7 @@ from aiohttp import HttpVersion10, HttpVersion11, StreamReader, web
 from aiohttp.test_utils import RawTestServer, make_mocked_request
 
 from ensemble_runtime.gateway.http.headers import force_http_1_1
+from support.testbed.processes import wait_for
 
 
 def test_request_version_can_be_overridden_through_its_cache() -> None:
@@ -26,7 +27,7 @@ def test_request_handler_exposes_its_connection_state() -> None:
             await release.wait()
             return web.Response()
 
-        async with RawTestServer(handle) as server, asyncio.timeout(10):
+        async with RawTestServer(handle) as server, asyncio.timeout(60):
             reader, writer = await asyncio.open_connection(server.host, server.port)
             writer.write(b"GET /first HTTP/1.1\r\nHost: here\r\n\r\nGET /second HTTP/1.1\r\nHost: here\r\n\r\n")
             await entered.wait()
@@ -38,8 +39,9 @@ def test_request_handler_exposes_its_connection_state() -> None:
             release.set()
             for _ in range(2):
                 await reader.readuntil(b"\r\n\r\n")
-            await asyncio.sleep(0.05)
-            assert connection._waiter is not None, "an idle connection has a waiter"
+            await asyncio.to_thread(
+                wait_for, lambda: connection._waiter is not None, "the idle connection's waiter", 20
+            )
             assert connection._current_request is None and not connection._messages
             writer.close()
             await writer.wait_closed()

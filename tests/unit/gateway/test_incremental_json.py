@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from typing import Any
 
 import numpy as np
@@ -82,6 +81,21 @@ def test_rectangular_arrays_of_any_depth_are_accepted() -> None:
         np.testing.assert_array_equal(decode_tensor(document["data"], Datatype.INT32, 30), values.ravel())
 
 
+@pytest.fixture
+def parsed_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Restore the real chunk size, and record the size of each text that either JSON library parses."""
+    sizes: list[int] = []
+    monkeypatch.setattr(json_tensors, "CHUNK_BYTES", 65_536)
+    for library in (json, orjson):
+
+        def record_and_parse(text: bytes, parse: Any = library.loads) -> Any:
+            sizes.append(len(text))
+            return parse(text)
+
+        monkeypatch.setattr(library, "loads", record_and_parse)
+    return sizes
+
+
 @pytest.mark.parametrize(
     ("text", "said"),
     [
@@ -105,20 +119,26 @@ def test_rectangular_arrays_of_any_depth_are_accepted() -> None:
         "nested tensors",
     ],
 )
-def test_invalid_input_is_rejected_early(text: bytes, said: str, monkeypatch: Any) -> None:
-    """Measures CPU time; a full parse would take seconds."""
-    monkeypatch.setattr(json_tensors, "CHUNK_BYTES", 65_536)
-    begun = time.thread_time()
+def test_invalid_input_is_rejected_early(text: bytes, said: str, parsed_sizes: list[int], monkeypatch: Any) -> None:
+    """A full parse would take seconds, and so would a search for every array."""
+    last_array_start = 0
+    find_array_end = json_tensors._find_array_end
+
+    def record_and_find(view: memoryview, begin: int) -> int:
+        nonlocal last_array_start
+        last_array_start = begin
+        return find_array_end(view, begin)
+
+    monkeypatch.setattr(json_tensors, "_find_array_end", record_and_find)
     with pytest.raises(ValueError, match=said):
         decode_tensor(json_tensors.load_json(text)["data"], Datatype.FP32, 4)
-    assert time.thread_time() - begun < 1
+    assert sum(parsed_sizes) < 2 * json_tensors.CHUNK_BYTES
+    assert last_array_start < json_tensors.MAX_METADATA_BYTES + json_tensors.CHUNK_BYTES
 
 
-def test_invalid_large_json_is_not_parsed_twice(monkeypatch: Any) -> None:
+def test_invalid_large_json_is_not_parsed_twice(parsed_sizes: list[int]) -> None:
     """A retry with Python's `json` would hold the GIL for seconds."""
-    monkeypatch.setattr(json_tensors, "CHUNK_BYTES", 65_536)
-    text = b'{"data":[' + b"NaN," * (1 << 24) + b'0]"x"}'
-    begun = time.thread_time()
+    text = b'{"data":[' + b"NaN," * (1 << 20) + b'0]"x"}'
     with pytest.raises(RequestError, match="not valid JSON"):
         read_json(text)
-    assert time.thread_time() - begun < 1
+    assert 0 < sum(parsed_sizes) < json_tensors.CHUNK_BYTES

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import sys
 from typing import Any
 
 import pytest
@@ -174,10 +174,29 @@ def test_inventory_is_bounded_and_order_independent(
         assert node.memory_free_bytes >= 0
 
 
-def test_inventory_scales_to_1000_nodes_and_10000_pods(bodies: Any) -> None:
-    nodes = [bodies.node(f"n{i}", gpus=8) for i in range(1000)]
-    pods = [bodies.pod(f"p{i}", f"n{i % 1000}", {"cpu": f"{i % 7}00m", "memory": "1Gi"}) for i in range(10_000)]
-    start = time.process_time()
-    found = survey(nodes, pods)
-    assert time.process_time() - start < 10  # under one second on an idle machine; several share this one
-    assert sum(len(node.devices) for node in found.nodes) == 8000
+def count_lines_of_survey(bodies: Any, node_count: int) -> int:
+    """Return the number of lines of Python that run for a cluster with ten pods on each node."""
+    nodes = [bodies.node(f"n{i}", gpus=8) for i in range(node_count)]
+    requests = {"cpu": "100m", "memory": "1Gi"}
+    pods = [bodies.pod(f"p{i}", f"n{i % node_count}", requests) for i in range(10 * node_count)]
+    lines = 0
+
+    def count_line(_frame: object, event: str, _argument: object) -> Any:
+        nonlocal lines
+        lines += event == "line"
+        return count_line
+
+    previous_tracer = sys.gettrace()
+    sys.settrace(count_line)
+    try:
+        inventory = survey(nodes, pods)
+    finally:
+        sys.settrace(previous_tracer)
+    assert sum(len(node.devices) for node in inventory.nodes) == 8 * node_count
+    return lines
+
+
+def test_inventory_work_grows_linearly_with_the_cluster(bodies: Any) -> None:
+    small = count_lines_of_survey(bodies, 10)
+    large = count_lines_of_survey(bodies, 100)
+    assert small < large < 11 * small

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import time
+import math
 from dataclasses import replace
 from typing import Any
 
@@ -88,6 +88,4 @@ def test_sidecar_is_booked_on_the_node(log: dict[str, Any], millis: int, fits: b
     small = node("node")
     small["status"]["allocatable"]["cpu"] = f"{millis}m"
     state = cluster_state(ensemble(serving={"predictionLog": log}), profile(), small)
-    assert (
-        bool(Scheduler(600 * 2**20, {})(state, time.monotonic() + 20).ensembles["n", "digits"].placement.plans) is fits
-    )
+    assert bool(Scheduler(600 * 2**20, {})(state, math.inf).ensembles["n", "digits"].placement.plans) is fits

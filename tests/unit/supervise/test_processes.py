@@ -20,6 +20,12 @@ from ensemble_runtime.supervise.processes import (
 from support.stepped_pipeline import arena_of, make_config
 
 
+@pytest.fixture(autouse=True)
+def _frozen_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "monotonic", lambda: 1000.0)
+    monkeypatch.setattr(time, "monotonic_ns", lambda: 1000 * 10**9)
+
+
 def test_exit_before_fork_server_announcement_is_noticed() -> None:
     records, deaths = (
         {"0": ProcessRecord(fork_requested=True), "1": ProcessRecord(fork_requested=True)},
@@ -82,5 +88,5 @@ def test_restart_backoff_grows_but_is_capped_for_irreplaceable_process(irreplace
     for _ in range(12):
         record.begin(7)
         pauses.append(record.end(irreplaceable=irreplaceable))
-        assert record.due is not None and abs(record.due - time.monotonic() - pauses[-1]) < 1
+        assert record.due == time.monotonic() + pauses[-1]
     assert pauses[:2] == [0.0, 0.4] and pauses[-1] == longest == max(pauses)

@@ -16,7 +16,10 @@ from support.stepped_pipeline import arena_of, make_config
 @pytest.mark.parametrize(
     ("role", "gateways", "longest"), [("combiner", 1, 1), ("gateway", 1, 1), ("gateway", 2, 30), ("0", 1, 30)]
 )
-def test_irreplaceable_process_restarts_quickly(role: str, gateways: int, longest: float) -> None:
+def test_irreplaceable_process_restarts_quickly(
+    role: str, gateways: int, longest: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time, "monotonic", lambda: 1000.0)
     with (
         arena_of(make_config(serving={"gateways": gateways})) as (arena, _),
         socket.create_server(("127.0.0.1", 0)) as listener,

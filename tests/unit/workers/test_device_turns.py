@@ -14,7 +14,7 @@ import pytest
 from ensemble_runtime.dispatch.monitoring import HealthReader
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import LOADING, NORMAL, READY
-from ensemble_runtime.shm.doorbells import Doorbells, wait_for_ring
+from ensemble_runtime.shm.doorbells import Doorbells, wait_for_ring, wait_for_ring_timeout
 from ensemble_runtime.workers import device_turns
 from ensemble_runtime.workers.device_turns import DeviceLock, is_device_shared
 from support.stepped_pipeline import arena_of, make_config, push, rung
@@ -98,7 +98,11 @@ def test_process_asleep_without_work_is_woken_on_work_doorbell(
     assert rung(doorbells.workers[B]) == asleep
 
 
-def test_smaller_backlog_yields_and_is_woken_later(placed: tuple[Arena, Doorbells], wait: Any) -> None:
+def test_smaller_backlog_yields_and_is_woken_later(
+    placed: tuple[Arena, Doorbells], wait: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # After its usual timeout, a would take the device from a test thread that is merely slow.
+    monkeypatch.setattr(device_turns, "wait_for_ring_timeout", lambda _, doorbell: wait_for_ring_timeout(60, doorbell))
     wait(A, 1)
     wait(B, 2)
     took: list[str] = []

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
+import math
 import random
-import time
 from datetime import UTC, datetime
 
 import pytest
@@ -60,7 +60,7 @@ class ChaosCluster:
         """Run one cycle, and return by ensemble the reasons for which ready pods were deleted."""
         static = {("n", "pools"): {"pools.yaml": json.dumps([pool()])}}
         state = cluster_state(*self.objects.values(), static_inventory=static, pool_shapes=self.pool_shapes)
-        decisions = self.scheduler(state, time.monotonic() + 20)
+        decisions = self.scheduler(state, math.inf)
         self.pool_shapes = decisions.overview.pool_shapes
         ended: dict[str, set[str]] = {}
         for body in self.all("InferenceEnsemble"):

@@ -1,5 +1,5 @@
 import json
-import time
+import math
 
 import pytest
 
@@ -74,7 +74,7 @@ def cluster(*bodies, failures=None, rejections=None, reached=()):
 
 
 def decide_on(scheduler, *bodies, name="digits", **rest):
-    return scheduler(cluster(*bodies, **rest), time.monotonic() + 20).ensembles["n", name]
+    return scheduler(cluster(*bodies, **rest), math.inf).ensembles["n", name]
 
 
 @pytest.fixture
@@ -399,7 +399,7 @@ def test_briefly_missing_gpus_are_not_reassigned(scheduler, choice):
     for later in (scheduler, Scheduler(600 * 2**20, {})):
         for objects in (unlabelled_node(), node(gpus=0), node(gpus=2)):
             state = cluster(body, other, profile(), cheap, objects, node("spare", gpus=1), *pods)
-            found = later(state, time.monotonic() + 20)
+            found = later(state, math.inf)
             assert found.ensembles["n", "digits"].placement.plans[0].digest == first.placement.plans[0].digest
             assert (
                 not found.ensembles["n", "digits"].shortage.stranded
@@ -706,7 +706,7 @@ def test_scale_down_keeps_ready_replicas(scheduler):
 def test_invalid_static_inventory_freezes_the_ensemble(scheduler):
     static = {("n", "inventory"): {"nodes.yaml": "- name: [broken"}}
     state = cluster_state(ensemble(), profile(), node(), static_inventory=static)
-    decision = scheduler(state, time.monotonic() + 20).ensembles["n", "digits"]
+    decision = scheduler(state, math.inf).ensembles["n", "digits"]
 
     assert decision.outcome is Outcome.FREEZE and "inventory" in decision.blocker.message
 
@@ -715,7 +715,7 @@ def test_lost_pod_is_replanned_with_the_last_valid_static_inventory(scheduler):
     def decide(text, *bodies):
         static = {("n", "inventory"): {"nodes.yaml": text}}
         state = cluster_state(ensemble(), profile(), node(), *bodies, static_inventory=static)
-        return scheduler(state, time.monotonic() + 20).ensembles["n", "digits"]
+        return scheduler(state, math.inf).ensembles["n", "digits"]
 
     first = decide("[]")
     decision = decide("- name: [broken", stored_revision(ensemble(), first, 1))
@@ -742,7 +742,7 @@ def test_simulated_devices_need_no_node(scheduler):
 
 def test_unchanged_state_returns_identical_plans(scheduler):
     bodies = (ensemble(), profile(), node())
-    cold, first, second = (scheduler(cluster(*bodies), time.monotonic() + 20) for _ in range(3))
+    cold, first, second = (scheduler(cluster(*bodies), math.inf) for _ in range(3))
 
     assert (
         cold.ensembles["n", "digits"].placement.plans[0].digest
@@ -759,7 +759,7 @@ def test_overview_counts_devices_of_managed_pods_as_used(scheduler):
     body = ensemble(devices={"kinds": ["GPU"], "max": 1})
     pods = pods_of(scheduler, decide_on(scheduler, body, profile(), node()), body)
 
-    overview = scheduler(cluster(body, profile(), node(), *pods), time.monotonic() + 20).overview
+    overview = scheduler(cluster(body, profile(), node(), *pods), math.inf).overview
     assert overview.devices == {(A100, "used"): 1, (A100, "free"): 1}
     assert json.loads(pods[0]["metadata"]["annotations"]["ensembles.dev/devices"])[0]["type"] == A100
 
@@ -895,7 +895,7 @@ def test_partitioned_ensemble_keeps_its_cpu_device_after_restart(scheduler):
     other = ensemble("other", {"model": MODEL | {"sha256": "b" * 64}}, devices={"kinds": ["CPU"]}, replicas=3)
     cheap = profile(kind="cpu-1", digest="b" * 64)
     fresh = Scheduler(600 * 2**20, {})
-    decisions = fresh(cluster(body, other, *profiles, cheap, objects, *pods), time.monotonic() + 20)
+    decisions = fresh(cluster(body, other, *profiles, cheap, objects, *pods), math.inf)
 
     assert decisions.ensembles["n", "digits"].placement.plans[0].digest == first.placement.plans[0].digest
     held = {d.name for d in first.placement.plans[0].devices}

@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-import time
+import math
 from collections import Counter
 
 import pytest
@@ -46,7 +46,7 @@ def profiles(mib):
 def decide_on(*bodies):
     """Return the decision of a freshly started scheduler."""
     state = cluster_state(*bodies)
-    return Scheduler(600 * 2**20, {})(state, time.monotonic() + 20).ensembles["n", "digits"]
+    return Scheduler(600 * 2**20, {})(state, math.inf).ensembles["n", "digits"]
 
 
 def made(decision, body, kind):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import math
 
 import pytest
 
@@ -15,7 +15,7 @@ from support.sample_objects import Body, cluster_state, ensemble, node, profile
 
 def decide_on(*bodies: Body) -> Decision:
     state = cluster_state(*bodies)
-    return Scheduler(600 * 2**20, {})(state, time.monotonic() + 20).ensembles["n", "digits"]
+    return Scheduler(600 * 2**20, {})(state, math.inf).ensembles["n", "digits"]
 
 
 @pytest.mark.parametrize(("gateways", "fits"), [(None, True), (8, True), (9, False)])

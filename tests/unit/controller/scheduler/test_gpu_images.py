@@ -1,6 +1,6 @@
 """The operator chooses the image by each GPU's driver and compute capability, or skips the GPU."""
 
-import time
+import math
 
 import pytest
 
@@ -60,7 +60,7 @@ class Operator:
         state = cluster_state(
             *bodies, slices={("", body["metadata"]["name"]): parse_record(SLICES, body) for body in slices}
         )
-        return self.scheduler(state, time.monotonic() + 20).ensembles["n", "e"]
+        return self.scheduler(state, math.inf).ensembles["n", "e"]
 
     def render(self, machine, *others, slices=()):
         cache, decision = ObjectCache(), self.decide(machine, *others, slices=slices)

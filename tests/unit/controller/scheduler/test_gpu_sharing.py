@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import json
-import time
+import math
 from collections import defaultdict
 from datetime import UTC, datetime
 from types import SimpleNamespace
@@ -77,7 +77,7 @@ class Cluster:
             priority_classes={("", "high"): PriorityClass(1000)},
             traffic={f"uid-{name}": rate for name, rate in self.rates.items()},
         )
-        return {name: found for (_, name), found in self.scheduler(state, time.monotonic() + 20).ensembles.items()}
+        return {name: found for (_, name), found in self.scheduler(state, math.inf).ensembles.items()}
 
     def step(self):
         self.decisions, before, events = self.decide(), copy.deepcopy(self.pods), len(self.log)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import time
+import math
 from datetime import UTC, datetime
 
 import pytest
@@ -40,7 +40,7 @@ class Cluster:
         state = cluster_state(
             *self.bodies.values(), static_inventory=static, pool_shapes=self.pool_shapes, rejections=self.rejections
         )
-        decisions = self.scheduler(state, time.monotonic() + 20)
+        decisions = self.scheduler(state, math.inf)
         self.pool_shapes, self.needs_cycle = decisions.overview.pool_shapes, decisions.overview.needs_cycle
         found: Decision = decisions.ensembles["n", name]
         return found

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import math
 
 import pytest
 
@@ -43,7 +43,7 @@ def measured(row_bytes: int | None = None, seconds: float = 0.01, sizes: tuple[i
 
 def decide(*bodies: Body) -> dict[str, Decision]:
     state = cluster_state(node("node", gpus=4), *bodies)
-    decisions = Scheduler(600 * 2**20, {})(state, time.monotonic() + 20)
+    decisions = Scheduler(600 * 2**20, {})(state, math.inf)
     return {
         body["metadata"]["name"]: decisions.ensembles["n", body["metadata"]["name"]]
         for body in bodies

@@ -1,4 +1,5 @@
 import dataclasses
+import math
 import time
 
 import pytest
@@ -28,7 +29,7 @@ def problem(*names, node="a", members=("x", "y"), memory=4 * GIB):
     return Problem(tuple(gpu(name, node) for name in names), plan_members)
 
 
-def solver(seconds=30.0):
+def solver(seconds=math.inf):
     made = CachingSolver()
     made.deadline = time.monotonic() + seconds
     return made
@@ -83,7 +84,7 @@ def test_infeasible_problem_raises_every_time():
 def test_plan_found_after_the_deadline_is_not_cached():
     solve, input_problem = solver(0.0), problem("gpu0", "gpu1", "gpu2")
     hurried = solve(input_problem)
-    solve.deadline = time.monotonic() + 30
+    solve.deadline = math.inf
 
     assert hurried.cells
     assert solve(problem("gpu0", "gpu1", "gpu2")).rate == make_plan(input_problem).rate

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import math
 
 import pytest
 from hypothesis import given, settings
@@ -51,7 +51,7 @@ class Cluster:
 
     def decide(self, **fields):
         state = cluster_state(*self.bodies, *self.pods.values(), priority_classes=CLASSES, **fields)
-        return {name: found for (_, name), found in self.scheduler(state, time.monotonic() + 20).ensembles.items()}
+        return {name: found for (_, name), found in self.scheduler(state, math.inf).ensembles.items()}
 
     def run(self):
         """Replace the pods with those of the next decisions, and return the nodes of each ensemble."""

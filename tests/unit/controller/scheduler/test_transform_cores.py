@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import time
+import math
 
 import pytest
 
@@ -47,7 +47,7 @@ def transform_profile(body: Body, seconds: float, **facts: object) -> Body:
 
 def decide(*bodies: Body, allow_custom_code: bool = True) -> Decision:
     scheduler = Scheduler(600 * MIB, {}, allow_custom_code=allow_custom_code)
-    return scheduler(cluster_state(*bodies), time.monotonic() + 20).ensembles["n", "digits"]
+    return scheduler(cluster_state(*bodies), math.inf).ensembles["n", "digits"]
 
 
 def render(body: Body, decision: Decision) -> tuple[Body, Body]:
@@ -149,7 +149,7 @@ def test_autoscaler_gets_the_capacity_in_items() -> None:
         body = with_transform(objective={"p99Ms": 2000}, autoscaling={"maxDevices": 2})
         scheduler = Scheduler(600 * MIB, {}, allow_custom_code=True)
         state = cluster_state(body, profile(), transform_profile(body, seconds), node("node"))
-        while (decision := scheduler(state, time.monotonic() + 20).ensembles["n", "digits"]).scaling.is_sizing:
+        while (decision := scheduler(state, math.inf).ensembles["n", "digits"]).scaling.is_sizing:
             pass
         assert decision.placement.plans, decision
         return decision.scaling.options.goodput[1]

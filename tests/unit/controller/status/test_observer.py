@@ -1,6 +1,7 @@
 import asyncio
 import socket
 from itertools import accumulate
+from types import SimpleNamespace
 
 import aiohttp
 import pytest
@@ -8,6 +9,7 @@ from aiohttp import web
 
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.resources import PODS
+from ensemble_operator.controller.status import observer as observer_module
 from ensemble_operator.controller.status.conditions import RuntimeStats
 from ensemble_operator.controller.status.observer import PodObserver, damp_rate
 
@@ -57,8 +59,16 @@ class Runtime:
         return web.json_response({"model_stats": [entry]})
 
 
+@pytest.fixture
+def clock(monkeypatch):
+    """The observer's clock, which advances only when a test changes `now`."""
+    clock = SimpleNamespace(now=1000.0)
+    monkeypatch.setattr(observer_module, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    return clock
+
+
 async def poll(observer, times, between):
-    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=5)) as session:
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=60)) as session:
         for _ in range(times):
             await observer.poll_all(session)
             await between()
@@ -70,7 +80,7 @@ def test_published_rate_ignores_noise_but_follows_drift():
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
-def test_gpu_uuids_and_rate_are_published(address):
+def test_gpu_uuids_and_rate_are_published(address, clock):
     if address == "::1" and not socket.has_dualstack_ipv6():
         pytest.skip("a kernel without IPv6")
     published = []
@@ -83,7 +93,7 @@ def test_gpu_uuids_and_rate_are_published(address):
 
             async def serve():
                 runtime.rows += 1000
-                await asyncio.sleep(0.05)
+                clock.now += 2
 
             await poll(PodObserver(cache, lambda *seen: published.append(seen), runtime.port), 2, serve)
             assert runtime.requests == ["devices", "stats", "stats"], "devices do not change while a pod lives"
@@ -91,7 +101,7 @@ def test_gpu_uuids_and_rate_are_published(address):
     asyncio.run(scenario())
     (_, first), (owner, second) = published
     assert owner == "owner" and second.uuids == {("one", "gpu0"): "GPU-1"}
-    assert first.rate is None and 0 < second.rate <= 1000 / 0.05
+    assert first.rate is None and second.rate == 500
 
 
 @pytest.mark.parametrize("role", ["head", "remote"])
@@ -147,7 +157,7 @@ def test_widened_cascade_is_reported_as_drifted():
     assert published == [False, False, True]
 
 
-def test_stats_are_cleared_when_the_pod_is_gone():
+def test_stats_are_cleared_when_the_pod_is_gone(clock):
     published = []
 
     async def scenario():
@@ -158,7 +168,7 @@ def test_stats_are_cleared_when_the_pod_is_gone():
 
             async def serve():
                 runtime.rows += 1000
-                await asyncio.sleep(0.05)
+                clock.now += 2
 
             await poll(observer, 2, serve)
         await poll(observer, 1, lambda: asyncio.sleep(0))
