@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import shutil
 import socket
 import ssl
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -35,9 +35,12 @@ from ensemble_runtime.dispatch.port import (
 from ensemble_runtime.gateway.server import serve
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.util.wire_elements import decode_texts
-from support.browser import Browser
+from support.browser import Browser, find_chromium
 
 DIGEST = "0" * 64
+POLL_SECONDS = 0.01
+LEASE_WAIT_SECONDS = 20
+"""Less than the default `serving.timeoutMs`, which would free a leaked lease."""
 
 
 def make_config(**changes: Any) -> RuntimeConfig:
@@ -99,7 +102,11 @@ class ArrayPipeline:
         self.config = config
         self.max_rows = 64
         self.in_flight = 0
+        self.lease_count = 0
+        """The leases that were ever granted."""
         self.delays: dict[str, float] = {}
+        self.held: set[str] = set()
+        """Members that return no output until the test removes them from this set."""
         self.failing: dict[str, str] = {}
         self.reason, self.live = "", True
         self.has_capacity = True
@@ -112,6 +119,7 @@ class ArrayPipeline:
             raise RequestTooLargeError("too many rows")
         if not self.has_capacity:
             raise OverloadedError("the queue is full", 2.5)
+        self.lease_count += 1
         self.in_flight += 1
         return ArrayLease(self.config, rows, shapes)
 
@@ -131,6 +139,9 @@ class ArrayPipeline:
             done(Outcome(verdict, missing) if missing else COMPLETE)
 
         def arrive(member: str) -> None:
+            if member in self.held:
+                lease.timers.append(loop.call_later(POLL_SECONDS, arrive, member))
+                return
             arrived.add(member)
             if len(arrived) == len(members):
                 missing = {m: self.failing[m] for m in members if m in self.failing}
@@ -238,6 +249,7 @@ class ArrayItemPipeline(ArrayPipeline):
             raise OverloadedError("the queue is full", 2.5)
         if sum(sizes) > self.max_bytes:
             raise RequestTooLargeError("the inputs need too much memory")
+        self.lease_count += 1
         self.in_flight += 1
         self.leases.append(ArrayItemLease(self.config, rows, shapes, [bytearray(size) for size in sizes]))
         return self.leases[-1]
@@ -356,14 +368,18 @@ class Served:
             assert response is not None, "the server closed the connection without a word"
             return response
 
+    def wait_for_leases(self, count: int) -> bool:
+        """Wait until `count` requests hold a lease, and return whether that happened in time."""
+        deadline = time.monotonic() + LEASE_WAIT_SECONDS
+        while self.pipeline.in_flight != count:
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(POLL_SECONDS)
+        return True
+
     def idle(self) -> bool:
-        """Wait a few seconds at most until no request holds a lease."""
-        waiter = threading.Event()
-        for _ in range(500):
-            if self.pipeline.in_flight == 0:
-                return True
-            waiter.wait(0.01)
-        return False
+        """Wait until no request holds a lease, and return whether that happened in time."""
+        return self.wait_for_leases(0)
 
 
 @contextmanager
@@ -442,9 +458,5 @@ def lane(request: pytest.FixtureRequest) -> str:
 @pytest.fixture(scope="module")
 def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
     """A headless Chromium."""
-    program = shutil.which("chromium")
-    if program is None and os.environ.get("CI") != "true":
-        pytest.skip("apt-get install chromium")
-    assert program, "there is no chromium"
-    with Browser(program, tmp_path_factory.mktemp("browser")) as opened:
+    with Browser(find_chromium(), tmp_path_factory.mktemp("browser")) as opened:
         yield opened

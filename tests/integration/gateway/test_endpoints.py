@@ -11,6 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from ensemble_operator.client.load_generator import Load, generate_load
 from ensemble_operator.client.server import discover_model
+from support.load_clock import use_response_clock
 
 INFER = {"inputs": [{"name": "x", "shape": [2, 4], "datatype": "FP32", "data": [0] * 8}]}
 
@@ -36,7 +37,7 @@ def test_model_metadata(served: Any, version: str) -> None:
     assert served.get("/v2/models").json == {"models": ["digits"]}
 
 
-def test_model_config_reports_max_length(start: Any) -> None:
+def test_model_config_reports_max_length(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     served = start(
         tensors=[
             {"name": "x0", "datatype": "FP32", "shape": [4]},
@@ -45,6 +46,7 @@ def test_model_config_reports_max_length(start: Any) -> None:
     )
     server = discover_model(f"http://{served.url}")
     assert [tensor.max_length for tensor in server.inputs] == [None, 5]
+    use_response_clock(monkeypatch)
     result = generate_load(server, Load(connections=1, rows=2, seconds=0.1))
     assert result.requests
 
@@ -156,9 +158,8 @@ def test_repository_index_limits_body_size_and_time(start: Any) -> None:
     served = start(serving={"timeoutMs": 300})
     path = "/v2/repository/index"
     with served.wire() as wire:  # a chunked body has no declared length
-        wire.send(served.head(b"", path=path, Content_Length=None, Transfer_Encoding="chunked"))
-        for _ in range(5):
-            wire.send(b"400\r\n" + b" " * 1024 + b"\r\n")
+        chunk = b"400\r\n" + b" " * 1024 + b"\r\n"
+        wire.send(served.head(b"", path=path, Content_Length=None, Transfer_Encoding="chunked") + 5 * chunk)
         response = wire.receive()
         assert response is not None and response.status == 413
     with served.wire() as wire:

@@ -6,7 +6,6 @@ import asyncio
 import queue
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from typing import Any
 
 import grpc
@@ -34,11 +33,7 @@ def start_grpc(start: Start, **changes: Any) -> tuple[Any, str]:
     (port,) = free_ports(1)
     served, address = start(serving={"grpcPort": port}, **changes), f"127.0.0.1:{port}"
     assert served.get("/v2/health/live").status == 200  # connecting earlier would cost a second of backoff
-    for _ in range(3):  # about one in hundreds of first connections to grpcio hangs
-        with suppress(grpc.FutureTimeoutError), grpc.insecure_channel(address) as channel:
-            grpc.channel_ready_future(channel).result(TIMEOUT / 2)
-            return served, address
-    pytest.fail("the gRPC server is unreachable")
+    return served, address
 
 
 @pytest.fixture
@@ -140,7 +135,7 @@ def test_client_deadline_frees_rows(
     grpc_gateway: tuple[Any, str], client: tritonclient.grpc.InferenceServerClient
 ) -> None:
     served, _ = grpc_gateway
-    served.pipeline.delays = {"a": TIMEOUT}
+    served.pipeline.held.add("a")
     with pytest.raises(InferenceServerException, match="Deadline") as failure:
         client.infer("digits", [tensor(ROWS)], client_timeout=0.2)
     assert failure.value.status() == "StatusCode.DEADLINE_EXCEEDED"
@@ -395,14 +390,17 @@ def test_stream_delivers_many_large_responses(start: Start) -> None:
 
 def test_shutdown_completes_calls_in_flight(grpc_gateway: tuple[Any, str], channel: grpc.Channel) -> None:
     served, _ = grpc_gateway
-    served.pipeline.delays = {"a": 1.0}
+    served.pipeline.held.add("a")
     stub = service_pb2_grpc.GRPCInferenceServiceStub(channel)
     request = service_pb2.ModelInferRequest(model_name="digits", raw_input_contents=[ROWS.tobytes()])
     request.inputs.add(name="x", datatype="FP32", shape=ROWS.shape)
     response = stub.ModelInfer.future(request, timeout=TIMEOUT)
-    while not served.pipeline.in_flight:
-        assert not response.done()
-    served.stop()
+    assert served.wait_for_leases(1)
+    with http2.connect(served.config.serving.grpc_port) as observer:
+        assert observer.recv(1, socket.MSG_PEEK)
+        served.stop()
+        http2.read_until(observer, http2.GOAWAY)
+    served.pipeline.held.clear()
     assert np.frombuffer(response.result().raw_output_contents[0], "<f4").tolist() == (ROWS + 1).ravel().tolist()
 
 
@@ -420,4 +418,4 @@ def test_large_text_requests_leak_no_rows(start: Start) -> None:
         sent._raw_content = sent._raw_content[:-2] + b"\xff\xff"
         with pytest.raises(InferenceServerException, match="'x': expected text in UTF-8"):
             client.infer("digits", [sent])
-    assert served.pipeline.in_flight == 0
+    assert served.idle()

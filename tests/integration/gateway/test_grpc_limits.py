@@ -23,7 +23,7 @@ from ensemble_runtime.gateway.grpc import server
 from support import http2
 from support.http2 import DATA, HEADERS, PING, RST_STREAM, SETTINGS, WINDOW_UPDATE, frame, pop_frames
 from support.testbed.certificates import certificate
-from support.testbed.processes import free_ports
+from support.testbed.processes import free_ports, wait_for
 
 TIMEOUT = 20.0
 DEFAULT_WINDOW = 65_535
@@ -71,13 +71,11 @@ def read_trailers_of_stalled_upload(port: int, method: str, size: int) -> bytes:
         return http2.read_until(client, RST_STREAM)
 
 
-def wait_until_steady(count: Callable[[], int]) -> int:
-    """Return a count once it is positive and has stopped changing."""
-    previous = 0
-    while not previous or count() != previous:
-        previous = count()
-        time.sleep(0.2)
-    return previous
+def assert_requests_stop_at(served: Any, count: int) -> None:
+    """Wait until the pipeline has got `count` requests, and check that no other follows."""
+    wait_for(lambda: len(served.pipeline.seen) >= count, f"{count} requests", TIMEOUT)
+    time.sleep(0.2)  # no event marks the absence of a request; a slow machine cannot make this fail
+    assert len(served.pipeline.seen) == count
 
 
 @pytest.mark.parametrize("method", ["ModelMetadata", "ServerLive"])
@@ -115,7 +113,7 @@ def test_slow_reader_holds_part_of_the_budget_and_then_gets_every_response(start
     served, port = start_grpc(start, 50_000, maxBodyMib=1)
     channel, responses = open_unread_stream(port, make_request(1, 50_000), 30)
     with channel, connect(port) as stub:
-        assert wait_until_steady(lambda: len(served.pipeline.seen)) == 3  # 200 kB each, up to half of maxBodyMib
+        assert_requests_stop_at(served, 3)  # 200 kB each, up to half of maxBodyMib
         assert stub.ModelInfer(make_request(5, 50_000), timeout=TIMEOUT).raw_output_contents
         assert sum(not response.error_message for response in responses) == 30
 
@@ -130,7 +128,7 @@ def test_stream_is_limited_by_the_size_of_its_responses(start: Start) -> None:
     request.parameters["return_members"].bool_param = True
     channel, responses = open_unread_stream(port, request, 30)
     with channel:
-        assert wait_until_steady(lambda: len(served.pipeline.seen)) == 2
+        assert_requests_stop_at(served, 2)
         responses.cancel()
 
 
@@ -138,7 +136,7 @@ def test_slow_readers_share_the_budget_with_http_and_small_requests_pass(start: 
     served, port = start_grpc(start, 4096, maxBodyMib=1)
     streams = [open_unread_stream(port, make_request(60, 4096), 3) for _ in range(12)]
     with connect(port) as stub, served.wire() as wire:
-        assert wait_until_steady(lambda: len(served.pipeline.seen)) == 5  # four fit into 4 MiB, and one may exceed it
+        assert_requests_stop_at(served, 5)  # four fit into 4 MiB, and one may exceed it
         assert stub.ModelInfer(make_request(1, 4096), timeout=TIMEOUT).raw_output_contents
         body = b'{"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 4096], "data": [%b0]}]}' % (b"0," * 4095)
         wire.send(served.head(body.ljust(400_000)) + body.ljust(400_000))
@@ -160,11 +158,13 @@ def test_stream_that_is_never_read_times_out(start: Start, monkeypatch: pytest.M
         list(responses)
 
 
-def test_silent_calls_do_not_block_health_checks(start: Start) -> None:
+def test_silent_calls_do_not_block_health_checks(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "_read_private_bytes", lambda: 0)  # the test's own memory is no upload
     _, port = start_grpc(start)
     with http2.connect(port) as silent, connect(port) as stub:
         silent.sendall(b"".join(http2.start_call(stream, "ServerLive") for stream in range(1, 41, 2)))
-        time.sleep(0.05)
+        silent.sendall(frame(PING, 0, 0, bytes(8)))
+        http2.read_until(silent, PING)  # the server has read the calls before it
         assert stub.ServerLive(service_pb2.ServerLiveRequest(), timeout=TIMEOUT).live
 
 
@@ -199,7 +199,10 @@ def test_frequent_client_pings_are_answered(start: Start) -> None:
             http2.read_until(client, PING)
 
 
-def test_drain_fails_no_call_of_busy_clients(start: Start) -> None:
+def test_drain_fails_no_call_of_busy_clients(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The server sends GOAWAY once no call has arrived for a while. Clients that wait for a core also look like that.
+    monkeypatch.setattr(server, "_QUIET_SECONDS", 1.0)
+    monkeypatch.setattr(server, "_MAX_PAUSE_SECONDS", TIMEOUT / 2)
     served, port = start_grpc(start)
 
     def call_repeatedly(_: int) -> None:

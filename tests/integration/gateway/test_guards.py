@@ -60,8 +60,8 @@ class Gateway:
         self.http = stack.enter_context(closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT)))
         if entry in GRPC:
             options = [("grpc.use_local_subchannel_pool", 1)]
-            channel = stack.enter_context(grpc.insecure_channel(f"127.0.0.1:{self.port}", options))
-            self._stub = service_pb2_grpc.GRPCInferenceServiceStub(channel)
+            self._channel = stack.enter_context(grpc.insecure_channel(f"127.0.0.1:{self.port}", options))
+            self._stub = service_pb2_grpc.GRPCInferenceServiceStub(self._channel)
         self._stream: Any = None
 
     def request(self, key: str | None = KEY, size: int = 16) -> int:
@@ -98,6 +98,12 @@ class Gateway:
             self._stream = None
             return 429 if "maxRequests" in failure.details() else STATUS[failure.code().name]
         return 429 if "maxRequests" in error else 400 if error else 200
+
+    def wait_for_goaway(self) -> None:
+        """Wait until the gRPC client has received GOAWAY, and so starts no more calls on its connection."""
+        ready, _ = grpc.ChannelConnectivity.READY.value
+        # The public `subscribe` polls in a thread, which can raise when the channel closes.
+        wait_until(lambda: self._channel._channel.check_connectivity_state(False) != ready)
 
     def finish_stream(self) -> None:
         """End the requests of the persistent stream, and wait for its status."""
@@ -209,7 +215,7 @@ def test_oversized_request_is_rejected_and_counted(open_gateway: Open, entry: st
 @pytest.mark.parametrize("entry", INFERENCE)
 def test_client_concurrency_limit(open_gateway: Open) -> None:
     gateway = open_gateway(apiKeys={"maxRequests": 1})
-    gateway.served.pipeline.delays["a"] = TIMEOUT
+    gateway.served.pipeline.held.add("a")
     with gateway.served.wire() as wire:
         wire.send(gateway.served.head(BODY, Authorization=f"Bearer {KEY}") + BODY)
         wait_until(lambda: gateway.served.pipeline.in_flight)
@@ -218,16 +224,22 @@ def test_client_concurrency_limit(open_gateway: Open) -> None:
 
 
 @pytest.mark.parametrize("entry", INFERENCE)
-def test_stalled_uploads_time_out_and_block_nobody(
-    open_gateway: Open, entry: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stalled_uploads_block_nobody(open_gateway: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(grpc_server, "_read_private_bytes", lambda: 0)  # the test's own memory is no upload
+    gateway = open_gateway(timeoutMs=600_000)
+    for _ in range(grpc_server.MAX_READS + 2):
+        gateway.begin_upload(KEY, 1 << 20, b"{")
+    assert gateway.request() == 200
+
+
+@pytest.mark.parametrize("entry", INFERENCE)
+def test_stalled_uploads_time_out(open_gateway: Open, entry: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A stream that stalls within a message looks idle to the server."""
     monkeypatch.setattr(server, "_SWEEP_SECONDS", 0.3)
     if entry == "gRPC stream":
         monkeypatch.setattr(limits, "IDLE_SECONDS", 0.6)
     gateway = open_gateway(timeoutMs=600)
-    stalled = [gateway.begin_upload(KEY, 1 << 20, b"{") for _ in range(6)]
-    assert gateway.request() == 200
+    stalled = [gateway.begin_upload(KEY, 1 << 20, b"{") for _ in range(grpc_server.MAX_READS)]
     for client in stalled:
         assert re.search(rb"0\.6 s|idle", gateway.read_error(client))
 
@@ -241,7 +253,7 @@ def test_malformed_framing_is_rejected_at_once(open_gateway: Open, entry: str) -
         client = gateway.connect()
         head = f"POST {PATH} HTTP/1.1\r\nHost: here\r\nAuthorization: Bearer {KEY}\r\nTransfer-Encoding: chunked\r\n"
         client.sendall(head.encode() + (b"Content-Length: 1\r\n\r\n" if entry == "metricsPort" else b"\r\n1\r\n{\r\n"))
-        time.sleep(0.05)
+        assert gateway.served.get("/v2/health/live").status == 200  # meanwhile, the gateway reads the first part
         with suppress(ConnectionError):
             client.sendall(b"zz\r\n")
         assert read_to_end(client).startswith(b"HTTP/1.1 400")
@@ -276,7 +288,10 @@ def test_idle_connection_times_out(open_gateway: Open, entry: str, monkeypatch: 
     monkeypatch.setattr(server, "_SWEEP_SECONDS", 0.02)
     monkeypatch.setattr(limits, "IDLE_SECONDS", 5)
     monkeypatch.setattr(limits, "BUSY_IDLE_SECONDS", 0.1)
-    gateway = open_gateway()
+    # The fast sweeps shorten the other timeouts too.
+    monkeypatch.setattr(limits, "FIRST_BYTE_TIMEOUT_SECONDS", 10_000)
+    monkeypatch.setattr(limits, "HEADER_TIMEOUT_SECONDS", 10_000)
+    gateway = open_gateway(timeoutMs=600_000)
     if entry in GRPC:
         with http2.connect(gateway.port) as client:
             http2.read_until(client, http2.GOAWAY)
@@ -317,7 +332,7 @@ def test_connection_is_asked_to_reconnect_without_failures(open_gateway: Open, e
             gateway.served.close_connections()
         if entry in GRPC:
             http2.read_until(observer, http2.GOAWAY)
-            time.sleep(0.2 if cause == "drain" else 0)  # grpcio cancels a call that crosses the GOAWAY of a shutdown
+            gateway.wait_for_goaway()  # grpcio cancels a call that crosses the GOAWAY of a shutdown
         else:  # http.client drops its socket on `Connection: close`, and raises if the server closes unannounced
             wait_until(lambda: gateway.request() == 200 and gateway.http.sock is None)
     assert gateway.request() == 200
@@ -325,15 +340,20 @@ def test_connection_is_asked_to_reconnect_without_failures(open_gateway: Open, e
 
 @pytest.mark.parametrize("entry", ["gRPC stream"])
 @pytest.mark.parametrize("cause", ["age", "drain"])
-def test_status_of_a_stream_is_delayed_after_goaway(open_gateway: Open, cause: str) -> None:
+def test_status_of_a_stream_is_delayed_after_goaway(
+    open_gateway: Open, cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     gateway = open_gateway(maxConnectionAgeMs=200 if cause == "age" else None)
     assert gateway.request() == 200
     if cause == "drain":
         gateway.served.close_connections()
-    time.sleep(0.6)
+    gateway.wait_for_goaway()
+    monkeypatch.setattr(
+        grpc_server, "monotonic", lambda: time.monotonic() + 60
+    )  # the delay grows with the stream's age
     started = time.monotonic()
     gateway.finish_stream()
-    assert time.monotonic() - started > 0.05  # a lower bound holds on a busy machine too
+    assert time.monotonic() - started > 0.2  # a lower bound holds on a busy machine too
 
 
 @pytest.mark.parametrize("entry", INFERENCE)

@@ -145,12 +145,13 @@ def test_shutdown_drains_returned_connections(served: Any) -> None:
     with served.wire() as idle, served.wire() as busy:
         assert exchange(idle, HEALTH) == exchange(busy, HEALTH) == (200, "aiohttp")
         assert exchange(idle, make_inference(served)) == (200, "fast")
-        served.pipeline.delays["a"] = 0.3
+        served.pipeline.held.add("a")
         busy.send(make_inference(served))
         while len(served.pipeline.seen) < 2:
             time.sleep(0.005)
         served.stop()
         assert idle.receive() is None
+        served.pipeline.held.clear()
         response = busy.receive()
         assert (response.status, get_lane(response), response.headers["connection"]) == (200, "fast", "close")
         assert busy.receive() is None

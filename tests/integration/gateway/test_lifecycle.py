@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import threading
 from contextlib import ExitStack, suppress
 from typing import Any
 
@@ -15,6 +14,7 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.gateway import limits
 from ensemble_runtime.gateway.http.fastlane import MAX_LINGERING
+from support.testbed.processes import wait_for
 
 TENSOR = {"name": "x", "shape": [1, 4], "datatype": "FP32"}
 
@@ -23,22 +23,14 @@ def body() -> bytes:
     return json.dumps({"inputs": [TENSOR | {"data": [1, 2, 3, 4]}]}).encode()
 
 
-def in_flight(served: Any, count: int) -> bool:
-    waiter = threading.Event()
-    for _ in range(500):
-        if served.pipeline.in_flight == count:
-            return True
-        waiter.wait(0.01)
-    return False
-
-
 def test_shutdown_drains_requests_and_closes_idle_connections(served: Any, lane: str) -> None:
-    served.pipeline.delays["a"] = 0.5
+    served.pipeline.held.add("a")
     with served.wire() as idle, served.wire() as busy:
         busy.send(served.head(body(), lane) + body())
-        assert in_flight(served, 1)
+        assert served.wait_for_leases(1)
         served.stop()
         assert idle.receive() is None
+        served.pipeline.held.clear()
         response = busy.receive()
         assert response is not None and response.status == 200
         assert busy.receive() is None
@@ -51,7 +43,7 @@ def test_shutdown_respects_drain_timeout(start: Any, lane: str) -> None:
     served.pipeline.delays["a"] = 60
     with served.wire() as wire:
         wire.send(served.head(body(), lane) + body())
-        assert in_flight(served, 1)
+        assert served.wait_for_leases(1)
         served.stop()
         with suppress(ConnectionResetError):
             assert wire.receive() is None
@@ -93,15 +85,7 @@ def test_excess_connection_gets_503_until_one_closes(start: Any, monkeypatch: py
             assert response is not None and response.status == 503
             assert response.json == {"error": "too many connections"}
             assert fourth.receive() is None
-    waiter = threading.Event()
-    for _ in range(500):
-        with served.wire() as again:
-            again.send(served.head(body()) + body())
-            response = again.receive()
-            if response is not None and response.status == 200:
-                return
-        waiter.wait(0.01)
-    pytest.fail("connections that have ended still count")
+    wait_for(lambda: served.post(body()).status == 200, "the closed connections no longer count")
 
 
 pieces = st.one_of(

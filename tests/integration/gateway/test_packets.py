@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import random
 import socket
+import sys
+import termios
 import threading
-import time
 from itertools import pairwise
 from typing import Any
 
@@ -14,6 +16,9 @@ import numpy as np
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+
+from ensemble_runtime.gateway.http import tcp
+from support.testbed.processes import wait_for
 
 VALUES = np.arange(4, dtype="<f4")
 TENSOR = {"name": "x", "shape": [1, 4], "datatype": "FP32"}
@@ -55,21 +60,35 @@ def test_request_may_be_split_at_any_byte(served: Any, lane: str, make: Any) -> 
 
 
 @pytest.mark.parametrize("cuts", [(20, 60), (-50, -40), (-16, -1)], ids=["head", "JSON", "tensor"])
-def test_partial_writes_avoid_delayed_ack(served: Any, lane: str, cuts: tuple[int, int]) -> None:
+def test_partial_writes_avoid_delayed_ack(
+    served: Any, lane: str, cuts: tuple[int, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without TCP_NODELAY, each part waits for the previous ACK, which may be delayed by 40 ms."""
     request, _ = binary(served, 1, lane)
-    parts = [request[begin:end] for begin, end in pairwise((0, *cuts, None))]
-    took = []
+    first_part, *other_parts = (request[begin:end] for begin, end in pairwise((0, *cuts, None)))
+    acknowledged = threading.Event()
+    send_quick_ack = tcp.send_quick_ack
+
+    def send_and_notify(transport: Any) -> None:
+        send_quick_ack(transport)
+        acknowledged.set()
+
+    monkeypatch.setattr(tcp, "send_quick_ack", send_and_notify)
     with served.wire() as wire:
         wire.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 0)
-        for _ in range(30):
-            begun = time.perf_counter()
-            for part in parts:
+        for _ in range(30):  # a new connection starts in quick-ACK mode
+            acknowledged.clear()
+            wire.send(first_part)
+            assert acknowledged.wait(20)
+            assert count_unacknowledged_bytes(wire.socket) == 0
+            for part in other_parts:
                 wire.send(part)
             response = wire.receive()
             assert response is not None and response.status == 200
-            took.append(time.perf_counter() - begun)
-    assert min(took[20:]) < 0.02  # a new connection starts in quick-ACK mode
+
+
+def count_unacknowledged_bytes(client: socket.socket) -> int:
+    return int.from_bytes(fcntl.ioctl(client, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
 
 
 def test_request_may_arrive_byte_by_byte(served: Any, lane: str) -> None:
@@ -112,14 +131,17 @@ def test_pipelined_responses_keep_order(served: Any, data: st.DataObject) -> Non
 
 def test_deep_pipeline_loses_no_request(served: Any) -> None:
     """Sends far more than the per-connection buffer holds, behind a slow request."""
-    served.pipeline.delays["a"] = 0.05
+    served.pipeline.held.add("a")
     count = 3000
     requests = [binary(served, number % 50) for number in range(count)]
     with served.wire() as wire:
         wire.send(requests[0][0])
-        served.pipeline.delays.clear()
+        assert served.wait_for_leases(1)
         wire.socket.settimeout(60)
         sender = _send_in_thread(wire.socket, b"".join(request for request, _ in requests[1:]))
+        wait_for(lambda: count_unacknowledged_bytes(wire.socket) > 0 or not sender.is_alive(), "the requests are sent")
+        assert served.get("/v2/health/live").status == 200  # meanwhile, the gateway fills its buffer
+        served.pipeline.held.clear()
         for _, tensor in requests:
             response = wire.receive()
             assert response is not None and response.tensors == tensor

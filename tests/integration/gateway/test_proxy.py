@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import http.client
 import json
 import os
 import shutil
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +21,8 @@ import tritonclient.http
 from ensemble_operator.client.inference import predict
 from ensemble_operator.client.load_generator import Load, generate_load
 from ensemble_operator.client.server import discover_model
-from support.testbed.processes import Program, free_ports
+from support.load_clock import use_response_clock
+from support.testbed.processes import Program, free_ports, wait_for
 
 pytestmark = pytest.mark.proxy
 
@@ -139,7 +142,9 @@ def test_tritonclient_works_through_nginx(proxied: Proxied, way: str) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["chunked", None])
-def test_predict_and_bench_read_responses_without_a_length(proxied: Proxied, encoding: str | None) -> None:
+def test_predict_and_bench_read_responses_without_a_length(
+    proxied: Proxied, encoding: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     url = proxied.without_length[encoding]
     headers = requests.post(url + proxied.served.path, json=document(1), timeout=TIMEOUT).headers
     assert "Content-Length" not in headers
@@ -148,6 +153,7 @@ def test_predict_and_bench_read_responses_without_a_length(proxied: Proxied, enc
     rows = np.arange(400, dtype=np.float32).reshape(100, 4)
 
     result = predict(server, {"x": rows}, rows_per_request=4, parameters={})
+    use_response_clock(monkeypatch)
     load = generate_load(server, Load(connections=1, rows=1, seconds=1))
 
     np.testing.assert_array_equal(result.outputs["y"], rows + 1)
@@ -170,6 +176,7 @@ def test_grpc_works_through_nginx(proxied: Proxied) -> None:
 def test_disconnect_through_nginx_frees_rows(proxied: Proxied, way: str) -> None:
     served = proxied.served
     served.pipeline.delays["a"] = 60
-    with pytest.raises(requests.ReadTimeout):
-        requests.post(f"http://{proxied.url}{way}{served.path}", json=document(1), timeout=0.3)
+    with closing(http.client.HTTPConnection(proxied.url, timeout=TIMEOUT)) as client:
+        client.request("POST", f"{way}{served.path}", json.dumps(document(1)), {"Content-Type": "application/json"})
+        wait_for(lambda: served.pipeline.seen, "the request reaches the pipeline")
     assert served.idle() and len(served.pipeline.seen) == 1

@@ -9,6 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from ensemble_runtime.gateway import server
+
 ROWS = 60
 VALUES = np.arange(ROWS * 4, dtype="<f4")
 TENSOR = {"name": "x", "shape": [ROWS, 4], "datatype": "FP32"}
@@ -51,7 +53,8 @@ def test_disconnect_while_queued_takes_no_rows(served: Any, lane: str) -> None:
     assert served.idle()
 
 
-def test_queue_timeout_returns_503_during_upload(start: Any, lane: str) -> None:
+def test_queue_timeout_returns_503_during_upload(start: Any, lane: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "_SWEEP_SECONDS", 600)  # a sweep during the upload would return 408 first
     served = start(serving={"timeoutMs": 300})
     served.pipeline.has_capacity = False
     with served.wire() as wire:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import ssl
 import subprocess
-import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -86,30 +86,29 @@ def test_metrics_count_requests_per_client(start: Start, keys: Path, lane: str) 
 
 def test_concurrency_limit_applies_per_client(start: Start, keys: Path, lane: str) -> None:
     served = start(serving={"apiKeys": {"file": str(keys), "maxRequests": 2}})
-    served.pipeline.delays = {"a": 0.5}
-    responses: list[int] = []
-    asking = [
-        threading.Thread(target=lambda: responses.append(served.post_json(ROW, lane, **bearer(KEY)).status))
-        for _ in range(2)
-    ]
-    for thread in asking:
-        thread.start()
-    until(lambda: served.pipeline.in_flight == 2)
-    crowded = served.post_json(ROW, lane, **bearer(KEY))
+    served.pipeline.held.add("a")
+    with ThreadPoolExecutor(3) as pool:
+        admitted = [pool.submit(served.post_json, ROW, lane, **bearer(KEY)) for _ in range(2)]
+        assert served.wait_for_leases(2)
+        crowded = served.post_json(ROW, lane, **bearer(KEY))
+        admitted.append(pool.submit(served.post_json, ROW, lane, **bearer(OTHER)))
+        assert served.wait_for_leases(3)
+        served.pipeline.held.clear()
     assert crowded.status == 429 and crowded.headers["retry-after"] == "1"
     assert "alice" in crowded.json["error"] and "maxRequests" in crowded.json["error"]
-    assert served.post_json(ROW, lane, **bearer(OTHER)).status == 200
-    for thread in asking:
-        thread.join()
-    assert responses == [200, 200]
+    assert [response.result().status for response in admitted] == [200] * 3
     assert served.post_json(ROW, lane, **bearer(KEY)).status == 200
 
 
-def test_api_keys_reload_and_invalid_file_is_ignored(start: Start, keys: Path, lane: str) -> None:
+def test_api_keys_reload_and_invalid_file_is_ignored(
+    start: Start, keys: Path, lane: str, caplog: pytest.LogCaptureFixture
+) -> None:
     served = start(serving={"apiKeys": {"file": str(keys)}})
     assert served.post_json(ROW, lane, **bearer(KEY)).status == 200
-    keys.write_text("alice=\n")
-    time.sleep(0.1)
+    invalid = keys.with_name("invalid")
+    invalid.write_text("alice=\n")
+    invalid.replace(keys)  # a write in place would show an empty file first, which revokes all keys
+    until(lambda: "cannot reload the API keys" in caplog.text)
     assert served.post_json(ROW, lane, **bearer(KEY)).status == 200
     keys.write_text("carol=a-new-key-of-hers\n")
     until(lambda: served.post_json(ROW, lane, **bearer("a-new-key-of-hers")).status == 200)

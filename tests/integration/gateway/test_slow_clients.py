@@ -18,6 +18,7 @@ import pytest
 import uvloop
 
 from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
+from ensemble_runtime.gateway.http import tcp
 from ensemble_runtime.gateway.http.app import build_app
 from ensemble_runtime.gateway.http.headers import HeaderParser
 from ensemble_runtime.gateway.limits import (
@@ -37,20 +38,13 @@ from ensemble_runtime.gateway.service import InferenceService
 TENSOR = {"name": "x", "shape": [1, 4], "datatype": "FP32"}
 
 
-def request(served: Any, lane: str = "fast") -> bytes:
-    header = json.dumps({"inputs": [TENSOR | {"parameters": {"binary_data_size": 16}}]}).encode()
+def request(served: Any, lane: str = "fast", timeout: int | None = None) -> bytes:
+    document: dict[str, Any] = {"inputs": [TENSOR | {"parameters": {"binary_data_size": 16}}]}
+    if timeout is not None:
+        document["parameters"] = {"timeout": timeout}
+    header = json.dumps(document).encode()
     body = header + np.zeros(4, "<f4").tobytes()
     return bytes(served.head(body, lane, Inference_Header_Content_Length=len(header)) + body)
-
-
-def wait_for_leases(served: Any, count: int) -> bool:
-    """Wait until `count` requests hold a lease."""
-    waiter = threading.Event()
-    for _ in range(500):
-        if served.pipeline.in_flight == count:
-            return True
-        waiter.wait(0.01)
-    return False
 
 
 def canceled(served: Any) -> int:
@@ -63,7 +57,7 @@ def test_disconnect_during_body_frees_rows(served: Any, lane: str) -> None:
     data = request(served, lane)
     with served.wire() as wire:
         wire.send(data[:-1])
-        assert wait_for_leases(served, 1)
+        assert served.wait_for_leases(1)
     assert served.idle()
     assert canceled(served) == 1
 
@@ -72,7 +66,7 @@ def test_disconnect_during_inference_frees_rows(served: Any, lane: str) -> None:
     served.pipeline.delays["a"] = 60
     with served.wire() as wire:
         wire.send(request(served, lane))
-        assert wait_for_leases(served, 1)
+        assert served.wait_for_leases(1)
     assert served.idle()
     assert canceled(served) == 1
 
@@ -82,7 +76,7 @@ def test_http_1_0_disconnect_frees_rows(served: Any) -> None:
     served.pipeline.delays["a"] = 60
     with served.wire() as wire:
         wire.send(request(served).replace(b"HTTP/1.1", b"HTTP/1.0", 1))
-        assert wait_for_leases(served, 1)
+        assert served.wait_for_leases(1)
     assert served.idle()
 
 
@@ -90,27 +84,34 @@ def test_connection_reset_frees_rows(served: Any, lane: str) -> None:
     served.pipeline.delays["a"] = 60
     with served.wire() as wire:
         wire.send(request(served, lane))
-        assert wait_for_leases(served, 1)
+        assert served.wait_for_leases(1)
         wire.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
     assert served.idle()
 
 
-@pytest.mark.parametrize("seconds", [0, 0.2], ids=["soon", "late"])
-def test_half_closed_client_gets_responses(served: Any, lane: str, seconds: float) -> None:
+@pytest.mark.parametrize("is_slow", [False, True], ids=["soon", "late"])
+def test_half_closed_client_gets_responses(
+    served: Any, lane: str, is_slow: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """`nc -N` behaves like this. A slow response is preceded by an interim response."""
-    served.pipeline.delays["a"] = seconds
+    if is_slow:
+        served.pipeline.held.add("a")
+    else:
+        monkeypatch.setattr(tcp, "_POLL_SECONDS", 600)
     with served.wire() as wire:
         wire.send(request(served, lane) * 3)
         wire.socket.shutdown(socket.SHUT_WR)
-        answered = []
-        while (response := wire.receive()) is not None:
-            answered.append(response.status)
-    assert [status for status in answered if status != 100] == [200] * 3
-    assert (100 in answered) == bool(seconds)
+        if is_slow:
+            assert wire.receive().status == 100
+            served.pipeline.held.clear()
+        statuses = [response.status for response in iter(wire.receive, None)]
+    assert [status for status in statuses if status != 100] == [200] * 3
+    assert is_slow or 100 not in statuses
 
 
-def test_half_closed_http_1_0_client_gets_response(served: Any, lane: str) -> None:
+def test_half_closed_http_1_0_client_gets_response(served: Any, lane: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """HTTP/1.0 has no interim responses."""
+    monkeypatch.setattr(tcp, "_HTTP_1_0_GRACE_SECONDS", 600)
     served.pipeline.delays["a"] = 0.2
     with served.wire() as wire:
         wire.send(request(served, lane).replace(b"HTTP/1.1", b"HTTP/1.0", 1))
@@ -163,24 +164,28 @@ def test_slow_body_returns_408(start: Any, lane: str) -> None:
     served = start(serving={"timeoutMs": 300})
     with served.wire() as wire:
         wire.send(request(served, lane)[:-1])
-        assert wait_for_leases(served, 1)
         response = wire.receive()
         assert response is not None and response.status == 408
         assert "0.3 s" in response.json["error"]
-    assert served.idle()
+    assert served.pipeline.lease_count == 1 and served.idle()
 
 
-def test_receive_time_counts_toward_timeout(served: Any, lane: str) -> None:
-    served.pipeline.delays["a"] = 60
-    header = json.dumps({"inputs": [TENSOR | {"data": [0] * 4}], "parameters": {"timeout": 200_000}}).encode()
+def test_receive_time_counts_toward_timeout(served: Any, lane: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The gateway's clock advances by the whole timeout before the last byte arrives."""
+    timeout_seconds = 600
+    served.pipeline.held.add("a")
+    data = request(served, lane, timeout=timeout_seconds * 10**6)
     with served.wire() as wire:
-        wire.send(served.head(header, lane) + header[:-1])
-        time.sleep(0.2)
-        wire.send(header[-1:])
+        wire.send(data[:-1])
+        assert served.wait_for_leases(1)
+        monkeypatch.setattr(
+            "ensemble_runtime.gateway.request.perf_counter_ns", lambda: time.perf_counter_ns() + timeout_seconds * 10**9
+        )
+        wire.send(data[-1:])
         response = wire.receive()
         assert response is not None and response.status == 504
     (seen,) = served.pipeline.seen
-    assert seen.age > 0.1
+    assert seen.age >= timeout_seconds
 
 
 def test_buffered_bodies_share_a_memory_budget(start: Any) -> None:
@@ -321,6 +326,15 @@ Pass = Callable[[int], Awaitable[None]]
 """Advances the clock by a number of seconds."""
 
 
+async def run_pending_io() -> None:
+    """Let both ends of a connection on this event loop process all that was sent.
+
+    Loopback delivers data at once, so this takes a number of iterations, and no particular time.
+    """
+    for _ in range(100):
+        await asyncio.sleep(0)
+
+
 def run_with_clock(
     served: Any,
     scenario: Callable[[Pass, Callable[[], int], asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]],
@@ -335,10 +349,10 @@ def run_with_clock(
         reader, writer = await asyncio.open_connection(*sock.getsockname(), limit=1024)
 
         async def pass_seconds(seconds: int) -> None:
-            await asyncio.sleep(0.05)
+            await run_pending_io()
             for _ in range(seconds):
                 port.sweep()
-            await asyncio.sleep(0.05)
+            await run_pending_io()
 
         async with asyncio.timeout(20):
             await scenario(pass_seconds, lambda: port.connection_count, reader, writer)
@@ -407,13 +421,15 @@ def test_headers_that_begin_before_the_previous_response_time_out(served: Any, l
 
 
 def test_idle_timeout_does_not_apply_during_inference(served: Any, lane: str) -> None:
-    served.pipeline.delays["a"] = 0.3
+    served.pipeline.held.add("a")
 
     async def scenario(
         pass_seconds: Pass, connections: Callable[[], int], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         writer.write(request(served, lane))
         await pass_seconds(1000)
+        assert served.pipeline.in_flight == 1
+        served.pipeline.held.clear()
         assert b"200 OK" in await reader.readuntil(b"\r\n\r\n")
 
     run_with_clock(served, scenario)
@@ -422,7 +438,6 @@ def test_idle_timeout_does_not_apply_during_inference(served: Any, lane: str) ->
 @pytest.mark.parametrize("stays", [True, False], ids=["stays", "closes"])
 def test_non_reading_client_is_disconnected(start: Any, lane: str, stays: bool) -> None:
     served = start(tensors=[{"name": "x", "datatype": "FP32", "shape": [65536]}])
-    served.pipeline.delays["a"] = 0.2
     header = json.dumps(
         {
             "inputs": [
@@ -439,7 +454,7 @@ def test_non_reading_client_is_disconnected(start: Any, lane: str, stays: bool) 
     ) -> None:
         writer.write(served.head(body, lane, Inference_Header_Content_Length=len(header), **keep) + body)
         await writer.drain()
-        assert await asyncio.to_thread(lambda: wait_for_leases(served, 1) and wait_for_leases(served, 0))
+        assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
         await pass_seconds(int(WRITE_TIMEOUT_SECONDS))
         assert connections()
         await pass_seconds(1)

@@ -23,6 +23,7 @@ from ensemble_operator.client.load_generator import Load, generate_load
 from ensemble_operator.client.server import discover_model
 from ensemble_operator.inference import Ensemble
 from support.browser import Browser
+from support.load_clock import use_response_clock
 from support.testbed.processes import free_ports
 
 Record = dict[str, Any]
@@ -280,7 +281,7 @@ def test_wrong_value_in_a_large_array_is_located(start: Callable[..., Any]) -> N
     assert "column 'c599': got 2 in row 39" in served.post_json({"instances": rows}, path=V1).json["error"]
 
 
-def test_synthetic_rows_of_bench_and_openapi_are_valid(table: Table) -> None:
+def test_synthetic_rows_of_bench_and_openapi_are_valid(table: Table, monkeypatch: pytest.MonkeyPatch) -> None:
     document = table.served.get("/openapi.json").json
     assert (
         table.post(
@@ -288,6 +289,7 @@ def test_synthetic_rows_of_bench_and_openapi_are_valid(table: Table) -> None:
         )
         is None
     )
+    use_response_clock(monkeypatch)
     assert generate_load(discover_model(table.url), Load(1, 3, 0.5)).requests
 
 
