@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 import sys
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,9 @@ import pytest
 import yaml
 from onnx import TensorProto, helper, numpy_helper
 from sklearn import metrics as sk
+
+from ensemble_operator.profiles.profile import Point, Profile
+from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model
 
 SPECIES = ("Setosa", "Versicolor", "Virginica")
 
@@ -28,8 +32,18 @@ def write_member(path: Path, weights: np.ndarray) -> None:
     onnx.save(helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8), path)
 
 
+def store_fixed_profile(path: Path) -> None:
+    """Give every member the same cost, so that the cascade does not depend on measured times."""
+    points = (Point(64, 1e-4, 2**20, further_seconds=1e-4),)
+    profile = Profile(sha256(path.read_bytes()).hexdigest(), "cpu-1", "FP32", points, architecture="1" * 16)
+    ProfileStore(get_default_root(), read_cpu_model(), row_bytes=16).save(profile)
+
+
 @pytest.mark.extended
-def test_evaluate_scores_members_and_writes_weights_and_cascade(tmp_path: Path) -> None:
+def test_evaluate_scores_members_and_writes_weights_and_cascade(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     random = np.random.default_rng(0)
     true_weights = random.normal(size=(4, 3)) * 3
     rows = random.normal(size=(600, 4)).astype(np.float32)
@@ -40,6 +54,7 @@ def test_evaluate_scores_members_and_writes_weights_and_cascade(tmp_path: Path) 
         ("fair", true_weights + random.normal(size=(4, 3))),
     ):
         write_member(tmp_path / f"{name}.onnx", weights)
+        store_fixed_profile(tmp_path / f"{name}.onnx")
     serving_already = socket.create_server(("127.0.0.1", 0))
     spec = {
         "serving": {"grpcPort": serving_already.getsockname()[1]},
@@ -61,11 +76,10 @@ def test_evaluate_scores_members_and_writes_weights_and_cascade(tmp_path: Path) 
     command = [sys.executable, "-m", "ensemble_operator.cli.main", "evaluate", tmp_path / "iris.yaml", "--write"]
     command += ["--data", tmp_path / "held-out.csv", "--labels", "species", "--html", tmp_path / "worth.html"]
     command += ["--agreement", "0.98"]
-    environment = {**os.environ, "XDG_CACHE_HOME": str(tmp_path / "cache")}
-    done = subprocess.run([*command, "-o", "json"], capture_output=True, text=True, env=environment, timeout=110)
+    done = subprocess.run([*command, "-o", "json"], capture_output=True, text=True, timeout=110)
 
     serving_already.close()
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 0 and "profiled" not in done.stderr, done.stderr
     report = json.loads(done.stdout)
     score = {member["name"]: member["score"] for member in report["members"]}
     assert report["rows"] == 600 and score["good"] > 0.99 > score["fair"] > 0.6 > 0.1 > score["poor"]

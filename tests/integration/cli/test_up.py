@@ -28,12 +28,15 @@ import psutil
 import pytest
 import yaml
 from onnx import TensorProto, helper
+from typer.testing import CliRunner
 
+from ensemble_operator.cli.main import app
 from ensemble_operator.local import refinement
 from ensemble_operator.local import serving as local_serving
 from ensemble_operator.local.planning import prepare_planning
 from ensemble_operator.planner import given_plan
 from ensemble_runtime.errors import EnsembleError
+from support.load_clock import use_response_clock
 from support.testbed.certificates import certificate
 from support.testbed.processes import free_ports
 
@@ -56,6 +59,19 @@ def ensemblectl(environment: dict[str, str]) -> Run:
     def run(*arguments: object) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "ensemble_operator.cli.main", *map(str, arguments)]
         return subprocess.run(command, capture_output=True, text=True, env=environment, timeout=110)
+
+    return run
+
+
+@pytest.fixture
+def bench(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
+    """Return a function that runs `ensemblectl bench` for a number of responses, and returns its JSON."""
+    use_response_clock(monkeypatch)
+
+    def run(*arguments: str) -> Any:
+        result = CliRunner().invoke(app, ["bench", *arguments, "-s", "0.5", "-o", "json"], catch_exceptions=False)
+        assert result.exit_code == 0, result.stderr
+        return json.loads(result.stdout)
 
     return run
 
@@ -181,7 +197,9 @@ def test_runtime_stops_when_cli_is_killed(up: Up, manifest: Path) -> None:
         assert served.survivors() == []
 
 
-def test_predict_and_bench_work_against_up(up: Up, ensemblectl: Run, manifest: Path, tmp_path: Path) -> None:
+def test_predict_and_bench_work_against_up(
+    up: Up, ensemblectl: Run, bench: Callable[..., Any], manifest: Path, tmp_path: Path
+) -> None:
     x = np.arange(40, dtype=np.float32).reshape(10, 4)
     np.save(tmp_path / "x.npy", x)
     with up(manifest, "-o", "json") as served:
@@ -198,9 +216,9 @@ def test_predict_and_bench_work_against_up(up: Up, ensemblectl: Run, manifest: P
         assert saved.stdout == ""
         np.testing.assert_allclose(np.load(tmp_path / "y.npz")["y"], outputs["y"])
 
-        bench = json.loads(ensemblectl("bench", served.url, "-c", 2, "-r", 4, "-s", 0.5, "-o", "json").stdout)
-        assert bench["requests"] > 0
-        assert bench["rowsPerSecond"] == pytest.approx(bench["requestsPerSecond"] * 4)
+        report = bench(served.url, "-c", "2", "-r", "4")
+        assert report["requests"] > 0
+        assert report["rowsPerSecond"] == pytest.approx(report["requestsPerSecond"] * 4)
         assert served.send_signal_and_wait(signal.SIGTERM) == 0
         assert served.process.stdout is not None
         ready = json.loads(served.process.stdout.read())
@@ -275,7 +293,9 @@ def missing(found: Mapping[str, Mapping[str, str]]) -> list[str]:
     return message
 
 
-def test_json_outputs_keep_released_keys(up: Up, ensemblectl: Run, manifest: Path, tmp_path: Path) -> None:
+def test_json_outputs_keep_released_keys(
+    up: Up, ensemblectl: Run, bench: Callable[..., Any], manifest: Path, tmp_path: Path
+) -> None:
     sources = {line.partition("\t")[0] for line in RELEASED.read_text().splitlines()}
     rows = tmp_path / "x.npy"
     np.save(rows, np.zeros((2, 4), np.float32))
@@ -283,10 +303,9 @@ def test_json_outputs_keep_released_keys(up: Up, ensemblectl: Run, manifest: Pat
     posted = {"infer": json.dumps({"inputs": [tensor]}).encode(), "index": b"{}"}
     found: dict[str, dict[str, str]] = {}
     with up(manifest, "-o", "json") as served:
-        commands = {"predict": ["--data", rows], "bench": ["-s", 0.3]}
-        for name, options in commands.items():
-            response = ensemblectl(name, served.url, *options, "-o", "json")
-            found[f"ensemblectl {name}"] = dict(keys(json.loads(response.stdout)))
+        predicted = ensemblectl("predict", served.url, "--data", rows, "-o", "json")
+        found["ensemblectl predict"] = dict(keys(json.loads(predicted.stdout)))
+        found["ensemblectl bench"] = dict(keys(bench(served.url)))
         found["ensemblectl plan"] = dict(keys(json.loads(ensemblectl("plan", manifest, "-o", "json").stdout)))
         for source in {source for source in sources if source.startswith("/v2")}:
             url = served.url + source.replace("surface", "demo")
@@ -344,6 +363,7 @@ def test_measured_plan_is_cached_and_served(ensemblectl: Run, up: Up, tmp_path: 
 def short_trials(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the plan trials."""
     monkeypatch.setattr(local_serving, "_TRIAL_SECONDS", 0.5)
+    use_response_clock(monkeypatch)
 
 
 def trials(manifest: Path, *sizes: int) -> list[local_serving.PlanTrial]:
@@ -362,8 +382,8 @@ def test_failed_trial_does_not_stop_other_trials(
     members: list[dict[str, object]] = [
         {"name": "a", "model": {"uri": "https://nowhere/m", "format": "ONNX", "sha256": "a" * 64}}
     ]
-    limit = {"memberTimeoutMs": 300}
-    costs = {1: 0.01, 8: 1.0}
+    limit = {"memberTimeoutMs": 2000}
+    costs = {1: 0.01, 8: 4.0}
     manifest = write_manifest(tmp_path / "one.yaml", simulated=True, members=members, costs=costs, serving=limit)
     failed, tried = trials(manifest, 8, 1)
     assert failed.rate == 0 and failed.failure

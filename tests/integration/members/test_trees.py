@@ -197,6 +197,7 @@ def test_engine_that_is_wrong_only_at_thresholds_is_rejected(tmp_path, monkeypat
     target = open_target(save(model, tmp_path), specs, 2)
     arguments = target.member, target.path, specs, target.outputs, target.device
     caplog.set_level(logging.INFO)
+    monkeypatch.setattr("ensemble_runtime.engines.trees.nodes.time_calls", lambda *_: [1.0, 0.5])
     tuned = load_member(*arguments)
     assert isinstance(tuned, GuardedModel)
     np.testing.assert_allclose(tuned.predict(arrays)[0], predict(model, NUMERIC), atol=1e-6)

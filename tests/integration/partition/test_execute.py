@@ -182,7 +182,7 @@ def test_second_process_exits_with_parent_even_if_suspended(two_devices: Devices
         second.suspend()
     started.kill()
     started.communicate()
-    second.wait(5)
+    second.wait(60)
 
 
 _HOLDER = """

@@ -11,7 +11,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections import Counter
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -58,7 +57,7 @@ class Handler(BaseHTTPRequestHandler):
             allowed = self.headers.get("Authorization") == wanted
             self.respond(200 if allowed else 401, {"Content-Length": len(CONTENT)}, CONTENT)
         elif route == "/silent":
-            time.sleep(5)
+            self.rfile.read()  # until the client gives up
         else:
             self.respond(404, {"Content-Length": 0})
 
