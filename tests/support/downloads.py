@@ -16,9 +16,10 @@ if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).parents[1])
 
 from support import autogluon_predictors, third_party
-from support.nnunet.folders import provide_nnunet
+from support.hub_models import provide_distilbert
+from support.nnunet.folders import provide_nnunet, provide_two_folds
 from support.testbed import enclosure, images
-from support.yolo.models import provide_exports
+from support.yolo.models import provide_exports, provide_folds
 
 Providers = Mapping[str, Callable[[], object]]
 
@@ -32,6 +33,9 @@ def provide_image(image: images.Image) -> None:
 SYSTEM: Providers = {
     # Training needs no network, but CI has an idle core for it during the static checks.
     "autogluon": partial(autogluon_predictors.provide_predictor, "multiclass"),
+    "nnunet": provide_two_folds,
+    "ultralytics": provide_folds,
+    "distilbert": provide_distilbert,
 }
 """For `make test-system`, and so for CI, which starts with empty caches."""
 

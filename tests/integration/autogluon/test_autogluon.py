@@ -56,8 +56,14 @@ class Workspace:
         return self.run("ensemblectl", "verify", "ensemble.yaml", *data, *options, exit_code=exit_code).stdout
 
     def assert_verified(self, *options: str) -> None:
-        (line,) = [line for line in self.verify(*options).splitlines() if "(ensemble)" in line]
-        assert line.split()[1:3] == ["AutoGluon", "match"], line
+        """Require that `verify` has compared every row with AutoGluon, and that none exceeds the tolerance."""
+        report = json.loads(self.verify("-o", "json", *options))
+        (check,) = [check for check in report["transforms"] if check["member"] == "(ensemble)"]
+        assert (report["result"], check["library"]) == ("match", "AutoGluon"), report
+        assert {"probabilities", "prediction"} & {comparison["output"] for comparison in check["comparisons"]}
+        for comparison in check["comparisons"]:
+            assert (comparison["rows"], comparison["mismatchedRows"]) == (report["totalRows"], [])
+            assert comparison["tolerance"] == TOLERANCE
 
     def assert_served_as_in_training(self, model: str) -> None:
         """Compare with the predictions for the DataFrame from which the CSV file was written."""
@@ -76,6 +82,7 @@ def list_fallbacks(messages: str) -> list[str]:
 
 
 @pytest.mark.extended
+@pytest.mark.readme("docs/tutorials/autogluon.md")
 def test_stacked_multiclass_predictor_matches_autogluon(tmp_path: Path) -> None:
     workspace = Workspace(tmp_path, provide_predictor("multiclass"))
     spec, messages = workspace.init("--model", "WeightedEnsemble_L3")

@@ -8,10 +8,8 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import time
 import urllib.request
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -20,11 +18,12 @@ import pytest
 
 from ensemble_runtime.errors import ModelInvalidError, VerificationError
 from support.detections import fuse_with_reference
-from support.testbed.processes import free_ports
+from support.main_job import serve
+from support.pinned_plans import pin_plan
 from support.yolo.local import generate_spec, load_ensemble
-from support.yolo.models import provide_exports
+from support.yolo.models import provide_exports, provide_folds
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 ENSEMBLECTL = Path(sys.executable).with_name("ensemblectl")
 FOLDS = ["fold0.onnx", "fold1.onnx", "fold2.onnx"]
@@ -59,44 +58,35 @@ def assert_within_one_pixel(padded: np.ndarray, expected: np.ndarray, score_tole
     assert nearest.min(axis=1).max() <= 1
 
 
-@contextmanager
-def serve(manifest: Path) -> Iterator[str]:
-    """Run `ensemblectl up`, and yield the URL for inference."""
-    (port,) = free_ports(1)
-    url = f"http://127.0.0.1:{port}/v2"
-    with subprocess.Popen([ENSEMBLECTL, "up", manifest, "--port", str(port)]) as server:
-        try:
-            while not is_ready(url):
-                assert server.poll() is None
-                time.sleep(0.2)
-            yield f"{url}/models/yolo/infer"
-        finally:
-            server.terminate()
-
-
-def is_ready(url: str) -> bool:
-    try:
-        urllib.request.urlopen(f"{url}/health/ready").close()
-    except OSError:
-        return False
-    return True
-
-
-@pytest.fixture(autouse=True)
-def empty_cache(exports: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-
-
-@pytest.mark.parametrize("files", [["fold1.onnx"], ["dynamic.onnx"], FOLDS], ids="+".join)
-def test_served_boxes_match(exports: Path, tmp_path: Path, files: list[str]) -> None:
-    generate_spec(tmp_path, *(exports / file for file in files))
-    with serve(tmp_path / "ensemble.yaml") as url:
+def assert_served_boxes_match(manifest: Path, exports: Path, files: Sequence[str]) -> None:
+    with serve(ENSEMBLECTL, manifest) as url:
         for photo, members in read_expected(exports, files).items():
-            with urllib.request.urlopen(url, photo.read_bytes()) as response:
+            with urllib.request.urlopen(f"{url}/v2/models/yolo/infer", photo.read_bytes()) as response:
                 (output,) = json.load(response)["outputs"]
             assert_within_one_pixel(np.reshape(output["data"], (-1, 6)), combine_boxes(members))
 
 
+@pytest.fixture(autouse=True)
+def empty_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+
+
+@pytest.mark.extended
+@pytest.mark.readme("docs/how-to/yolo.md")
+def test_served_folds_match_ultralytics(tmp_path: Path) -> None:
+    folds = provide_folds()
+    generate_spec(tmp_path, *(folds / file for file in FOLDS))
+    assert_served_boxes_match(pin_plan(tmp_path / "ensemble.yaml"), folds, FOLDS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file", ["fold1.onnx", "dynamic.onnx"])
+def test_served_detector_matches_ultralytics(exports: Path, tmp_path: Path, file: str) -> None:
+    generate_spec(tmp_path, exports / file)
+    assert_served_boxes_match(tmp_path / "ensemble.yaml", exports, [file])
+
+
+@pytest.mark.slow
 def test_evaluate_compares_subsets_of_folds(exports: Path, tmp_path: Path) -> None:
     generate_spec(tmp_path, *(exports / file for file in FOLDS))
     data = ["--data", exports / "photos", "--labels", exports / "labels"]
@@ -106,6 +96,7 @@ def test_evaluate_compares_subsets_of_folds(exports: Path, tmp_path: Path) -> No
     assert "No subsets" not in report
 
 
+@pytest.mark.slow
 def test_score_writes_the_boxes_of_each_photo(exports: Path, tmp_path: Path) -> None:
     generate_spec(tmp_path, *(exports / file for file in FOLDS))
     command = [ENSEMBLECTL, "score", "ensemble.yaml", "--data", exports / "photos", "--out", "boxes"]
@@ -115,6 +106,7 @@ def test_score_writes_the_boxes_of_each_photo(exports: Path, tmp_path: Path) -> 
         assert_within_one_pixel(np.stack(scored[photo.name]), combine_boxes(members))
 
 
+@pytest.mark.slow
 def test_verify_finds_the_one_photo_whose_boxes_differ(exports: Path, tmp_path: Path) -> None:
     generate_spec(tmp_path, *(exports / file for file in FOLDS))
     results = read_expected(exports, FOLDS)
@@ -133,6 +125,7 @@ def test_verify_finds_the_one_photo_whose_boxes_differ(exports: Path, tmp_path: 
     assert "only the server decodes its boxes" in report
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "files",
     [
@@ -153,6 +146,7 @@ def test_boxes_match(exports: Path, tmp_path: Path, files: list[str]) -> None:
         assert_within_one_pixel(boxes, combine_boxes(members))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "files",
     [["classify0.onnx"], ["classify0.onnx", "classify1.onnx", "classify-dynamic.onnx", "classify-wide.onnx"]],
@@ -168,6 +162,7 @@ def test_probabilities_match(exports: Path, tmp_path: Path, files: list[str]) ->
         np.testing.assert_allclose(found, np.mean(members, axis=0), atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "name"),
     [("obb", "rotated boxes"), ("pose", "poses"), ("segment", "instance masks"), ("queries", "RT-DETR")],

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import json
-import signal
-import socket
 import subprocess
 import sys
-import time
 import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -19,6 +16,7 @@ import pytest
 import yaml
 
 from support.detections import assert_same_boxes, fuse_with_reference
+from support.main_job import serve
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
@@ -50,20 +48,9 @@ def manifest_of(folder: Path, repositories: Sequence[str], *how: str) -> Path:
 @contextmanager
 def served(manifest: Path) -> Iterator[str]:
     """Serve a manifest and yield its inference URL."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    server = subprocess.Popen([ENSEMBLECTL, "up", manifest.name, "--port", str(port)], cwd=manifest.parent)
-    try:
-        ready = ["curl", "--silent", "--fail", f"http://127.0.0.1:{port}/v2/health/ready"]
-        limit = time.monotonic() + PATIENCE
-        while subprocess.run(ready, capture_output=True).returncode:
-            assert server.poll() is None and time.monotonic() < limit
-            time.sleep(0.2)
-        yield f"http://127.0.0.1:{port}/v2/models/{yaml.safe_load(manifest.read_text())['metadata']['name']}/infer"
-    finally:
-        server.send_signal(signal.SIGTERM)
-        server.wait(60)
+    name = yaml.safe_load(manifest.read_text())["metadata"]["name"]
+    with serve(Path(ENSEMBLECTL), manifest.name, cwd=manifest.parent) as url:
+        yield f"{url}/v2/models/{name}/infer"
 
 
 def predict_ensemble(url: str, name: str, datatype: str, shape: Sequence[int], data: list[Any]) -> Any:
@@ -79,14 +66,6 @@ def predict_texts(folder: Path, name: str) -> tuple[Any, Any]:
     with served(manifest_of(folder, [name], "--text")) as url:
         found = predict_ensemble(url, "text", "BYTES", [len(TEXTS), 1], TEXTS)
     return found, transformers.AutoTokenizer.from_pretrained(name)(TEXTS, padding=True, return_tensors="pt")
-
-
-def test_text_classifier_matches_transformers(tmp_path: Path) -> None:
-    name = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
-    found, tokens = predict_texts(tmp_path, name)
-    model = transformers.AutoModelForSequenceClassification.from_pretrained(name).eval()
-    with torch.no_grad():
-        np.testing.assert_allclose(found, torch.softmax(model(**tokens).logits, -1), atol=1e-4)
 
 
 def test_embedding_is_mean_of_token_embeddings(tmp_path: Path) -> None:

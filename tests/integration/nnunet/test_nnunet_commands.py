@@ -16,7 +16,7 @@ from onnx import numpy_helper
 
 from support.nnunet.commands import post_scan, run_ensemblectl, serve
 from support.nnunet.folders import predict_with_nnunet, provide_nnunet, provide_trained
-from support.nnunet.volumes import decode_volume
+from support.nnunet.volumes import decode_volume, encode_volume
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 Imported = Callable[[str], Path]
@@ -64,13 +64,16 @@ def test_variants_have_what_they_are_meant_to_cover() -> None:
     assert any((after / name).read_bytes() != (before / name).read_bytes() for name in MASKS)
 
 
-def test_score_resumes_and_lists_a_bad_scan(imported: Imported, tmp_path: Path) -> None:
+def test_score_resumes_and_lists_bad_scans(imported: Imported, tmp_path: Path) -> None:
     images = Path(shutil.copytree(provide_trained("2d").images, tmp_path / "images"))
     (images / "cut_0000.nii.gz").write_bytes((images / "scan_0_0000.nii.gz").read_bytes()[:2000])
+    (images / "nan_0000.nii.gz").write_bytes(encode_volume(np.full((16, 16, 16), np.nan, np.float32)))
     out = tmp_path / "masks"
     command = ("score", imported("2d"), "--data", images, "--out", out)
     run_ensemblectl(*command, code=3)
-    assert "truncated" in (out / "_errors.jsonl").read_text()
+    errors = (out / "_errors.jsonl").read_text()
+    assert "truncated" in errors
+    assert "NaN or infinite voxels" in errors
 
     kept = (out / MASKS[0]).stat().st_mtime_ns
     (out / MASKS[1]).unlink()

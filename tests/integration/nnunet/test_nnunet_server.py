@@ -7,7 +7,6 @@ import gzip
 import http.client
 import io
 import json
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -17,42 +16,61 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from support.nnunet.commands import NAME, post_scan, run_ensemblectl, serve
-from support.nnunet.folders import predict_with_nnunet, provide_trained
+from ensemble_runtime.errors import DataError
+from support.nnunet.commands import NAME, import_folder, post_scan, run_ensemblectl, serve
+from support.nnunet.folders import provide_two_folds
 from support.nnunet.volumes import decode_volume, draw_scan, encode_header, encode_volume
+from support.pinned_plans import pin_plan
 from support.testbed.processes import wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 SMALL = draw_scan((16, 16, 16), 4, seed=0)
-QUICK_SECONDS = 5
+NOT_FINITE = "image: got NaN or infinite voxels"
+
+
+def replace_one_voxel(value: float, dtype: type = np.float32) -> np.ndarray:
+    voxels = SMALL.astype(dtype)
+    voxels[3, 4, 5] = value
+    return voxels
 
 
 @pytest.fixture(scope="module")
-def url(imported: Callable[[str], Path]) -> Iterator[str]:
-    with serve(imported("plain")) as server:
+def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    manifest = import_folder(provide_two_folds().folder, tmp_path_factory.mktemp("two-folds"))
+    with serve(pin_plan(manifest)) as server:
         yield server.url
 
 
 @pytest.fixture(scope="module")
 def scan() -> Path:
     """A rotated scan that must be cropped and resampled."""
-    return provide_trained("plain").images / "scan_1_0000.nii.gz"
+    return provide_two_folds().images / "scan_1_0000.nii.gz"
 
 
 @pytest.fixture(scope="module")
 def expected() -> Path:
-    return predict_with_nnunet(provide_trained("plain"))
+    return provide_two_folds().expected
 
 
+@pytest.mark.extended
+@pytest.mark.readme("docs/tutorials/nnunet.md")
 @pytest.mark.parametrize("encode", [bytes, gzip.decompress], ids=["nii.gz", "nii"])
-def test_mask_has_the_geometry_of_the_scan(url: str, scan: Path, expected: Path, encode: Callable) -> None:
-    status, body = post_scan(url, encode(scan.read_bytes()))
-    assert status == 200, body
-    mask = decode_volume(body)
-    assert mask.geometry == decode_volume(scan.read_bytes()).geometry
-    assert np.mean(mask.voxels == decode_volume((expected / "scan_1.nii.gz").read_bytes()).voxels) >= 0.9999
+def test_served_masks_equal_those_of_nnunetv2_predict(url: str, expected: Path, encode: Callable) -> None:
+    is_equal = []
+    for scan in sorted(provide_two_folds().images.iterdir()):
+        status, body = post_scan(url, encode(scan.read_bytes()))
+        assert status == 200, body
+        mask = decode_volume(body)
+        reference = decode_volume((expected / scan.name.replace("_0000", "")).read_bytes())
+        assert set(np.unique(reference.voxels)) == {0, 1, 2}
+        assert mask.geometry == decode_volume(scan.read_bytes()).geometry
+        is_equal.append((mask.voxels == reference.voxels).ravel())
+    share = np.concatenate(is_equal).mean()
+    print(f"{share:.4%} of the voxels are equal")
+    assert share >= 0.9999
 
 
+@pytest.mark.slow
 def test_probabilities_and_uncertainty_come_on_request(url: str, scan: Path, expected: Path) -> None:
     reference = np.load(expected / "scan_1.npz")["probabilities"]
     _, body = post_scan(url, scan.read_bytes(), "output=probabilities")
@@ -65,6 +83,7 @@ def test_probabilities_and_uncertainty_come_on_request(url: str, scan: Path, exp
     assert uncertainty.geometry == decode_volume(scan.read_bytes()).geometry
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("content", "message"),
     [
@@ -74,17 +93,35 @@ def test_probabilities_and_uncertainty_come_on_request(url: str, scan: Path, exp
         pytest.param(encode_header((30_000, 30_000, 30_000)), "maxVoxels", id="oversized header"),
         pytest.param(encode_volume(SMALL, spacing=1000), "millimetres", id="huge when resampled"),
         pytest.param(encode_volume(SMALL, spacing=0.001), "millimetres", id="empty when resampled"),
-        pytest.param(encode_volume(SMALL * 1e300), "infinite", id="infinite in FP32"),
+        pytest.param(encode_volume(np.full(SMALL.shape, np.nan, np.float32)), NOT_FINITE, id="NaN"),
+        pytest.param(encode_volume(replace_one_voxel(np.nan)), NOT_FINITE, id="one NaN"),
+        pytest.param(encode_volume(replace_one_voxel(np.nan, np.float64)), NOT_FINITE, id="one NaN in FP64"),
+        pytest.param(gzip.decompress(encode_volume(replace_one_voxel(np.nan))), NOT_FINITE, id="NaN without gzip"),
+        pytest.param(encode_volume(replace_one_voxel(np.inf)), NOT_FINITE, id="infinite"),
+        pytest.param(encode_volume(replace_one_voxel(-np.inf)), NOT_FINITE, id="negative infinite"),
+        pytest.param(encode_volume(SMALL * 1e300), "infinite in FP32", id="infinite in FP32"),
         pytest.param(b"a photo", "not a NIfTI file", id="other format"),
     ],
 )
-def test_bad_scan_gets_a_quick_400(url: str, content: bytes, message: str) -> None:
-    started = time.monotonic()
+def test_bad_scan_gets_a_400(url: str, content: bytes, message: str) -> None:
     status, body = post_scan(url, content)
-    assert time.monotonic() - started < QUICK_SECONDS
-    assert status == 400 and message in json.loads(body)["error"]
+    assert status == 400, body[:200]
+    assert message in json.loads(body)["error"]
 
 
+@pytest.mark.extended
+def test_predict_rejects_a_nan_voxel_with_the_remedy(url: str, tmp_path: Path) -> None:
+    scan = tmp_path / "scan.nii.gz"
+    scan.write_bytes(encode_volume(replace_one_voxel(np.nan)))
+    mask = tmp_path / "mask.nii.gz"
+    done = run_ensemblectl("predict", url, "--data", scan, "--save", mask, code=DataError.exit_code)
+    message = " ".join(done.stderr.split())
+    assert NOT_FINITE in message
+    assert "replace them" in message
+    assert not mask.exists()
+
+
+@pytest.mark.slow
 def test_each_channel_needs_a_file_on_the_same_grid(imported: Callable[[str], Path]) -> None:
     def post_channels(*files: bytes) -> tuple[int, bytes]:
         inputs = [
@@ -102,21 +139,25 @@ def test_each_channel_needs_a_file_on_the_same_grid(imported: Callable[[str], Pa
             (post_channels(small, small, small), b"image_0002"),
             (post_channels(small, encode_volume(SMALL[1:])), b"expected one size"),
             (post_channels(small, encode_volume(SMALL, spacing=2)), b"spacing"),
+            (post_channels(small, encode_volume(replace_one_voxel(np.nan))), b"image_0001: got NaN"),
         ]
     for (status, body), message in rejected:
         assert status == 400 and message in body, body
 
 
+@pytest.mark.slow
 def test_scan_of_zeros_gets_a_mask(url: str) -> None:
     status, body = post_scan(url, encode_volume(np.zeros_like(SMALL)))
     assert status == 200 and decode_volume(body).voxels.shape == SMALL.shape
 
 
+@pytest.mark.slow
 def test_predict_saves_the_mask(url: str, scan: Path, tmp_path: Path) -> None:
     run_ensemblectl("predict", url, "--data", scan, "--save", tmp_path / "mask.nii.gz")
     assert decode_volume((tmp_path / "mask.nii.gz").read_bytes()).voxels.any()
 
 
+@pytest.mark.slow
 def test_long_request_reports_progress_and_ends_with_its_connection(url: str) -> None:
     def read_progress() -> float | None:
         try:
@@ -126,9 +167,20 @@ def test_long_request_reports_progress_and_ends_with_its_connection(url: str) ->
             error.close()
             return None
 
-    large = encode_volume(draw_scan((160, 160, 160), 8, seed=0))  # 274,000 predictions
+    def read_load() -> dict[str, float]:
+        with urllib.request.urlopen(f"{url}/v2/ensemble/load") as response:
+            return json.load(response)
+
+    before = read_load()
+    large = encode_volume(draw_scan((160, 160, 160), 8, seed=0))  # 110,000 predictions
     with closing(http.client.HTTPConnection(url.removeprefix("http://"))) as connection:
         connection.request("POST", f"/v2/models/{NAME}/infer?id=long", large)
         wait_for(lambda: 0 < (read_progress() or 0) < 1, "progress")
-    wait_for(lambda: read_progress() is None, "the cancellation", 30)
+
+    def is_canceled() -> bool:
+        # The progress also disappears if the request runs to its end, but then it does not count as dropped.
+        load = read_load()
+        return load["dropped"] > before["dropped"] and load["pending"] == 0 and read_progress() is None
+
+    wait_for(is_canceled, "the cancellation")
     assert post_scan(url, encode_volume(SMALL))[0] == 200

@@ -52,6 +52,20 @@ def provide_trained(variant: str) -> Trained:
     return Trained(folder, root / "imagesTs", root / "labelsTs", root / "expected")
 
 
+def provide_two_folds() -> Trained:
+    """Return the first two folds of the variant `plain`, with nnU-Net's masks. All five take too long for CI."""
+    plain = provide_trained("plain")
+    root = plain.images.with_name("two-folds")
+    folder = root / plain.folder.parent.name / plain.folder.name
+    trained = Trained(folder, plain.images, plain.labels, root / "expected")
+    with root.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not trained.expected.exists():
+            shutil.copytree(plain.folder, folder, ignore=shutil.ignore_patterns("fold_[2-9]"), dirs_exist_ok=True)
+            predict_with_nnunet(trained)
+    return trained
+
+
 def predict_with_nnunet(trained: Trained) -> Path:
     """Return a folder with the masks and probabilities that nnU-Net's own commands write for the unseen cases."""
     if trained.expected.exists():

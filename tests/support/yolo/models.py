@@ -25,9 +25,19 @@ def build_offline_variables(settings_folder: Path) -> dict[str, str]:
     return {"YOLO_OFFLINE": "1", "YOLO_AUTOINSTALL": "0", "YOLO_VERBOSE": "0", "YOLO_CONFIG_DIR": str(settings_folder)}
 
 
+def provide_folds() -> Path:
+    """Return a folder with three folds of a detector, and the photos and predictions for them."""
+    return _provide_folder("--only-folds")
+
+
 def provide_exports() -> Path:
+    """Return a folder with every kind of export, and the photos and predictions for them."""
+    return _provide_folder()
+
+
+def _provide_folder(*options: str) -> Path:
     """Return the folder that `run_ultralytics.py` fills. It is built once for each version of that script."""
-    key = hashlib.sha256(REQUIREMENT.encode() + SCRIPT.read_bytes()).hexdigest()[:10]
+    key = hashlib.sha256(" ".join([REQUIREMENT, *options]).encode() + SCRIPT.read_bytes()).hexdigest()[:10]
     folder = CACHE.parent / "models" / f"ultralytics-{key}"
     if folder.exists():
         return folder
@@ -37,7 +47,7 @@ def provide_exports() -> Path:
         exports = Path(scratch, "exports")
         exports.mkdir()
         offline = build_offline_variables(Path(scratch))
-        subprocess.run([python, "-P", SCRIPT, exports], env=os.environ | offline, cwd=scratch, check=True)
+        subprocess.run([python, "-P", SCRIPT, exports, *options], env=os.environ | offline, cwd=scratch, check=True)
         if not folder.exists():  # another test process may have been faster
             shutil.move(exports, folder)
     return folder

@@ -1,16 +1,17 @@
 """Trains, exports and runs tiny Ultralytics models. It runs in the environment of `support.yolo.models`.
 
-    python run_ultralytics.py FOLDER
+    python run_ultralytics.py FOLDER [--only-folds]
 
 The models see only synthetic shapes. FOLDER receives their exports, photos of several sizes with YOLO labels, and
-`expected.json`, which holds Ultralytics' own predictions for each export and photo.
+`expected.json`, which holds Ultralytics' own predictions for each export and photo. With `--only-folds`, the exports
+are three folds of one detector.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -100,12 +101,17 @@ def export(model: YOLO, name: str, **options: Any) -> None:
     file.rename(name + file.suffix)
 
 
-def export_detectors() -> None:
+def export_folds() -> YOLO:
+    """Return the model of the last fold."""
     model = build("tiny", "detect", [LEVELS, 1, "Detect", ["nc"]])
     train(model, 160, seed=0)
     for fold in range(3):
         train(model, 20, seed=1 + fold)
         export(model, f"fold{fold}")
+    return model
+
+
+def export_detector_variants(model: YOLO) -> None:
     export(model, "large", imgsz=96)
     export(model, "wide", imgsz=(64, 96))
     export(model, "dynamic", imgsz=96, dynamic=True)
@@ -167,14 +173,22 @@ def predict(file: Path, photo: Path) -> list[Any]:
 
 
 def main() -> None:
-    os.chdir(sys.argv[1])
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder")
+    parser.add_argument("--only-folds", action="store_true")
+    options = parser.parse_args()
+
+    os.chdir(options.folder)
     settings.update(sync=False)
     torch.manual_seed(0)
     torch.set_num_threads(1)
-    export_detectors()
-    export_classifiers()
+    detector = export_folds()
+    if not options.only_folds:
+        export_detector_variants(detector)
+        export_classifiers()
     exports = sorted([*Path().glob("*.onnx"), *Path().glob("*.torchscript")])
-    export_unsupported()
+    if not options.only_folds:
+        export_unsupported()
     photos = write_photos()
     expected = {file.name: {photo.name: predict(file, photo) for photo in photos} for file in exports}
     Path("expected.json").write_text(json.dumps(expected))
