@@ -9,8 +9,10 @@ import os
 import shutil
 import subprocess
 import tomllib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 from packaging.requirements import Requirement
@@ -28,6 +30,26 @@ PYTHON_VERSIONS = [
 """The declared versions, from the oldest to the newest."""
 
 
+@dataclass(frozen=True)
+class Installation:
+    """An environment's `bin` folder, and a folder outside the checkout in which its commands run."""
+
+    programs: Path
+    folder: Path
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """The options of `subprocess` that hide the checkout, and the caches of other runs."""
+        variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
+        variables["XDG_CACHE_HOME"] = str(self.folder / "cache")
+        variables["COLUMNS"] = "200"  # narrow terminals shorten the names of options
+        return {"cwd": self.folder, "env": variables}
+
+    def run(self, program: str, *arguments: object) -> str:
+        """Run a command that must succeed, and return its output."""
+        return run(self.programs / program, *arguments, **self.options).stdout
+
+
 def list_requirements(extras: Iterable[str]) -> list[Requirement]:
     """Return the project's third-party requirements with these extras, and with the extras that they include."""
     requirements = [Requirement(line) for line in PROJECT["dependencies"]]
@@ -41,20 +63,24 @@ def list_requirements(extras: Iterable[str]) -> list[Requirement]:
     return list(dict.fromkeys(requirements))
 
 
-def install_project(folder: Path, wheel: Path, extras: Iterable[str], *, python: str, resolution: str) -> Path:
-    """Install the wheel into a new environment, and return its `bin` folder.
+def install_project(folder: Path, wheel: Path, extras: Sequence[str], *, python: str, resolution: str) -> Installation:
+    """Install the wheel into a new environment in a folder.
 
     Args:
         python: A version, such as `3.14`.
         resolution: uv's strategy, `lowest-direct` or `highest`.
     """
-    extras = list(extras)
-    run(UV, "venv", "--no-project", "--python", _provide_python(python), folder)
+    programs = folder / "venv" / "bin"
+    run(UV, "venv", "--no-project", "--python", _provide_python(python), programs.parent)
+
     # uv counts only what the command names as direct, and would give the wheel's requirements their newest versions.
     requirements = [f"{wheel}[{','.join(extras)}]", *list_requirements(extras)]
-    options = ["--python", folder / "bin" / "python", "--resolution", resolution, "--only-binary", ":all:"]
+    options = ["--python", programs / "python", "--resolution", resolution, "--only-binary", ":all:"]
     run(UV, "pip", "install", *options, *requirements, cwd=folder)
-    return folder / "bin"
+
+    work = folder / "work"
+    work.mkdir()
+    return Installation(programs, work)
 
 
 def _provide_python(version: str) -> Path:
