@@ -129,6 +129,17 @@ def test_stored_revision_can_be_restored(release: Path, prepared: PlanningInput)
     assert spec == prepared.ensemble.spec
 
 
+def test_rejected_change_stays_rejected_after_an_upgrade() -> None:
+    folder = Path(__file__).parent / "a490328a"
+    spec = load_manifest((folder / "ensemble.yaml").read_text(), folder="/models").ensemble.spec
+
+    record = parse_spec_revision(json.loads((folder / "edition.json").read_text()), "uid-1")
+
+    assert record is not None and record.failure is not None
+    assert record.failure.change_hash is not None
+    assert record.failure.applies_to(spec)
+
+
 def test_stored_manifest_is_read(release: Path) -> None:
     manifest = load_manifest((release / "ensemble.yaml").read_text(), folder="/models")
     assert [member.name for member in manifest.ensemble.spec.members] == ["big", "small"]

@@ -1,4 +1,4 @@
-"""The scoring folders, prediction logs and INT8 calibrations that release d3649ced wrote still open completely."""
+"""The scoring folders, prediction logs and INT8 calibrations that earlier releases wrote still open completely."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ from ensemble_operator.api.manifest import load_manifest
 from ensemble_runtime.backends.onnx.quantization import quantize_graph
 from ensemble_runtime.config.calibration import Calibration
 
-RESULTS = Path(__file__).parent / "d3649ced" / "results"
+RESULTS = sorted(Path(__file__).parent.glob("*/results"))
+PROFILES = Path(__file__).parent / "a490328a" / "results" / "profiles.yaml"
+"""Fixed profiles of the two models, which are the same in each release's folder."""
 WRITTEN_AT = 1_790_000_000
 """The modification time of the rows when they were scored, which git does not keep."""
 
 
-@pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    copied = Path(shutil.copytree(RESULTS, tmp_path / "results"))
+@pytest.fixture(params=RESULTS, ids=lambda path: path.parent.name)
+def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    copied = Path(shutil.copytree(request.param, tmp_path / "results"))
+    shutil.copy(PROFILES, copied)
     for file in (copied / "rows").iterdir():
         os.utime(file, (WRITTEN_AT, WRITTEN_AT))
     return copied
@@ -45,13 +48,13 @@ def run_ensemblectl(folder: Path, command: str, exit_code: int = 0) -> Any:
     return json.loads(done.stdout)
 
 
-@pytest.mark.measures
 def test_interrupted_scoring_run_resumes(folder: Path) -> None:
     complete = pd.read_parquet(folder / "scores")
     for name in ("_SUCCESS", "part-000001.parquet"):
         (folder / "scores" / name).unlink()
 
-    summary = run_ensemblectl(folder, "score scored.yaml --data rows --out scores --id id --max-errors 5", 3)
+    command = "score scored.yaml --profiles profiles.yaml --data rows --out scores --id id --max-errors 5"
+    summary = run_ensemblectl(folder, command, exit_code=3)
 
     assert (summary["resumedRows"], summary["rows"], summary["badRows"]) == (5, 11, 1)
     resumed = pd.read_parquet(folder / "scores")
@@ -69,13 +72,14 @@ def test_prediction_log_gives_the_same_evaluation(folder: Path) -> None:
         assert now["metrics"] == pytest.approx(before["metrics"])
 
 
-def test_calibration_gives_the_same_int8_model() -> None:
-    (member,) = load_manifest((RESULTS / "int8.yaml").read_text(), folder=str(RESULTS)).ensemble.spec.members
-    model = onnx.load(RESULTS / "wide.onnx")
-    quantize_graph(model, Calibration.decode(member.calibration).tensors)
+def test_calibration_gives_the_same_int8_model(folder: Path) -> None:
+    (member,) = load_manifest((folder / "int8.yaml").read_text(), folder=str(folder)).ensemble.spec.members
+    model = onnx.load(folder / "wide.onnx")
+    calibration = Calibration.decode(member.calibration)
+    quantize_graph(model, calibration.tensors, calibration.weight_bits)
     options = onnxruntime.SessionOptions()
     options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
     session = onnxruntime.InferenceSession(model.SerializeToString(), options)
 
-    with np.load(RESULTS / "int8.npz") as released:
+    with np.load(folder / "int8.npz") as released:
         np.testing.assert_allclose(session.run(None, {"x": released["x"]})[0], released["y"], atol=1e-3)
