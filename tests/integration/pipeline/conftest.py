@@ -22,7 +22,8 @@ import pytest
 from ensemble_runtime.config import RuntimeConfig
 
 DRIVER = Path(__file__).with_name("driver.py")
-PATIENCE = 60.0
+PATIENCE = 180.0
+"""Longer than the waits of a script, whose own error is more useful."""
 
 
 def simulated(
@@ -110,7 +111,14 @@ class Ensemble:
         """All living processes of this ensemble."""
         return [p for p in psutil.process_iter() if _session(p.pid) == self.process.pid and _living(p)]
 
-    def assert_gone(self, seconds: float = 2.0) -> None:
+    def wait_for_log(self, text: str) -> None:
+        """Wait until the log contains a text."""
+        limit = time.monotonic() + PATIENCE
+        while text not in self.log():
+            assert time.monotonic() < limit, f"not logged: {text}\n{self.log()}"
+            time.sleep(0.01)
+
+    def assert_gone(self, seconds: float = PATIENCE) -> None:
         """Assert that no process is left that could hold the shared memory."""
         limit = time.monotonic() + seconds
         while left := self.processes():

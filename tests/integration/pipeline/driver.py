@@ -13,7 +13,7 @@ import runpy
 import signal
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -25,7 +25,7 @@ import uvloop
 from ensemble_runtime.backends.simulated import simulated_outputs
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.batching import Batcher
-from ensemble_runtime.dispatch.leases import RowLease
+from ensemble_runtime.dispatch.leases import UNSENT, RowLease
 from ensemble_runtime.dispatch.port import CellStatus, Outcome, RequestOptions
 from ensemble_runtime.dispatch.stage.pipeline import TransformStage
 from ensemble_runtime.errors import EnsembleError
@@ -33,7 +33,28 @@ from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.supervise import supervisor
 
-PATIENCE = 30.0
+PATIENCE = 90.0
+
+
+class Clock:
+    """The event loop of the batcher. Once it is frozen, deadlines expire only through `advance`."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._frozen_time: float | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loop, name)
+
+    def time(self) -> float:
+        return self._loop.time() if self._frozen_time is None else self._frozen_time
+
+    def freeze(self) -> None:
+        self._frozen_time = self.time()
+
+    def advance(self, seconds: float) -> None:
+        assert self._frozen_time is not None
+        self._frozen_time += seconds
 
 
 @dataclass(frozen=True)
@@ -51,6 +72,7 @@ class Client:
     """A script's interface to the pipeline."""
 
     batcher: Batcher
+    clock: Clock
     outbox: Connection
     life: int
     """Number of gateway starts so far, including this one."""
@@ -58,6 +80,7 @@ class Client:
     sent: int = field(default=0)
     stage: TransformStage | None = None
     """Set if the ensemble has transforms."""
+    last_lease: RowLease | None = None
 
     @property
     def config(self) -> RuntimeConfig:
@@ -68,7 +91,7 @@ class Client:
 
     def submit(self, values: np.ndarray, **options: Any) -> tuple[RowLease, asyncio.Future[Outcome]]:
         """Lease, fill and submit; the caller releases."""
-        lease = self.batcher.lease(len(values), [values.shape[1:]])
+        lease = self.last_lease = self.batcher.lease(len(values), [values.shape[1:]])
         np.frombuffer(lease.input(0), values.dtype)[:] = values.reshape(-1)
         future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         self.batcher.submit(lease, RequestOptions(**options), future.set_result)
@@ -113,12 +136,24 @@ class Client:
             np.testing.assert_allclose(output, simulated_outputs([values], self.config.outputs, column)[0], rtol=1e-6)
         return answer
 
-    async def until(self, condition: Callable[[], object], seconds: float = PATIENCE) -> None:
-        """Wait until a condition holds."""
-        limit = asyncio.get_running_loop().time() + seconds
-        while not condition():
-            assert asyncio.get_running_loop().time() < limit, f"not within {seconds} s; {self.batcher.health()}"
+    async def until(self, condition: Callable[[], Any]) -> Any:
+        """Wait until a condition returns a true value, and return that value."""
+        limit = asyncio.get_running_loop().time() + PATIENCE
+        while not (value := condition()):
+            assert asyncio.get_running_loop().time() < limit, f"not within {PATIENCE} s; {self.batcher.health()}"
             await asyncio.sleep(0.002)
+        return value
+
+    async def advance_after(self, member: str, seconds: float, request: Coroutine[Any, Any, Answer]) -> Answer:
+        """Run a request on a frozen clock, and advance that by `seconds` when `member` has computed its rows."""
+        self.clock.freeze()
+        self.last_lease = None
+        task = asyncio.create_task(request)
+        lease = await self.until(lambda: self.last_lease)
+        index = [each.name for each in self.config.members].index(member)
+        await self.until(lambda: task.done() or (lease.generation != UNSENT and lease.find_results()[index]))
+        self.clock.advance(seconds)
+        return await task
 
     async def settled(self) -> None:
         """Wait until nothing is in the pipeline."""
@@ -163,7 +198,8 @@ def main(config: str, files: str, script_file: str, script: str, arguments: tupl
         stop = asyncio.Event()
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, stop.set)
-        client = Client(Batcher(arena, doorbells, loop), outbox, len((folder / "lives").read_text()), folder)
+        clock = Clock(loop)
+        client = Client(Batcher(arena, doorbells, clock), clock, outbox, len((folder / "lives").read_text()), folder)
         if arena.config.transforms:
             client.stage = TransformStage(arena, doorbells.transforms[0], loop)
         try:

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.dispatch.port import Verdict
+from support.suspension import HOUR_MS, suspended
 
 ENDS_CONTEXT, BREAKS, LACKS_MEMORY = -8.0, -9.0, -10.0
 ASSERT = "member 'fragile' has lost its GPU: "
@@ -31,9 +32,12 @@ async def check(client: Any, values: np.ndarray) -> None:
 async def lose_the_context(client: Any) -> list[str]:
     """Destroy the context with one request while others wait; return its error and the health afterwards."""
     moods = (None, ENDS_CONTEXT, None, None)
+    pid = client.pid("fragile")
     first, poor, *others = (asyncio.create_task(client.ask(rows(client, mood))) for mood in moods)
-    outcome = (await poor).outcome
-    reason = client.batcher.health().reason
+    await client.until(lambda: client.pid("fragile") not in (0, pid))
+    with suspended(client.pid("forge")):  # a second restart would clear the error
+        outcome = (await poor).outcome
+        reason = client.batcher.health().reason
     answers = await asyncio.gather(first, *others)
     assert all(answer.outcome.verdict is Verdict.COMPLETE for answer in answers), answers
     assert client.cells("fragile")[0].restarts == 2
@@ -45,7 +49,8 @@ async def lose_the_context(client: Any) -> list[str]:
 def test_lost_context_restarts_process_and_fails_one_request(
     run: Callable[..., Any], on_cores: Callable[..., Any]
 ) -> None:
-    answer, health = run(on_cores({"fragile": {"file": "fragile"}}), "lose_the_context")
+    config = on_cores({"fragile": {"file": "fragile"}}, serving={"memberTimeoutMs": HOUR_MS, "timeoutMs": 120_000})
+    answer, health = run(config, "lose_the_context")
     assert answer.startswith(f"died or hung on this request ({ASSERT}")
     assert "device-side assert triggered" in answer
     assert health.startswith(f"no worker is ready for fragile ({ASSERT}")

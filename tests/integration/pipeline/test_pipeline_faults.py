@@ -4,17 +4,75 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import os
 import signal
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
+from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.port import Verdict
+from support.suspension import HOUR_MS
 
 DIED = "died or hung on this request"
+STOPS_PROCESS = -7777.0
+GATED_MODEL = """
+import os, pathlib, signal, time
+import numpy as np
+
+def wait_for_gate():
+    while pathlib.Path({gate!r}).exists():
+        time.sleep(0.01)
+
+class Model:
+    inputs = {{"x": ("FP32", [4])}}
+    outputs = {{"y": ("FP32", [3])}}
+
+    def load(self, context):
+        wait_for_gate()
+
+    def predict(self, inputs):
+        wait_for_gate()
+        if (inputs["x"] == {stops_process}).any():
+            os.kill(os.getpid(), signal.SIGSTOP)
+        return {{"y": (inputs["x"].mean(axis=1, keepdims=True, dtype="f8") + np.arange(3) / 3).astype("f4")}}
+"""
+
+
+@pytest.fixture
+def gate(tmp_path: Path) -> Path:
+    return tmp_path / "gate"
+
+
+def close_gate(gate: Path) -> None:
+    gate.touch()
+
+
+def open_gate(gate: Path) -> None:
+    gate.unlink()
+
+
+def gate_first_member(config: RuntimeConfig, gate: Path) -> RuntimeConfig:
+    """Replace the first simulated member by an equal model that neither loads nor predicts while `gate` exists."""
+    code = GATED_MODEL.format(gate=str(gate), stops_process=STOPS_PROCESS)
+    path = gate.with_name("gated.py")
+    path.write_text(code)
+    document = config.model_dump(by_alias=True)
+    document["members"][0]["model"] = {
+        "uri": path.as_uri(),
+        "format": "Python",
+        "className": "Model",
+        "allowCode": True,
+        "sha256": hashlib.sha256(code.encode()).hexdigest(),
+    }
+    simulated_device, *others = document["devices"]
+    cpu = {"kind": "CPU", "type": "cpu-1", "memoryBytes": 1 << 30, "cores": [min(os.sched_getaffinity(0))]}
+    document["devices"] = [cpu | {"name": simulated_device["name"]}, *others]
+    return RuntimeConfig.model_validate(document)
 
 
 class Load:
@@ -98,24 +156,24 @@ def test_outputs_stay_correct_under_random_kills(run: Callable[..., Any], simula
     assert all(reason.startswith(DIED) for failure in failures for reason in failure.values()), failures
 
 
-async def keep_down(client: Any, role: str) -> None:
-    """Kill a process repeatedly until its restart backoff is almost a second."""
-    for _ in range(3):
-        await client.until(lambda: client.pid(role))
-        pid = client.kill(role)
-        await client.until(lambda pid=pid: client.pid(role) != pid)
+async def keep_down(client: Any, member: str, gate: Path) -> None:
+    """Kill the process of a gated member, whose replacement is not ready until `gate` is removed."""
+    close_gate(gate)
+    client.kill(member)
+    await client.until(lambda: client.cells(member)[0].state != "Ready")
 
 
-async def health_during_crashes(client: Any) -> None:
+async def health_during_crashes(client: Any, gate: Path) -> None:
     health = client.batcher.health()
     assert health.ready and health.reason == ""
-    await keep_down(client, "alone")
+    await keep_down(client, "alone", gate)
     health = client.batcher.health()
     assert not health.ready
-    assert health.reason.startswith("no worker is ready for alone"), health.reason  # and why, if it was loading
+    assert health.reason == "no worker is ready for alone"
     assert {cell.member: cell.state for cell in health.cells}["parallel"] == "Ready"
-    # One of two data-parallel cells is enough, though.
     late = asyncio.create_task(client.ask_and_check(3))
+    await client.until(lambda: client.batcher.health().queue_rows["alone"] == 3)
+    open_gate(gate)
     await client.until(lambda: client.batcher.health().ready)
     await late
     pid = client.kill("combiner")
@@ -123,32 +181,29 @@ async def health_during_crashes(client: Any) -> None:
     await client.back("combiner", pid)
 
 
-def test_health_reports_missing_workers(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
-    run(ensemble(simulated), "health_during_crashes")
+def test_health_reports_missing_workers(run: Callable[..., Any], simulated: Callable[..., Any], gate: Path) -> None:
+    run(gate_first_member(ensemble(simulated), gate), "health_during_crashes", gate)
 
 
-async def without_a_member(client: Any) -> int:
-    await keep_down(client, "gone")
-    partial = 0
+async def without_a_member(client: Any, gate: Path) -> None:
+    await keep_down(client, "gone", gate)
     for _ in range(60):  # far more than the pipeline holds
         await client.until(lambda: client.batcher.in_flight < 8)  # the supervisor may be a little late
         answer = await client.ask_and_check(2, min_members=1, deadline=0.01)
-        partial += answer.outcome.verdict is Verdict.PARTIAL
+        assert list(answer.outcome.missing) == ["gone"]
     await client.settled()
-    return partial
 
 
 def test_quorum_requests_do_not_accumulate_behind_dead_member(
-    run: Callable[..., Any], simulated: Callable[..., Any]
+    run: Callable[..., Any], simulated: Callable[..., Any], gate: Path
 ) -> None:
     config = simulated(["gone", "there"], serving={"queueRequests": 8, "queueRows": 64})
-    assert run(config, "without_a_member") > 8
+    run(gate_first_member(config, gate), "without_a_member", gate)
 
 
 async def kill_own_gateway(client: Any) -> str:
     if client.life <= 2:
-        Load(client)
-        await asyncio.sleep(0.2)
+        await Load(client).some_more()
         if client.life == 2:  # and one that holds work at the same time
             client.kill("parallel")
             client.kill("alone")
@@ -164,16 +219,21 @@ def test_restarted_gateway_starts_clean(run: Callable[..., Any], simulated: Call
     assert run(ensemble(simulated, seconds=0.02), "kill_own_gateway") == "alive"
 
 
-async def killed_behind_a_slow_batch(client: Any) -> tuple[bool, int, int]:
+async def killed_behind_a_slow_batch(client: Any, gate: Path) -> tuple[bool, int, int]:
     started = client.batcher._arena.batch_started
     if client.life == 1:
+        close_gate(gate)
         for _ in range(2):
             client.submit(client.rows(3))
         await client.until(lambda: started[0])
         os.kill(os.getpid(), signal.SIGKILL)
     same_batch, held = bool(started[0]), client.batcher.in_flight
     rest = client.batcher.max_rows - 6
-    await client.ask_and_check(rest)  # all free rows, while the slow cell still writes those of the dead gateway
+    # All free rows, while the slow cell still holds those of the dead gateway.
+    request = asyncio.create_task(client.ask_and_check(rest))
+    await client.until(lambda: client.batcher.in_flight == held + 1)
+    open_gate(gate)
+    await request
     await client.settled()
     await client.ask_and_check(client.batcher.max_rows)
     return same_batch, held, client.cells("slow")[0].restarts
@@ -181,10 +241,10 @@ async def killed_behind_a_slow_batch(client: Any) -> tuple[bool, int, int]:
 
 @pytest.mark.extended
 def test_restarted_gateway_does_not_wait_for_running_batch(
-    run: Callable[..., Any], simulated: Callable[..., Any]
+    run: Callable[..., Any], simulated: Callable[..., Any], gate: Path
 ) -> None:
-    config = simulated(["slow", "quick"], seconds={"slow": 3.0}, serving={"queueRows": 16})
-    assert run(config, "killed_behind_a_slow_batch") == (True, 2, 0)
+    config = simulated(["slow", "quick"], serving={"queueRows": 16, "memberTimeoutMs": HOUR_MS})
+    assert run(gate_first_member(config, gate), "killed_behind_a_slow_batch", gate) == (True, 2, 0)
 
 
 async def send_forever(client: Any) -> None:
@@ -199,11 +259,12 @@ def test_no_process_outlives_killed_supervisor(start: Callable[..., Any], simula
     assert running.hear() == "under load"
     assert len(running.processes()) == 6  # supervisor, gateway, combiner, three cells
     running.kill()
-    running.assert_gone(2.0)
+    running.assert_gone()
     assert running.exit_code() == -signal.SIGKILL
 
 
-async def one_slow_request(client: Any) -> str:
+async def one_slow_request(client: Any, gate: Path) -> str:
+    close_gate(gate)
     sent = asyncio.create_task(client.ask_and_check(3))
     await client.until(lambda: client.batcher._arena.batch_started[0])
     client.tell("sent")
@@ -213,14 +274,17 @@ async def one_slow_request(client: Any) -> str:
 
 @pytest.mark.parametrize("whole_group", [False, True], ids=["supervisor", "whole group"])
 def test_sigterm_drains_in_flight_requests(
-    start: Callable[..., Any], simulated: Callable[..., Any], whole_group: bool
+    start: Callable[..., Any], simulated: Callable[..., Any], gate: Path, whole_group: bool
 ) -> None:
-    running = start(simulated(["a"], seconds=0.5), "one_slow_request")
+    config = simulated(["a"], serving={"drainMs": HOUR_MS, "memberTimeoutMs": HOUR_MS})
+    running = start(gate_first_member(config, gate), "one_slow_request", gate)
     assert running.hear() == "sent"
     if whole_group:
         os.killpg(running.process.pid, signal.SIGTERM)
     else:
         running.kill(signal.SIGTERM)
+    running.wait_for_log("stopping")
+    open_gate(gate)
     assert running.hear() == "answered"
     assert running.exit_code() == 0, running.log()
     running.assert_gone()
@@ -235,18 +299,15 @@ def test_drain_ends_at_its_timeout(start: Callable[..., Any], simulated: Callabl
     running = start(simulated(["a"], serving={"drainMs": 100}), "never_done")
     assert running.hear() == "ready"
     running.kill(signal.SIGTERM)
-    assert running.exit_code(20) == 0, running.log()
+    assert running.exit_code() == 0, running.log()
     running.assert_gone()
 
 
 async def stopped_in_a_batch(client: Any) -> dict[str, str]:
-    started = client.batcher._arena.batch_started
-    poor = asyncio.create_task(client.ask(client.rows(2)))
-    await client.until(lambda: started[0])
+    """The request stops the member's process, and then its replacement."""
+    poor = asyncio.create_task(client.ask(np.full((2, 4), STOPS_PROCESS, "f4")))
+    await client.until(lambda: client.batcher._arena.batch_started[0] or poor.done())
     later = asyncio.create_task(client.ask_and_check(2))
-    first = client.kill("a", signal.SIGSTOP)
-    await client.until(lambda: client.pid("a") not in (0, first) and started[0])
-    client.kill("a", signal.SIGSTOP)  # its replacement
     answer = await poor
     assert answer.outcome.verdict is Verdict.MEMBER_FAILED
     await later
@@ -254,9 +315,9 @@ async def stopped_in_a_batch(client: Any) -> dict[str, str]:
     return answer.outcome.missing
 
 
-def test_hung_process_is_replaced(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
-    config = simulated(["a", "b"], seconds={"a": 0.2}, serving={"memberTimeoutMs": 1000})
-    assert run(config, "stopped_in_a_batch") == {"a": DIED}
+def test_hung_process_is_replaced(run: Callable[..., Any], simulated: Callable[..., Any], gate: Path) -> None:
+    config = simulated(["a", "b"], serving={"memberTimeoutMs": 1000})
+    assert run(gate_first_member(config, gate), "stopped_in_a_batch") == {"a": DIED}
 
 
 async def stopped_while_idle(client: Any, role: str) -> None:
@@ -277,7 +338,8 @@ async def dead_combiner(client: Any) -> None:
     assert answer.outcome.verdict is Verdict.TIMED_OUT
     late = asyncio.create_task(client.ask_and_check(2))
     expiring = asyncio.create_task(client.ask_and_check(2, min_members=1, deadline=0.1))
-    await asyncio.sleep(0.3)
+    # The stopped combiner has read neither the cancellation nor the expired deadline.
+    await client.until(lambda: len(client.batcher._arena.controls[0]) >= 2)
     os.kill(stopped, signal.SIGKILL)
     await late
     await expiring
@@ -285,4 +347,4 @@ async def dead_combiner(client: Any) -> None:
 
 
 def test_request_times_out_while_combiner_is_stopped(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
-    run(simulated(), "dead_combiner")
+    run(simulated(serving={"memberTimeoutMs": HOUR_MS}), "dead_combiner")

@@ -77,7 +77,7 @@ async def faulty_members(client: Any) -> None:
 
 def test_faulty_member_fails_only_triggering_requests(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
     members = {"moody": {"file": "moody"}, "spoiler": {"file": "spoiler"}, "steady": {"file": "steady"}}
-    run(on_cores(members, serving={"memberTimeoutMs": 1500}), "faulty_members")
+    run(on_cores(members, serving={"memberTimeoutMs": 1500, "timeoutMs": 120_000}), "faulty_members")
 
 
 async def faulty_stack(client: Any) -> None:
@@ -117,13 +117,18 @@ async def overwritten(client: Any, role: str, file: Path, right: bytes, other: b
     before = await client.ask(values)
     overwrite(file, other)
     pid = client.kill(role)
-    await client.until(lambda: "was overwritten" in client.batcher.health().reason)
-    health = client.batcher.health()
+
+    def read_failed_health() -> Any:
+        health = client.batcher.health()
+        return health if "was overwritten" in health.reason else None
+
+    health = await client.until(read_failed_health)
     assert not health.ready
     assert all(hashlib.sha256(content).hexdigest() in health.reason for content in (right, other))
     if role != "combiner":
         assert health.reason.startswith(f"no worker is ready for {role} (model {file}: ")
-        assert list((await client.ask(values, timeout=0.2)).outcome.missing) == [role]
+        late = await client.advance_after("spoiler", 2, client.ask(values, timeout=1))
+        assert list(late.outcome.missing) == [role]
     await client.until(lambda: not client.batcher.health().live)
     overwrite(file, right)
     await client.back(role, pid)
@@ -208,6 +213,7 @@ def test_shadow_is_compared_with_ensemble_output(run: Callable[..., Any], on_cor
 
 
 async def sampled_agreement(client: Any) -> None:
+    client.clock.freeze()
     for rows in (3, 8):  # the second comes too soon after the first
         await client.ask(rows_with_fault(client, None, rows))
     await client.settled()

@@ -11,6 +11,18 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.dispatch.port import OverloadedError, RequestTooLargeError, Verdict
+from support.suspension import HOUR_MS, suspended, wait_until_asleep
+
+PATIENT = {"memberTimeoutMs": HOUR_MS}
+LATE = "did not answer in time"
+
+
+def stall_larger_batches(config: Any) -> Any:
+    """Let member a take no time for a batch of one row, and an hour for more."""
+    document = config.model_dump()
+    for device in document["devices"]:
+        device["seconds"] = {"a": {1: 0.0, 2: 3600.0}}
+    return config.model_validate(document)
 
 
 async def mixed_requests(client: Any) -> dict[str, int]:
@@ -43,7 +55,7 @@ async def every_process(client: Any) -> int:
     def ready() -> set[int]:
         return {cell.pid for cell in client.batcher.health().cells if cell.state == "Ready"}
 
-    await client.until(lambda: len(ready()) == len(client.config.cells), 90)
+    await client.until(lambda: len(ready()) == len(client.config.cells))
     await client.ask_and_check(40)
     return len(ready())
 
@@ -57,13 +69,19 @@ def test_hundreds_of_prediction_processes_serve(
     assert run(simulated(["a", "b", "c", "d"], cells, serving={"hosting": "PerCell"}), "every_process") == 4 * devices
 
 
-async def whole_requests(client: Any) -> dict[str, int]:
-    async def one_client() -> None:
-        for _ in range(15):
-            await client.ask_and_check(8)
+async def compete_for_busy_device(client: Any) -> None:
+    """At any speed, c may take the busy device only when the backlog of a has shrunk to its own."""
+    many, few = 60, 12
+    submitted = [client.submit(client.rows(8), only=("a", "b"), min_members=2) for _ in range(many)]
+    submitted += [client.submit(client.rows(8), only=("c",), min_members=1) for _ in range(few)]
 
-    await asyncio.gather(*(one_client() for _ in range(16)))
-    return {f"{cell.device}/{cell.member}": cell.batches for cell in client.batcher.health().cells}
+    def has_finished() -> bool:
+        batches_of_c = client.cells("c")[0].batches  # first, because both counters grow
+        assert batches_of_c == 0 or client.cells("a")[0].batches >= many - few - 1
+        return all(future.done() for _, future in submitted)
+
+    await client.until(has_finished)
+    assert all(future.result().verdict is Verdict.COMPLETE for _, future in submitted)
 
 
 @pytest.mark.parametrize("hosting", ["PerCell", "PerDevice"])
@@ -71,10 +89,9 @@ def test_member_runs_on_the_less_busy_device(
     run: Callable[..., Any], simulated: Callable[..., Any], hosting: str
 ) -> None:
     cells = [("busy", "a", 8), ("busy", "b", 8), ("busy", "c", 8), ("free", "c", 8)]
-    seconds = {"a": 0.004, "b": 0.004, "c": 0.007}
-    batches = run(simulated(["a", "b", "c"], cells, seconds, serving={"hosting": hosting}), "whole_requests")
-    # If it yielded only a limited number of times, it would take one batch in nine.
-    assert batches["busy/c"] < batches["free/c"] / 12, batches
+    seconds = {"a": 0.004, "b": 0.004, "c": 0.02}
+    serving = {"hosting": hosting, "queueRows": 1024}
+    run(simulated(["a", "b", "c"], cells, seconds, serving=serving), "compete_for_busy_device")
 
 
 async def open_descriptors(client: Any) -> int:
@@ -119,35 +136,48 @@ def test_full_pipeline_rejects_requests_and_recovers(run: Callable[..., Any], si
 
 
 async def late_members(client: Any) -> None:
-    # A second is long for the fast member on any machine, and half of what the slow one takes.
-    answer = await client.ask(client.rows(3), timeout=1)
-    assert answer.outcome.verdict is Verdict.TIMED_OUT
-    assert answer.outcome.missing == {"slow": "did not answer in time"}
+    async def ask(seconds: float, **options: Any) -> Any:
+        """Let `seconds` pass after the fast member has responded."""
+        return await client.advance_after("fast", seconds, client.ask(client.rows(3), **options))
 
-    partial = await client.ask_and_check(3, min_members=1, deadline=0.1)
-    assert partial.outcome.verdict is Verdict.PARTIAL
-    assert partial.outcome.missing == {"slow": "did not answer in time"}
-    assert set(partial.members) == {"fast"}
+    async def ask_and_check(seconds: float, **options: Any) -> Any:
+        return await client.advance_after("fast", seconds, client.ask_and_check(3, **options))
 
-    # A deadline later than the timeout takes effect at the timeout.
-    partial = await client.ask_and_check(3, min_members=1, deadline=60, timeout=1)
-    assert partial.outcome.missing == {"slow": "did not answer in time"}
-    answer = await client.ask(client.rows(3), min_members=2, deadline=60, timeout=0.1)
-    assert answer.outcome.verdict is Verdict.TIMED_OUT
+    with suspended(client.pid("slow")):
+        answer = await ask(1.1, timeout=1)
+        assert answer.outcome.verdict is Verdict.TIMED_OUT
+        assert answer.outcome.missing == {"slow": LATE}
 
-    # A quorum of two is not met if only one member meets the deadline.
-    complete = await client.ask_and_check(3, min_members=2, deadline=0.1, timeout=20)
-    assert complete.outcome.verdict is Verdict.COMPLETE
-    # The time to receive the body counts towards both limits, and here uses them up.
-    answer = await client.ask(client.rows(3), timeout=3600, age=3600.0)
-    assert answer.outcome.verdict is Verdict.TIMED_OUT
-    partial = await client.ask_and_check(3, min_members=1, deadline=600, age=600.0, timeout=3600)
-    assert partial.outcome.missing == {"slow": "did not answer in time"}
+        partial = await ask_and_check(0.2, min_members=1, deadline=0.1)
+        assert partial.outcome.verdict is Verdict.PARTIAL
+        assert partial.outcome.missing == {"slow": LATE}
+        assert set(partial.members) == {"fast"}
+
+        # A deadline later than the timeout takes effect at the timeout.
+        partial = await ask_and_check(1.1, min_members=1, deadline=60, timeout=1)
+        assert partial.outcome.missing == {"slow": LATE}
+
+        # The time to receive the body counts towards both limits, and here uses them up.
+        answer = await client.ask(client.rows(3), timeout=3600, age=3601.0)
+        assert answer.outcome.verdict is Verdict.TIMED_OUT
+        partial = await client.ask_and_check(3, min_members=1, deadline=600, age=601.0, timeout=3600)
+        assert partial.outcome.missing == {"slow": LATE}
+
+        # A quorum of two is not met if only one member meets the deadline.
+        impatient = asyncio.create_task(client.ask(client.rows(3), min_members=2, deadline=60, timeout=0.1))
+        patient = asyncio.create_task(client.ask_and_check(3, min_members=2, deadline=0.1, timeout=3600))
+        while not impatient.done():
+            await asyncio.wait([impatient], timeout=0.01)
+            client.clock.advance(0.1)
+        assert impatient.result().outcome.verdict is Verdict.TIMED_OUT
+        await client.until(lambda: not len(client.batcher._arena.controls[0]))  # the combiner knows of the deadline
+        assert not patient.done()
+    assert (await patient).outcome.verdict is Verdict.COMPLETE
     await client.settled()
 
 
 def test_late_members_are_named_or_left_out(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
-    run(simulated(["fast", "slow"], seconds={"slow": 2}), "late_members")
+    run(simulated(["fast", "slow"], serving=PATIENT), "late_members")
 
 
 async def cancel_some(client: Any) -> int:
@@ -191,8 +221,9 @@ async def delayed_batches(client: Any) -> None:
         await asyncio.gather(client.ask_and_check(4), client.ask_and_check(4))
         assert batches() == 2
         first = asyncio.create_task(client.ask_and_check(6))
-        await asyncio.sleep(0.1)
-        assert not first.done()
+        await client.until(lambda: client.batcher.health().queue_rows["a"] == 6)
+        wait_until_asleep(client.pid("a"))
+        assert batches() == 2
         await client.ask_and_check(2)
         await first
         assert batches() == 3
@@ -202,36 +233,43 @@ def test_batch_delay_ends_when_the_batch_is_full(run: Callable[..., Any], simula
     run(simulated(["a"], serving={"batchDelayMs": 10_000}), "delayed_batches")
 
 
-async def two_at_once(client: Any) -> None:
-    for turn in range(1, 4):
-        both = [asyncio.create_task(client.ask_and_check(2)) for _ in range(2)]
-        if turn == 2:  # in different iterations of the event loop
-            await asyncio.sleep(0.05)
-        await asyncio.gather(*both)
-        assert [cell.batches for cell in client.cells("a")] == [turn, turn], "one cell ran both, the other stood idle"
-        await client.until(lambda: all(client.batcher._arena.idle))
+async def two_at_once(client: Any, is_staggered: bool) -> None:
+    """Both cells must start a batch, although neither ever finishes one."""
+    arena = client.batcher._arena
+    await client.ask_and_check(1)
+    await client.until(lambda: all(arena.idle))
+    client.submit(client.rows(2))
+    if is_staggered:
+        await client.until(lambda: any(arena.batch_started))
+    client.submit(client.rows(2))
+    await client.until(lambda: all(arena.batch_started))
 
 
-def test_members_do_not_run_in_lockstep(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
-    run(simulated(["a"], [("s0", "a", 64), ("s1", "a", 64)], 0.2), "two_at_once")
+@pytest.mark.parametrize("is_staggered", [False, True], ids=["together", "staggered"])
+def test_members_do_not_run_in_lockstep(
+    run: Callable[..., Any], simulated: Callable[..., Any], is_staggered: bool
+) -> None:
+    config = simulated(["a"], [("s0", "a", 64), ("s1", "a", 64)], serving=PATIENT)
+    run(stall_larger_batches(config), "two_at_once", is_staggered)
 
 
-async def one_priority_request(client: Any) -> list[str]:
-    order: list[str] = []
+async def one_priority_request(client: Any) -> None:
+    """The earlier requests never finish, so the urgent one gets a response only if it goes first."""
 
-    async def ask(name: str, priority: int) -> None:
-        await client.ask_and_check(1, priority=priority)
-        order.append(name)
+    def count_queued_rows() -> int:
+        return client.batcher.health().queue_rows["a"]
 
-    normal = [asyncio.create_task(ask("normal", 0)) for _ in range(10)]
-    await asyncio.sleep(0)
-    await asyncio.gather(ask("urgent", 1), *normal)
-    return order
+    with suspended(client.pid("a")):
+        for _ in range(10):
+            client.submit(client.rows(2))
+        await client.until(lambda: count_queued_rows() == 20)
+        urgent = asyncio.create_task(client.ask_and_check(1, priority=1))
+        await client.until(lambda: count_queued_rows() == 21)
+    await urgent
 
 
 def test_priority_requests_overtake_others(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
-    order = run(simulated(["a"], [("s0", "a", 1)], 0.03), "one_priority_request")
-    assert order.index("urgent") <= 2
+    run(stall_larger_batches(simulated(["a"], [("s0", "a", 2)], serving=PATIENT)), "one_priority_request")
 
 
 async def shared_device(client: Any) -> float:
@@ -249,21 +287,21 @@ def test_simulated_device_runs_one_batch_at_a_time(
 
 
 async def shadowed(client: Any) -> None:
-    await client.ask_and_check(3)
-    (shadow,) = client.cells("shadow")
-    assert shadow.batches == 0, "the answer waited for the shadow"
+    with suspended(client.pid("shadow")):
+        await client.ask_and_check(3)
     await client.settled()
     assert client.cells("shadow")[0].rows == 3, "the shadow has not seen the request"
-    for _ in range(40):  # far more than the pipeline holds
-        await client.ask_and_check(1)
+    with suspended(client.pid("shadow")):
+        for _ in range(40):  # far more than the pipeline holds
+            await client.ask_and_check(1)
     await client.settled()
     await client.ask_and_check(client.batcher.max_rows)
 
 
 def test_shadow_does_not_delay_requests(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     members = ["a", {"name": "shadow", "shadow": True}]
-    serving = {"queueRequests": 8, "queueRows": 64}
-    run(simulated(members, [("s0", "a", 64), ("s1", "shadow", 4)], {"shadow": 0.3}, serving=serving), "shadowed")
+    serving = PATIENT | {"queueRequests": 8, "queueRows": 64}
+    run(simulated(members, [("s0", "a", 64), ("s1", "shadow", 4)], serving=serving), "shadowed")
 
 
 async def outputs_of_members(client: Any) -> None:

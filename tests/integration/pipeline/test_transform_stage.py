@@ -17,6 +17,7 @@ import pytest
 from ensemble_runtime.dispatch.cascade.pipeline import CascadePipeline
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions, RequestTooLargeError, Verdict
 from support.sample_transforms import Action, compute_expected, declare, make_item
+from support.suspension import HOUR_MS, suspended, wait_until_asleep
 
 RAMP = [declare("Ramp")]
 ITEM = [{"name": "x", "datatype": "FP32", "shape": [4]}]
@@ -82,10 +83,13 @@ async def serve_mixed_items(client: Any) -> None:
 
     # Rows of different items share batches.
     before = client.cells("a")[0]
-    await asyncio.gather(*(stage.check(make_item(value)) for value in range(64)))
+    with suspended(client.pid("a")):
+        requests = asyncio.gather(*(stage.check(make_item(value)) for value in range(64)))
+        await client.until(lambda: client.batcher.health().queue_rows["a"] >= 3)
+    await requests
     after = client.cells("a")[0]
     assert after.rows - before.rows == 64
-    assert after.batches - before.batches < 48
+    assert after.batches - before.batches <= 62
 
     # One member alone, after the outputs of the earlier rows.
     item = make_item(5, 3, Action.PROBE)
@@ -138,7 +142,7 @@ async def kill_workers(client: Any) -> None:
             os.kill(pid, signal.SIGKILL)
         await requests
         await stage.settle()
-    assert stage.count("restarts") == 2
+    await client.until(lambda: stage.count("restarts") == 2)
 
 
 def test_items_survive_the_death_of_any_worker(run: Any, simulated: Any) -> None:
@@ -174,8 +178,9 @@ async def disconnect_workers(client: Any, is_fatal: bool) -> int:
             connection.abort()
         await client.until(lambda: stage.count("restarts") == 2)
         if is_fatal:
-            # The kernel closes the sockets of a dying process before its parent can reap it. This widens that gap.
-            await asyncio.sleep(0.1)
+            # The kernel closes the sockets of a dying process before its parent can reap it. In that gap, the
+            # supervisor has time to start replacements.
+            wait_until_asleep(client.pid("supervisor"))
             os.kill(os.getpid(), signal.SIGKILL)
     await stage.check(make_item(1, 30))
     await stage.settle()
@@ -190,13 +195,13 @@ def test_a_disconnected_worker_restarts_once(run: Any, simulated: Any, is_fatal:
 
 async def cancel_and_expire(client: Any) -> None:
     stage = Stage(client)
-    lease, future = stage.submit(make_item(1, 2000))
-    await client.until(lambda: lease.progress > 0.02)
+    lease, future = stage.submit(make_item(1, 100_000))
+    await client.until(lambda: lease.progress > 0)
     assert lease.progress < 1
     stage.pipeline.cancel(lease)
     await stage.settle()
     assert not future.done()
-    assert stage.count("rows") < 2000
+    assert stage.count("rows") < 100_000
 
     outcome, _ = await stage.request(make_item(1, 100_000), timeout=0.1)
     assert outcome.verdict is Verdict.TIMED_OUT
@@ -204,7 +209,12 @@ async def cancel_and_expire(client: Any) -> None:
     assert stage.count("restarts") == 0
 
     # A step that never returns costs its request the timeout, and then its worker is replaced.
-    outcome, _ = await stage.request(make_item(1, seconds=1000), timeout=0.1)
+    items = stage.count("items")
+    request = asyncio.create_task(stage.request(make_item(1, seconds=1000)))
+    await client.until(lambda: stage.count("items") > items)
+    (job,) = client.stage.scheduler.jobs.values()
+    client.stage.scheduler._expire(job)  # as its timer does
+    outcome, _ = await request
     assert (outcome.verdict, outcome.missing) == (Verdict.TIMED_OUT, {})
     await stage.check(make_item(2), make_item(3), make_item(4))
     await client.until(lambda: stage.count("restarts") == 1)
@@ -241,16 +251,15 @@ def test_memory_does_not_grow_with_the_rows_of_an_item(run: Any, simulated: Any)
 
 async def spread_over_devices(client: Any) -> None:
     stage = Stage(client)
-    request = asyncio.create_task(stage.check(make_item(1, 64)))
-    arena = client.batcher.current.arena
-    await client.until(lambda: all(arena.batch_started) or request.done())
-    assert not request.done()
-    await request
+    stage.submit(make_item(1, 64))
+    await client.until(lambda: all(client.batcher.current.arena.batch_started))
 
 
 def test_one_item_keeps_sixteen_devices_busy(run: Any, simulated: Any) -> None:
+    """No batch ever finishes, so all of them run at once."""
     cells = [(f"gpu-{index}", "a", 1) for index in range(16)]
-    run(simulated(["a"], cells, seconds=0.15, transforms=RAMP), "spread_over_devices")
+    config = simulated(["a"], cells, seconds=3600.0, transforms=RAMP, serving={"memberTimeoutMs": HOUR_MS})
+    run(config, "spread_over_devices")
 
 
 async def interleave_small_items(client: Any) -> None:

@@ -26,7 +26,7 @@ import pytest
 from numpy.typing import NDArray
 from onnx import TensorProto, helper, numpy_helper
 
-PATIENCE = 60.0
+PATIENCE = 120.0
 COLUMNS, CLASSES = 4, 3
 HEAD_MEMBERS, SHARD_MEMBERS = ("m0", "m1"), ("m2", "m3")
 WEIGHTS = {"m0": 1.0, "m1": 2.0, "m2": 0.5, "m3": 0.0}
@@ -75,12 +75,22 @@ class Runtime:
         except OSError:
             return 0, ""
 
-    def until(self, condition: Callable[[], Any], seconds: float = PATIENCE) -> None:
-        """Wait until a condition holds."""
-        limit = time.monotonic() + seconds
-        while not condition():
-            assert time.monotonic() < limit, f"not within {seconds} s\n{self.log[-6000:]}"
+    def until(self, condition: Callable[[], Any]) -> Any:
+        """Wait until a condition returns a true value, and return that value."""
+        limit = time.monotonic() + PATIENCE
+        while not (value := condition()):
+            assert time.monotonic() < limit, f"not within {PATIENCE} s\n{self.log[-6000:]}"
             time.sleep(0.02)
+        return value
+
+    def wait_until_unready(self, *reasons: str) -> None:
+        """Wait until one response of the readiness probe gives all these reasons."""
+
+        def has_all_reasons() -> bool:
+            status, body = self.get("/v2/health/ready")
+            return status == 503 and all(reason in body for reason in reasons)
+
+        self.until(has_all_reasons)
 
     def ready(self) -> Runtime:
         """Wait until the runtime is ready, and return it."""
@@ -148,28 +158,31 @@ class Runtime:
         return {labels: float(value) for labels, value in found}
 
     def pid(self, role: str) -> int:
-        """The pid of a process by its role, e.g. gateway or member@device."""
+        """Wait for the process of a role, e.g. gateway or member@device, and return its pid."""
+        return self.until(lambda: self._find_pid(role))
+
+    def _find_pid(self, role: str) -> int | None:
         for labels in self.metric("ensemble_process_resident_bytes"):
             if re.search(rf'role="[^"]*{re.escape(role)}', labels) and (pid := re.search(r'pid="(\d+)"', labels)):
                 return int(pid[1])
-        raise AssertionError(f"no process is {role}")
+        return None
 
     def kill(self) -> None:
         """Kill all its processes at once, as when a pod or node is lost."""
-        for process in self.processes():
-            with contextlib.suppress(psutil.NoSuchProcess):  # others exit by themselves when one is killed
-                process.send_signal(signal.SIGKILL)
+        if self.processes():
+            with contextlib.suppress(ProcessLookupError):  # they may be exiting by themselves
+                os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
         self.until(lambda: not self.processes())
 
     def processes(self) -> list[psutil.Process]:
         """All its living processes: they share its session."""
-        return [p for p in psutil.process_iter(["status"]) if p.info["status"] != "zombie" and self._owns(p.pid)]
+        return [process for process in psutil.process_iter() if self._owns(process)]
 
-    def _owns(self, pid: int) -> bool:
+    def _owns(self, process: psutil.Process) -> bool:
         try:
-            return os.getsid(pid) == self.process.pid
-        except OSError:
+            return os.getsid(process.pid) == self.process.pid and process.status() != psutil.STATUS_ZOMBIE
+        except (OSError, psutil.Error):
             return False
 
 

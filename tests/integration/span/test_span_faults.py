@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import socket
 import threading
 import time
 from collections.abc import Iterator
@@ -13,6 +14,8 @@ from typing import Any
 
 import numpy as np
 import pytest
+
+from support.suspension import HOUR_MS, suspended
 
 MEMBERS = ("m0", "m1", "m2", "m3")
 ROWS = np.random.default_rng(3).normal(size=(2, 4)).astype("f4")
@@ -28,6 +31,8 @@ def load(head: Any, connections: int = 4) -> Iterator[list[tuple[float, int, dic
         while not stop.is_set():
             status, document, _ = head.infer(ROWS)
             answers.append((time.monotonic(), status, document))
+            if status != 200:  # errors are fast, and would take the CPU from the process that is starting
+                stop.wait(0.02)
 
     threads = [threading.Thread(target=ask) for _ in range(connections)]
     for thread in threads:
@@ -53,9 +58,7 @@ def test_lost_shard_is_named_and_reconnected(start: Any, configs: Any) -> None:
         wait_for_more(head, answers)
         shard.kill()
         wait_for_more(head, answers, status=500)
-        status, body = head.get("/v2/health/ready")
-        assert status == 503
-        assert "m2, m3" in body and "shard 'far'" in body
+        head.wait_until_unready("m2, m3", "shard 'far'")
         assert set(head.metric("ensemble_remote_up").values()) == {0.0}
         shard.start()
         wait_for_more(head, answers)
@@ -137,20 +140,28 @@ def test_head_survives_death_of_remote_process(start: Any, configs: Any) -> None
 def test_head_reports_waiting_for_shard(start: Any, configs: Any) -> None:
     config = configs.shard()
     head = start(configs.head(config["listen"]["port"]))
-    head.until(lambda: "shard 'far'" in head.get("/v2/health/ready")[1])
+    head.wait_until_unready("shard 'far'", "Connection refused")
     assert head.get("/v2/health/live")[0] == 200
-    status, body = head.get("/v2/health/ready")
-    assert status == 503 and "Connection refused" in body
     assert head.infer(ROWS)[0] == 503
     start(config)
     head.ready()
     assert head.infer(ROWS)[0] == 200
 
 
-def test_head_exits_naming_shard_that_never_starts(start: Any, configs: Any) -> None:
-    head = start(configs.head(1, serving={"startupTimeoutMs": 3000}))
+@pytest.fixture
+def closed_port() -> Iterator[int]:
+    """A port that refuses connections, and that no other test can take."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield reserved.getsockname()[1]
+
+
+def test_head_exits_naming_shard_that_never_starts(start: Any, configs: Any, closed_port: int) -> None:
+    """All members are remote, because a local one could miss the timeout first."""
+    cells = [{"device": "far", "member": name, "batchSize": 8} for name in MEMBERS]
+    head = start(configs.head(closed_port, cells=cells, serving={"startupTimeoutMs": 3000}))
     assert head.process.wait(60) == 73
-    assert "shard 'far' at http://127.0.0.1:1: Connection refused" in head.log
+    assert f"shard 'far' at http://127.0.0.1:{closed_port}: Connection refused" in head.log
 
 
 def still_loading(start: Any, config: dict[str, Any]) -> Any:
@@ -164,21 +175,22 @@ def test_quorum_is_not_ready_while_member_can_still_fail_startup(start: Any, con
     """Otherwise the previous pods would be gone when the start fails."""
     serving = {"hosting": "PerCell", "quorum": {"minMembers": 1, "deadlineMs": 100}}
     runtime = still_loading(start, configs.shard({"m3": "endless"}, shard=None, serving=serving))
-    status, body = runtime.get("/v2/health/ready")
-    assert status == 503 and "still starting m3" in body
+    runtime.wait_until_unready("still starting m3")
     assert runtime.infer(ROWS)[0] == 503
     os.kill(runtime.pid("m3@cpu"), signal.SIGKILL)
     assert runtime.process.wait(60) == 73
 
 
 @pytest.mark.extended
-def test_quorum_head_waits_for_starting_shard_but_not_absent_one(start: Any, configs: Any) -> None:
-    shard = still_loading(start, configs.shard({"m3": "endless"}, serving={"hosting": "PerCell"}))
+def test_quorum_head_waits_for_starting_shard_but_not_absent_one(start: Any, configs: Any, closed_port: int) -> None:
+    config = configs.shard({"m3": "endless"}, serving={"hosting": "PerCell", "memberTimeoutMs": HOUR_MS})
+    shard = still_loading(start, config)
     os.kill(shard.pid("m3@cpu"), signal.SIGSTOP)  # spares a core
     serving = {"quorum": {"minMembers": 2, "deadlineMs": 60_000}, "timeoutMs": 90_000}
     head = start(configs.head(shard.port, serving=serving))
-    head.until(lambda: "still starting m2, m3 (shard 'far'" in head.get("/v2/health/ready")[1])
-    time.sleep(11)  # longer than the grace period for an absent shard
+    head.wait_until_unready("still starting m2, m3 (shard 'far'")
+    # This head starts later, so the first one's grace period has passed too when it is ready.
+    start(configs.head(closed_port, serving=serving)).ready()
     assert head.get("/v2/health/ready")[0] == 503
 
     shard.kill()
@@ -212,8 +224,7 @@ def test_wrong_token_is_rejected_and_never_logged(start: Any, configs: Any, shar
     config = configs.head(shard.port)
     config["remotes"][0]["tokenFile"] = str(other)
     head = start(config)
-    head.until(lambda: "invalid token" in head.get("/v2/health/ready")[1])
-    assert head.get("/v2/health/ready")[0] == 503
+    head.wait_until_unready("invalid token")
     assert "battery-staple" not in head.log
 
 
@@ -232,12 +243,9 @@ def test_startup_fails_without_token(
 def test_hung_shard_fails_after_timeout(start: Any, configs: Any) -> None:
     shard = start(configs.shard()).ready()
     head = start(configs.head(shard.port, serving={"timeoutMs": 1500})).ready()
-    assert head.infer(ROWS)[0] == 200
-    gateway = shard.pid("gateway")
-    os.kill(gateway, signal.SIGSTOP)
-    status, document, _ = head.infer(ROWS)
+    with suspended(shard.pid("gateway")):
+        status, document, _ = head.infer(ROWS)
     assert status in (500, 504) and "m2" in document["error"]
-    os.kill(gateway, signal.SIGCONT)
     head.until(lambda: head.infer(ROWS)[0] == 200)
 
 

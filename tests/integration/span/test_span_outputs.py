@@ -34,6 +34,12 @@ def combined(rule: str, models: Any, values: NDArray[np.float32]) -> NDArray[np.
     return answer
 
 
+@pytest.fixture(scope="module")
+def head(start_once: Any, configs: Any, shard: Any) -> Any:
+    """A shared head with the default configuration."""
+    return start_once(configs.head(shard.port)).ready()
+
+
 @pytest.mark.parametrize(
     "rule",
     [
@@ -77,8 +83,7 @@ def test_stacking_model_reads_members_of_both_runtimes(start: Any, configs: Any,
     np.testing.assert_allclose(tensors["y"], features @ models.stacking, rtol=1e-5, atol=1e-6)
 
 
-def test_member_outputs_and_disagreement_can_be_requested(start: Any, configs: Any, models: Any, shard: Any) -> None:
-    head = start(configs.head(shard.port)).ready()
+def test_member_outputs_and_disagreement_can_be_requested(head: Any, models: Any) -> None:
     values = rows(3)
     _, _, tensors = head.infer(values, parameters={"return_members": True, "disagreement": True})
     outputs = np.stack([models.outputs(name, values) for name in MEMBERS])
@@ -88,9 +93,7 @@ def test_member_outputs_and_disagreement_can_be_requested(start: Any, configs: A
     assert (tensors["disagreement.variance"] > 0).all()
 
 
-def test_shard_returns_sum_unless_member_outputs_are_requested(start: Any, configs: Any, shard: Any) -> None:
-    head = start(configs.head(shard.port)).ready()
-
+def test_shard_returns_sum_unless_member_outputs_are_requested(head: Any) -> None:
     def received(**fields: Any) -> float:
         (before,) = head.metric("ensemble_remote_received_bytes_total").values()
         assert head.infer(rows(8), **fields)[0] == 200
@@ -103,8 +106,7 @@ def test_shard_returns_sum_unless_member_outputs_are_requested(start: Any, confi
     assert with_members >= alone + 2 * tensor
 
 
-def test_requests_in_parallel_are_not_mixed_up(start: Any, configs: Any, models: Any, shard: Any) -> None:
-    head = start(configs.head(shard.port)).ready()
+def test_requests_in_parallel_are_not_mixed_up(head: Any, models: Any) -> None:
 
     def ask(seed: int) -> None:
         values = rows(1 + seed % 12, seed)
