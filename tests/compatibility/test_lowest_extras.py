@@ -108,7 +108,7 @@ def write_text_model(file: Path, nodes: list[onnx.NodeProto], text_input: onnx.V
 
 
 def score_texts(installation: Installation, model: Path, texts: list[str], *options: str) -> list[float]:
-    manifest = model.with_name("ensemble.yaml")
+    manifest = installation.folder / f"{model.parent.name}.yaml"
     manifest.write_text(installation.run("ensemblectl", "init", model, *options))
     (text_input,) = yaml.safe_load(manifest.read_text())["spec"]["inputs"]
     pd.DataFrame({text_input["name"]: texts}).to_csv(model.with_name("texts.csv"), index=False)

@@ -18,7 +18,7 @@ from support.main_job import serve
 pytestmark = pytest.mark.timeout(900)
 
 HERE = Path(__file__).parent
-MODEL_FILES = ("xgb.json", "lgb.txt", "cat.cbm", "forest.skops", "linear.onnx")
+MODEL_FILES = ("xgb.json", "lgb.txt", "cat.cbm", "boosting.skops", "linear.onnx")
 MISMATCH_EXIT_CODE = 79
 VERSIONS = [
     pytest.param(("cli", PYTHON_VERSIONS[0], "lowest-direct"), id="lowest"),

@@ -11,7 +11,7 @@ import pandas as pd
 import skops.io
 import xgboost
 from onnx import TensorProto, helper, numpy_helper
-from sklearn.ensemble import RandomForestClassifier
+from sklearn.ensemble import HistGradientBoostingClassifier
 from sklearn.linear_model import LogisticRegression
 
 COLUMNS = ["length", "width", "height", "weight"]
@@ -43,17 +43,17 @@ def main() -> None:
     xgb = xgboost.XGBClassifier(n_estimators=TREES, n_jobs=1)
     lgb = lightgbm.LGBMClassifier(n_estimators=TREES, n_jobs=1, verbose=-1)
     cat = catboost.CatBoostClassifier(iterations=TREES, thread_count=1, verbose=0, allow_writing_files=False)
-    forest = RandomForestClassifier(TREES, max_depth=5, random_state=0)
+    boosting = HistGradientBoostingClassifier(max_iter=TREES)
     linear = LogisticRegression()
     probabilities = []
-    for model in (xgb, lgb, cat, forest, linear):
+    for model in (xgb, lgb, cat, boosting, linear):
         model.fit(features, target)
         probabilities.append(model.predict_proba(rows))
 
     xgb.save_model("xgb.json")
     lgb.booster_.save_model("lgb.txt")
     cat.save_model("cat.cbm")
-    skops.io.dump(forest, "forest.skops")
+    skops.io.dump(boosting, "boosting.skops")
     save_as_onnx(linear, "linear.onnx")
     rows.to_csv("rows.csv", index=False)
     np.save("expected.npy", np.mean(probabilities, axis=0))
