@@ -25,11 +25,11 @@ from ensemble_operator.authoring.importers import unpacking
 from ensemble_operator.authoring.importers.scikit_learn import is_saved_ensemble
 from ensemble_operator.cli.main import app
 from ensemble_operator.inference import Ensemble
-from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.profiles.store import get_default_root
 from ensemble_runtime.config.unpacking import UnpackRequest
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tools.unpacking import unpack_ensemble
+from support.fixed_profiles import add_fixed_profiles
 from support.tables import init_table
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -197,19 +197,6 @@ def write_manifest(file: str, **output_fields: str) -> dict[str, Any]:
     return manifest["spec"]
 
 
-def add_fixed_profiles() -> None:
-    """Serve the manifest on one core without profiling. Unlike `pin_plan`, this keeps its engines and batch sizes."""
-    path = Path("ensemble.yaml")
-    manifest = yaml.safe_load(path.read_text())
-    manifest["spec"]["devices"] = {"kinds": ["CPU"], "max": 1}
-    documents = [manifest]
-    for member in read_manifest(path).ensemble.spec.members:
-        points = [{"batchSize": size, "seconds": 0.001, "memoryMib": 100} for size in member.batch_sizes]
-        profile = {"model": {"sha256": member.digest}, "deviceType": "cpu-1", "points": points}
-        documents.append(manifest | {"kind": "ModelProfile", "metadata": {"name": member.name}, "spec": profile})
-    path.write_text(yaml.safe_dump_all(documents))
-
-
 def verify_members() -> dict[str, str]:
     """Return the result of `verify` for each member."""
     TABLE.to_csv("rows.csv", index=False)
@@ -231,7 +218,7 @@ def test_stacking_classifier_is_served_as_two_levels(target, passthrough):
     joblib.dump(stack.fit(TABLE, TARGETS[target]), "stack.joblib")
     spec = write_manifest("stack.joblib")
     assert [member.get("level", 1) for member in spec["members"]] == [1, 1, 1, 2]
-    add_fixed_profiles()
+    add_fixed_profiles(Path("ensemble.yaml"))
     with Ensemble.load("ensemble.yaml") as served:
         np.testing.assert_allclose(served.predict(TABLE)["probabilities"], stack.predict_proba(TABLE), atol=1e-5)
     assert verify_members() == dict.fromkeys(["lgb", "xgb", "linear-v1-2", "final"], "match")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -24,6 +23,7 @@ from ensemble_operator.data.files import TextFormat
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tools.describe import describe
+from support.fixed_profiles import add_fixed_profiles
 from support.testbed.processes import free_ports, wait_for
 from support.trees import NUMBERS, make_table, make_target, predict, save, train
 
@@ -45,12 +45,10 @@ def ensemblectl(*arguments: object) -> subprocess.CompletedProcess[str]:
 @contextmanager
 def serve_manifest(text: str) -> Iterator[str]:
     Path("ensemble.yaml").write_text(text.replace("[1, 16, 64, 256]", "[64]"))
+    add_fixed_profiles(Path("ensemble.yaml"))
     port, log = free_ports(1)[0], Path("up.log")
-    one_core = ["taskset", "-c", str(min(os.sched_getaffinity(0)))]
     with log.open("w") as file:
-        server = subprocess.Popen(
-            [*one_core, *ENSEMBLECTL, "up", "ensemble.yaml", "--port", str(port)], stderr=file, stdout=file
-        )
+        server = subprocess.Popen([*ENSEMBLECTL, "up", "ensemble.yaml", "--port", str(port)], stderr=file, stdout=file)
     try:
         wait_for(lambda: server.poll() is not None or "ensemblectl predict" in log.read_text(), "the server", 250)
         assert server.poll() is None, log.read_text()

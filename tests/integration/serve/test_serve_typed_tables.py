@@ -18,6 +18,7 @@ import pytest
 import yaml
 
 from ensemble_operator.inference import Ensemble
+from support.fixed_profiles import add_fixed_profiles
 from support.testbed.processes import free_ports, wait_for
 
 ENSEMBLECTL = [sys.executable, "-m", "ensemble_operator.cli.main"]
@@ -83,6 +84,8 @@ def trained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[pd.DataFra
 def test_formats_agree_with_the_library_and_the_log_can_be_replayed(trained: tuple[pd.DataFrame, np.ndarray]) -> None:
     table, expected = trained
     table.to_parquet("rows.parquet")
+    name = yaml.safe_load(Path("ensemble.yaml").read_text())["metadata"]["name"]
+    add_fixed_profiles(Path("ensemble.yaml"))
 
     def check_file(url: str, file: str) -> None:
         assert WARNING in ensemblectl("predict", url, "--data", file, "--save", "found.npy").stderr
@@ -92,7 +95,6 @@ def test_formats_agree_with_the_library_and_the_log_can_be_replayed(trained: tup
         assert "unknown" not in ensemblectl("bench", url, "--seconds", "0.5", "--connections", "1").stderr
         check_file(url, "rows.csv")
         check_file(url, "rows.parquet")
-        name = yaml.safe_load(Path("ensemble.yaml").read_text())["metadata"]["name"]
         body = json.dumps(
             {"id": "records", "instances": json.loads(table.to_json(orient="records", double_precision=15))}
         )
