@@ -1,4 +1,4 @@
-"""`ensemblectl optimize` end to end, with networks that are large enough to be faster in a lower precision."""
+"""`ensemblectl optimize` end to end, with real conversions and outputs, and fixed timings."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.config.calibration import Calibration
 from ensemble_runtime.util.cpu_features import list_accelerated_precisions
+from support.fixed_timings import HIDE_CPU_FLAGS_VARIABLE, add_fixed_timings
 
 WIDTH, POSITIONS, ROWS = 512, 64, 500
-"""With fewer positions, the overhead of a call outweighs the gain of INT8 on one row, and autotuning rejects it."""
 needs_int8 = pytest.mark.skipif("INT8" not in list_accelerated_precisions(), reason="needs a CPU with VNNI")
 
 
@@ -63,7 +63,7 @@ def write_ensemble(folder: Path, output: dict[str, Any] | None = None, members: 
 
 def run_cli(folder: Path, command: str, *options: str) -> subprocess.CompletedProcess[str]:
     arguments = [sys.executable, "-m", "ensemble_operator.cli.main", command, "m.yaml", "--data", "x.npy", *options]
-    environment = {**os.environ, "XDG_CACHE_HOME": str(folder / "cache")}
+    environment = add_fixed_timings({**os.environ, "XDG_CACHE_HOME": str(folder / "cache")})
     return subprocess.run(arguments, capture_output=True, text=True, env=environment, cwd=folder, timeout=280)
 
 
@@ -91,10 +91,8 @@ def test_int8_is_chosen_and_written(tmp_path: Path) -> None:
 @needs_int8
 @pytest.mark.extended
 def test_cpu_without_vnni_is_offered_7_bit_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only the CPU's flags are hidden, so that ONNX Runtime's integer kernel is certain to be faster."""
-    patch = "from ensemble_runtime.util import cpu_features\ncpu_features.read_cpu_flags = frozenset\n"
-    (tmp_path / "sitecustomize.py").write_text(patch)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    """Only the CPU's flags are hidden."""
+    monkeypatch.setenv(HIDE_CPU_FLAGS_VARIABLE, "1")
     write_ensemble(tmp_path, members="a")
     (member,) = read_report(tmp_path, "optimize", "--agreement", "0.9", "--search", "all")["members"]
     assert member["precision"] == "INT8" and Calibration.decode(member["calibration"]).weight_bits == 7

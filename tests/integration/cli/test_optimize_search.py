@@ -16,6 +16,7 @@ import pytest
 import yaml
 
 from ensemble_runtime.util.samples import read_samples
+from support.fixed_timings import add_fixed_timings
 
 FOLDS, FEATURES, ROWS = 5, 6, 3000
 DATA = ("--data", "seen.csv", "--labels", "y")
@@ -23,7 +24,7 @@ DATA = ("--data", "seen.csv", "--labels", "y")
 
 def run(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "ensemble_operator.cli.main", *arguments]
-    environment = os.environ | {"XDG_CACHE_HOME": str(folder / "cache")}
+    environment = add_fixed_timings(os.environ | {"XDG_CACHE_HOME": str(folder / "cache")})
     return subprocess.run(command, capture_output=True, text=True, env=environment, cwd=folder, timeout=280)
 
 
@@ -84,7 +85,7 @@ def test_written_cascade_agrees_on_unseen_rows_and_outputs_are_reused(folder: Pa
     assert scored.returncode == 0, scored.stderr
     served = pd.concat(map(pd.read_csv, sorted((folder / "scores").glob("*.csv"))))
     agreement = (served.label.to_numpy() == (probabilities.mean(axis=0)[ROWS:] > 0.3)).mean()
-    # The choice depends on measured times, so these rows get four standard errors. Unit tests check the bound itself.
+    # These rows get four standard errors. Unit tests check the bound itself.
     assert agreement > 0.97 and agreement == pytest.approx(report["agreement"], abs=0.02)
 
 
