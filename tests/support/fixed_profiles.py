@@ -1,21 +1,58 @@
-"""Spares a test the profiling of a manifest's members, without changing their engines or batch sizes."""
+"""Spares a test the profiling of a manifest of `init`, and so makes its plan independent of any measured speed."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 import yaml
 
 from ensemble_operator.manifest_file import read_manifest
+from ensemble_operator.manifests.transforms import get_transform_key
 
 
-def add_fixed_profiles(path: Path) -> None:
-    """Limit a manifest of `init` to one CPU core, and append a profile for each member."""
-    manifest = yaml.safe_load(path.read_text())
-    manifest["spec"]["devices"] = {"kinds": ["CPU"], "max": 1}
-    documents = [manifest]
-    for member in read_manifest(path).ensemble.spec.members:
-        points = [{"batchSize": size, "seconds": 0.001, "memoryMib": 100} for size in member.batch_sizes]
-        profile = {"model": {"sha256": member.digest}, "deviceType": "cpu-1", "points": points}
-        documents.append(manifest | {"kind": "ModelProfile", "metadata": {"name": member.name}, "spec": profile})
-    path.write_text(yaml.safe_dump_all(documents))
+def add_fixed_profiles(manifest: Path) -> None:
+    """Limit a manifest to one CPU core, and append profiles of its members and transforms.
+
+    The manifest must have the digest of each file.
+    """
+    ensemble = yaml.safe_load(manifest.read_text())
+    ensemble["spec"]["devices"] = {"kinds": ["CPU"], "max": 1}
+    spec = read_manifest(manifest).ensemble.spec
+
+    documents = [ensemble]
+    for member in spec.members:
+        documents.append(_build_profile(member.name, member.digest, "cpu-1", member.batch_sizes))
+    if spec.transforms:
+        ensemble["spec"].setdefault("serving", {})["transformWorkers"] = 1
+        digest, device_type, *_ = get_transform_key(spec)
+        documents.append(_build_profile("transforms", digest, device_type, [1], transform={"rowsPerItem": 1}))
+    manifest.write_text(yaml.safe_dump_all(documents))
+
+
+def pin_plan(manifest: Path) -> Path:
+    """Write a copy of a manifest for which `up` neither profiles nor autotunes, and return its path.
+
+    The copy runs the reference models with a batch size of 1.
+    """
+    ensemble = yaml.safe_load(manifest.read_text())
+    for member in ensemble["spec"]["members"]:
+        member["batchSizes"] = [1]
+        member["engines"] = {"disable": ["*"]}
+    pinned = manifest.with_stem("pinned")
+    pinned.write_text(yaml.safe_dump(ensemble))
+    add_fixed_profiles(pinned)
+    return pinned
+
+
+def _build_profile(
+    name: str, digest: str | None, device_type: str, batch_sizes: Iterable[int], **fields: Any
+) -> dict[str, Any]:
+    points = [{"batchSize": size, "seconds": 0.001, "memoryMib": 100} for size in batch_sizes]
+    return {
+        "apiVersion": "ensembles.dev/v1alpha1",
+        "kind": "ModelProfile",
+        "metadata": {"name": name},
+        "spec": {"model": {"sha256": digest}, "deviceType": device_type, "points": points, **fields},
+    }

@@ -18,8 +18,8 @@ import pytest
 
 from ensemble_runtime.errors import ModelInvalidError, VerificationError
 from support.detections import fuse_with_reference
+from support.fixed_profiles import pin_plan
 from support.main_job import serve
-from support.pinned_plans import pin_plan
 from support.yolo.local import generate_spec, load_ensemble
 from support.yolo.models import provide_exports, provide_folds
 

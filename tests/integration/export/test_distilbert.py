@@ -15,9 +15,9 @@ import transformers
 from typer.testing import CliRunner
 
 from ensemble_operator.cli.main import app
+from support.fixed_profiles import pin_plan
 from support.hub_models import provide_distilbert
 from support.main_job import serve
-from support.pinned_plans import pin_plan
 
 ENSEMBLECTL = Path(sys.executable).with_name("ensemblectl")
 TEXTS = [

@@ -17,10 +17,10 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.errors import DataError
+from support.fixed_profiles import pin_plan
 from support.nnunet.commands import NAME, import_folder, post_scan, run_ensemblectl, serve
 from support.nnunet.folders import provide_two_folds
 from support.nnunet.volumes import decode_volume, draw_scan, encode_header, encode_volume
-from support.pinned_plans import pin_plan
 from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(1800)
