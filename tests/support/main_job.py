@@ -59,9 +59,9 @@ def read_json(url: str, body: object = None) -> Any:
 
 
 def read_cells(url: str, name: str) -> list[dict[str, Any]]:
-    """Return the statistics of each cell of a served ensemble."""
+    """Return the statistics of each cell of a served ensemble, with the additional key `member`."""
     (statistics,) = read_json(f"{url}/v2/models/{name}/stats")["model_stats"]
-    return statistics["cells"]
+    return [cell | {"member": cell["name"].partition("@")[0]} for cell in statistics["cells"]]
 
 
 @dataclass(frozen=True)

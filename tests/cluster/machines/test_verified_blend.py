@@ -1,12 +1,9 @@
-"""The manifest that `init --data` and `verify --write` produce for a messy table becomes ready on real nodes."""
+"""A blend from `init --data` and `verify --write` serves on real nodes, with the operator that Helm installed."""
 
 from __future__ import annotations
 
 import json
-import os
-import subprocess
 import sys
-import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 
@@ -15,49 +12,65 @@ import pandas as pd
 import pytest
 import yaml
 
-from support.messy_blend import MODEL_FILES, write_blend
+from support import gapminder_blend, messy_blend
+from support.main_job import Workspace, read_cells, read_json
 from support.testbed.cluster import Cluster
 from support.testbed.machines import Machines
 from support.testbed.served import Served
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 
-def write_verified_manifest(folder: Path, cache: Path) -> str:
-    def run(*arguments: str) -> str:
-        command = [Path(sys.executable).with_name("ensemblectl"), *arguments, "--data", "rows.csv"]
-        environment = os.environ | {"XDG_CACHE_HOME": str(cache)}
-        return subprocess.run(
-            command, cwd=folder, env=environment, check=True, stdout=subprocess.PIPE, text=True
-        ).stdout
-
+def deploy_blend(cluster: Cluster, blend: Served, folder: Path, *init_arguments: str) -> str:
+    """Generate and verify the manifest of a folder of the model server, apply it, and return the Service's URL."""
+    workspace = Workspace(Path(sys.executable).with_name("ensemblectl"), folder)
     manifest = folder / "ensemble.yaml"
-    manifest.write_text(run("init", *MODEL_FILES, "--allow-pickle", "--labels", "churn", "--no-verify"))
-    run("verify", manifest.name, "--write")
-    return manifest.read_text()
+    manifest.write_text(workspace.run("init", *init_arguments, "--data", "rows.csv", "--no-verify").stdout)
+    workspace.run("verify", manifest.name, "--data", "rows.csv", "--write")
+
+    model_server = blend.manifest["spec"]["members"][0]["model"]["uri"].rpartition("/")[0]
+    remote_manifest = manifest.read_text().replace("file://./", f"{model_server}/{folder.name}/")
+    del blend.manifest["spec"]["combination"]
+    blend.apply(**yaml.safe_load(remote_manifest)["spec"])
+    blend.wait(seconds=600)
+    return cluster.url(blend.space.namespace, blend.name)
 
 
-def test_every_cell_verifies_itself_and_serves_the_libraries_results(
-    machines: Machines, cluster: Cluster, served: Callable[..., Served], tmp_path: Path
+def predict_rows(url: str, name: str, rows: pd.DataFrame) -> list[list[float]]:
+    records = json.loads(rows.to_json(orient="records"))
+    return read_json(f"{url}/v1/models/{name}:predict", {"instances": records})["predictions"]
+
+
+def test_blend_of_the_smoke_tests_serves_on_autotuned_engines(
+    machines: Machines, cluster: Cluster, served: Callable[..., Served]
 ) -> None:
+    folder = machines.models.folder / "life"
+    folder.mkdir()
+    probabilities = gapminder_blend.write_blend(folder)
+    blend = served("life", 1, devices={"kinds": ["CPU"], "max": 1})
+
+    url = deploy_blend(cluster, blend, folder, *gapminder_blend.MODEL_FILES, "--labels", gapminder_blend.LABEL)
+
+    predictions = predict_rows(url, "life", pd.read_csv(folder / "rows.csv"))
+    np.testing.assert_allclose(predictions, np.mean(list(probabilities.values()), axis=0), rtol=0, atol=1e-6)
+    cells = {cell["member"]: cell for cell in read_cells(url, "life")}
+    assert [cells[member]["verification"] for member in probabilities] == ["Verified"] * 4
+    for member in gapminder_blend.TUNED_MEMBERS:
+        assert any(engine.startswith("trees.cpu.") for engine in cells[member]["engines"]), cells[member]
+
+
+@pytest.mark.slow
+def test_every_cell_verifies_itself_and_serves_the_libraries_results(
+    machines: Machines, cluster: Cluster, served: Callable[..., Served]
+) -> None:
+    """This blend has dates, free text, and a pickle that needs the user's module."""
     folder = machines.models.folder / "churn"
     folder.mkdir()
-    expected = write_blend(folder)
+    expected = messy_blend.write_blend(folder)
     blend = served("churn", 1, devices={"kinds": ["CPU"], "max": 1})
-    base = blend.manifest["spec"]["members"][0]["model"]["uri"].rpartition("/")[0]
-    manifest = write_verified_manifest(folder, tmp_path).replace("file://./", f"{base}/churn/")
-    spec = yaml.safe_load(manifest)["spec"]
 
-    del blend.manifest["spec"]["combination"]
-    blend.apply(**spec)
-    blend.wait(seconds=600)
+    url = deploy_blend(cluster, blend, folder, *messy_blend.MODEL_FILES, "--allow-pickle", "--labels", "churn")
 
-    url = cluster.url(blend.space.namespace, blend.name)
-    records = pd.read_csv(folder / "rows.csv", dtype={"city": str}).to_json(orient="records")
-    body = json.dumps({"instances": json.loads(records)}).encode()
-    request = urllib.request.Request(f"{url}/v1/models/churn:predict", body, {"Content-Type": "application/json"})
-    with urllib.request.urlopen(request) as response:
-        np.testing.assert_allclose(json.load(response)["predictions"], expected, atol=1e-6)
-    with urllib.request.urlopen(f"{url}/v2/models/churn/stats") as response:
-        cells = json.load(response)["model_stats"][0]["cells"]
-    assert {cell["verification"] for cell in cells} == {"Verified"}
+    predictions = predict_rows(url, "churn", pd.read_csv(folder / "rows.csv", dtype={"city": str}))
+    np.testing.assert_allclose(predictions, expected, atol=1e-6)
+    assert {cell["verification"] for cell in read_cells(url, "churn")} == {"Verified"}
