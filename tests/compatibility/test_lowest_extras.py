@@ -126,6 +126,7 @@ def test_tokenizer_feeds_a_model(installation: Installation) -> None:
     model = write_text_model(installation.folder / "tokenized" / "model.onnx", nodes, tokens)
     tokenizer = write_tokenizer(model.with_name("tokenizer.json"), ["a", "great", "film"])
     tokenizer.no_truncation()
+    tokenizer.save(str(model.with_name("tokenizer.json")))
     texts = ["a great film", "film"]
 
     assert score_texts(installation, model, texts, "--text") == [sum(tokenizer.encode(text).ids) for text in texts]
