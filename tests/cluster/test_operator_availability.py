@@ -163,7 +163,7 @@ def test_api_server_rejects_impossible_limits(space: Space, rollout: dict[str, A
 def test_drain_replaces_the_only_replica_first(space: Space, use_nodes: Any) -> None:
     use_nodes(2)
     (pod,) = serve(space)
-    wait_for(lambda: not can_evict(space, pod), "a budget that waits for a replacement", 10)
+    wait_for(lambda: not can_evict(space, pod), "a budget that waits for a replacement")
     with recorded(space) as history:
         space.plane.kubectl(*DRAIN, pod["spec"]["nodeName"])
         wait_for_move(space, pod)
@@ -196,14 +196,15 @@ def test_removal_taint_moves_the_replica_without_a_gap(space: Space, kwok: Kwok,
 
 def test_eviction_is_held_only_until_the_replacement_fails(space: Space, kwok: Kwok, use_nodes: Any) -> None:
     use_nodes(3)
-    pod, _ = serve(space, 2, rollout={"progressTimeoutSeconds": 5})
+    pod, _ = serve(space, 2)
     wait_for(lambda: can_evict(space, pod), "the usual budget")
     account = f"/api/v1/namespaces/{space.namespace}/serviceaccounts/default"
     space.plane.admin.merge(account, {"imagePullSecrets": [{"name": "wrong"}]})  # new pods inherit it
 
     kwok.cordon(pod["spec"]["nodeName"])
-    wait_for(lambda: len(space.pods("e")) == 3 and not can_evict(space, pod), "a held eviction", 10)
-    wait_for(lambda: can_evict(space, pod), "the eviction is allowed again", 20)
+    wait_for(lambda: len(space.pods("e")) == 3 and not can_evict(space, pod), "a held eviction")
+    space.apply("e", **ONE, replicas=2, rollout={"progressTimeoutSeconds": 5})  # earlier, the test could miss the hold
+    wait_for(lambda: can_evict(space, pod), "the eviction is allowed again")
     assert uids([pod]) < uids(space.pods("e"))
 
 
@@ -217,14 +218,14 @@ def test_users_own_budget_replaces_the_held_one(space: Space, operator: Operator
     (pod,) = serve(space)
     operator.idle()
     assert not space.made("e")["poddisruptionbudgets"] and space.condition("e", "Degraded")[0] == "False"
-    wait_for(lambda: can_evict(space, pod), "the user's budget decides", 10)
+    wait_for(lambda: can_evict(space, pod), "the user's budget decides")
 
 
 def test_invalid_spec_does_not_block_a_drain(space: Space, use_nodes: Any) -> None:
     """The replacement has the last good version."""
     use_nodes(2)
     (pod,) = serve(space)
-    wait_for(lambda: not can_evict(space, pod), "a budget that waits for a replacement", 10)
+    wait_for(lambda: not can_evict(space, pod), "a budget that waits for a replacement")
     space.apply("e", **ONE, combination={"rule": "NoSuchPlugin"})
     space.wait("e", "Accepted", "False")
 
@@ -241,7 +242,7 @@ def test_pod_that_stays_terminating_is_reported_and_replaced(space: Space, use_n
     space.plane.admin.merge(pod_path(pod), {"metadata": {"finalizers": ["example.com/hold"]}})
     try:
         space.plane.admin.delete(pod_path(pod))
-        wait_for(lambda: space.condition("e", "Degraded")[:2] == ("True", "StuckTerminating"), "a report", 20)
+        wait_for(lambda: space.condition("e", "Degraded")[:2] == ("True", "StuckTerminating"), "a report")
         use_nodes(2)
         wait_for_move(space, pod)
     finally:
@@ -255,7 +256,7 @@ def test_pod_that_stays_unready_is_replaced(space: Space, use_nodes: Any, nodes_
     unready = [c | {"status": "False"} if c["type"] == "Ready" else c for c in pod["status"]["conditions"]]
     space.plane.admin.merge(f"{pod_path(pod)}/status", {"status": {"conditions": unready}})
 
-    wait_for(lambda: uids(space.pods("e")) - uids([pod]), "a new pod", 20)
+    wait_for(lambda: uids(space.pods("e")) - uids([pod]), "a new pod")
     space.wait("e", "UpToDate")
     (new,) = space.pods("e")
     assert (new["spec"]["nodeName"] == pod["spec"]["nodeName"]) == (nodes_free == 1), "another node is preferred"
@@ -264,7 +265,7 @@ def test_pod_that_stays_unready_is_replaced(space: Space, use_nodes: Any, nodes_
 def test_orphans_are_adopted_or_replaced(space: Space, operator: Operator, use_nodes: Any) -> None:
     def orphan() -> None:
         space.plane.kubectl("delete", "ie/e", "--cascade=orphan", namespace=space.namespace)
-        wait_for(lambda: operator.metrics().get("ensembles_operator_orphaned_pods") == 1, "one orphan", 10)
+        wait_for(lambda: operator.metrics().get("ensembles_operator_orphaned_pods") == 1, "one orphan")
 
     use_nodes(1)
     before = serve(space)
@@ -289,9 +290,9 @@ def test_operator_exports_readiness_of_ensembles_without_pods(space: Space, oper
     space.apply("nowhere", **ONE, placement={"nodeSelector": {"no": "node"}})
     space.apply("paused", **ONE, suspend=True)
     expected = {"up": (1, 1, 0), "nowhere": (0, 1, 1), "paused": (0, 0, 0)}
-    wait_for(lambda: {name: gauges(name) for name in expected} == expected, "the gauges", 20)
+    wait_for(lambda: {name: gauges(name) for name in expected} == expected, "the gauges")
     space.delete("nowhere")
-    wait_for(lambda: gauges("nowhere") == (None, None, None), "no series of a deleted ensemble", 10)
+    wait_for(lambda: gauges("nowhere") == (None, None, None), "no series of a deleted ensemble")
 
 
 def test_service_ports_follow_the_pods_that_serve(space: Space) -> None:

@@ -115,7 +115,7 @@ def test_deleted_claim_template_is_restored(space: Space) -> None:
     (template,) = space.items("resourceclaimtemplates", "e", DRA)
     path = f"{DRA}/namespaces/{space.namespace}/resourceclaimtemplates/{template['metadata']['name']}"
     space.plane.admin.delete(path)
-    wait_for(lambda: space.plane.admin.exists(path), "the template", 20)
+    wait_for(lambda: space.plane.admin.exists(path), "the template")
     assert space.list_pod_uids("e") == pods
 
 

@@ -234,10 +234,10 @@ def test_mounted_config_map_is_restored_after_an_in_place_update(space: Space) -
     name = next(volume["configMap"]["name"] for volume in pod["spec"]["volumes"] if "configMap" in volume)
     path = get_path(space, "configmaps", name)
     apply(space, serving={"timeoutMs": 1234})
-    wait_for(lambda: "1234" in space.pods("e")[0]["metadata"]["annotations"]["ensembles.dev/update"], "the update", 20)
+    wait_for(lambda: "1234" in space.pods("e")[0]["metadata"]["annotations"]["ensembles.dev/update"], "the update")
 
     space.plane.admin.delete(path)
 
-    wait_for(lambda: space.plane.admin.exists(path), "the ConfigMap", 20)
+    wait_for(lambda: space.plane.admin.exists(path), "the ConfigMap")
     assert json.loads(space.plane.admin.get(path)["data"]["config.json"])["serving"]["timeoutMs"] == 1234
     assert space.list_pod_uids("e") == {pod["metadata"]["uid"]}

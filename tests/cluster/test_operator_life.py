@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import re
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import pytest
 
+from support.testbed.client import ApiError
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import Operator, Space, ensemble
 from support.testbed.processes import wait_for
@@ -68,8 +68,8 @@ def test_rollout_may_reduce_replicas(space: Space) -> None:
     space.apply("shrinks", {"a": 1.0, "b": 1.0}, replicas=2)
     space.wait("shrinks")
     space.apply("shrinks", {"a": 1.0, "b": 2.0}, replicas=1)
-    wait_for(lambda: weights(space, "shrinks") == [[1.0, 2.0]], "the new revision alone", 60)
-    assert len(space.pods("shrinks")) == 1
+    wait_for(lambda: weights(space, "shrinks") == [[1.0, 2.0]], "the new revision alone")
+    wait_for(lambda: len(space.pods("shrinks")) == 1, "one pod")
 
 
 def names(pods: list) -> set[str]:
@@ -80,10 +80,15 @@ def settled(space: Space, operator: Operator, name: str, copies: int = 1) -> set
     """Wait until an ensemble serves as desired, without stale objects, and return its pods' names."""
     space.wait(name)
     space.wait(name, "Progressing", "False")
+
+    def has_no_stale_objects() -> bool:
+        made = space.made(name)
+        return len(made["pods"]) == copies and len(made["configmaps"]) <= copies
+
+    wait_for(has_no_stale_objects, "no stale objects")
     operator.idle()
-    made = space.made(name)
-    assert len(made["pods"]) == copies and len(made["configmaps"]) <= copies
-    return set(made["pods"])
+    assert has_no_stale_objects()
+    return set(space.made(name)["pods"])
 
 
 @pytest.mark.parametrize(
@@ -166,9 +171,10 @@ def test_suspend_frees_devices_and_resume_keeps_address(space: Space, operator: 
 
     space.apply("digits", suspend=True)
     space.wait("digits", "Suspended")
-    wait_for(lambda: not space.items("pods", "digits"), "no pod")
+    only_service = {"pods": [], "configmaps": [], "services": ["digits"], "poddisruptionbudgets": []}
+    wait_for(lambda: space.made("digits") == only_service, "only the Service is left")
     operator.idle()
-    assert space.made("digits") == {"pods": [], "configmaps": [], "services": ["digits"], "poddisruptionbudgets": []}
+    assert space.made("digits") == only_service
     assert space.condition("digits", "Ready")[:2] == ("False", "Suspended")
 
     space.apply("digits", suspend=False)
@@ -208,7 +214,7 @@ def test_invalid_spec_is_reported_and_pods_keep_serving(space: Space, operator: 
         status, reason, message = space.condition("digits", "Accepted")
         assert (status, reason) == ("False", "Invalid") and "spec.members[0].deviceKinds" in message
         assert names(space.pods("digits")) == before
-        told = [e for e in space.events() if e["reason"] == "Invalid"]
+        told = space.wait_for_events("Invalid")
         assert len(told) == 1 and told[0]["type"] == "Warning" and told[0]["involvedObject"]["name"] == "digits"
 
         space.apply("digits")
@@ -219,16 +225,25 @@ def test_invalid_spec_is_reported_and_pods_keep_serving(space: Space, operator: 
 @contextmanager
 def without_rules(space: Space, path: str) -> Iterator[None]:
     """Make the API server check only the types of the CRD."""
+
+    def has_rules() -> bool:
+        try:
+            space.plane.admin.create(ensemble("probe", space.namespace, devices={"kinds": ["CPU"]}), dryRun="All")
+        except ApiError as error:
+            assert error.code == 422, error
+            return True
+        return False
+
     whole = space.plane.admin.get(path)
     version = whole["spec"]["versions"][0]
     bare = {**version, "schema": {"openAPIV3Schema": stripped(version["schema"]["openAPIV3Schema"])}}
     space.plane.admin.merge(path, {"spec": {"versions": [bare]}})
-    time.sleep(2)  # the API server applies the change asynchronously, without a signal
+    wait_for(lambda: not has_rules(), "the API server drops the rules")
     try:
         yield
     finally:
         space.plane.admin.merge(path, {"spec": {"versions": [version]}})
-        time.sleep(2)
+        wait_for(has_rules, "the API server applies the rules again")
 
 
 def stripped(schema: Any) -> Any:
@@ -286,7 +301,7 @@ def test_higher_priority_preempts_only_if_allowed(space: Space, operator: Operat
     wait_for(lambda: space.status("low")["readyReplicas"] == 1, "a copy has given way")
     operator.idle()
     assert space.condition("low", "Planned")[0] == "False"
-    (told,) = [e for e in space.events() if e["reason"] == "Preempted"]
+    (told,) = space.wait_for_events("Preempted")
     assert told["involvedObject"]["name"] == "low" and f"{space.namespace}/high" in told["message"]
 
     operator.restart()

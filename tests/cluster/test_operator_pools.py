@@ -58,6 +58,7 @@ def test_a_pool_grows_from_zero_and_shrinks_when_idle(kwok: Kwok, space: Space, 
     wait_for(lambda: space.condition("digits", "Progressing")[1] == "AwaitingNodes", "the status says so")
     assert "1 for pool a100" in space.condition("digits", "Progressing")[2]
     assert space.condition("digits", "Degraded")[0] == "False"
+    wait_for(lambda: bool(space.pods("digits")), "the pending pod")
     (before,) = space.pods("digits")
     assert before["spec"]["nodeSelector"] == LABELS and "affinity" not in before["spec"]
 

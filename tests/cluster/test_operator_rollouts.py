@@ -19,6 +19,7 @@ WRONG = {"imagePullSecrets": ["wrong"]}
 """A setting that makes every image pull fail."""
 ONE = {"devices": {"kinds": ["GPU"], "max": 1}}
 BRIEF = {"progressTimeoutSeconds": 3}
+"""Only for rollouts that are meant to fail, and only once the test has checked their intermediate state."""
 
 
 def uids(space: Space, name: str) -> dict[str, str]:
@@ -57,19 +58,21 @@ def history(space: Space, name: str) -> list[dict[str, Any]]:
 
 
 def test_failed_rollout_is_rolled_back_while_old_pods_serve(space: Space, operator: Operator) -> None:
-    space.apply("digits", **ONE, rollout=BRIEF)
+    space.apply("digits", **ONE)
     before, revision = settle(space, "digits"), served(space, "digits")
 
-    space.apply("digits", {"a": 1.0, "b": 2.0}, **ONE, rollout=BRIEF, placement=WRONG)
+    space.apply("digits", {"a": 1.0, "b": 2.0}, **ONE, placement=WRONG)
     wait_for(lambda: len(space.pods("digits")) == 2, "the new beside the old")
     assert before.items() < uids(space, "digits").items() and served(space, "digits") == revision
+    wait_for(lambda: reason(space, "digits", "Degraded") == "ImagePullBackOff", "the new pod's failure")
+    space.apply("digits", {"a": 1.0, "b": 2.0}, **ONE, rollout=BRIEF, placement=WRONG)
     rolled_back(space, "digits")
 
     assert uids(space, "digits") == before and served(space, "digits") == revision
     _, _, message = space.condition("digits", "Degraded")
     assert "not ready within 3 s" in message and "ImagePullBackOff" in message
     assert space.status("digits")["reason"] == "RolledBack" and space.condition("digits", "Ready")[0] == "True"
-    (told,) = [e for e in space.events() if (e["type"], e["reason"]) == ("Warning", "RolledBack")]
+    (told,) = [event for event in space.wait_for_events("RolledBack") if event["type"] == "Warning"]
     assert told["involvedObject"]["name"] == "digits" and "ImagePullBackOff" in told["message"]
 
     operator.restart()
@@ -79,11 +82,11 @@ def test_failed_rollout_is_rolled_back_while_old_pods_serve(space: Space, operat
     wait_for(lambda: space.status("digits").get("readyReplicas") == 2, "another copy of what served before")
     assert revisions(space, "digits") == {revision} and reason(space, "digits", "Degraded") == "RolledBack"
 
-    space.apply("digits", {"a": 1.0, "b": 3.0}, **ONE, rollout=BRIEF)
+    space.apply("digits", {"a": 1.0, "b": 3.0}, **ONE)
     after = settle(space, "digits")
     assert not after.keys() & before.keys() and reason(space, "digits", "Degraded") == "AsPlanned"
     assert served(space, "digits") != revision
-    assert len(history(space, "digits")) == 2, "what failed is forgotten"
+    wait_for(lambda: len(history(space, "digits")) == 2, "the failed revision leaves the history")
 
 
 def test_deleting_failed_revision_retries_rollout(space: Space, operator: Operator) -> None:
@@ -102,15 +105,16 @@ def test_deleting_failed_revision_retries_rollout(space: Space, operator: Operat
 
 def test_without_capacity_old_pods_stop_first_and_return_on_failure(space: Space, operator: Operator) -> None:
     space.profiles("a", "b", memory_mib=30 * 1024)
-    whole = {"devices": {"kinds": ["GPU"], "max": 2}, "replicas": 2, "rollout": BRIEF}
+    whole = {"devices": {"kinds": ["GPU"], "max": 2}, "replicas": 2}
     space.apply("digits", **whole)
     before, revision = settle(space, "digits"), served(space, "digits")
     assert space.status("digits")["devices"] == 4
 
     space.apply("digits", **whole, placement=WRONG)
     wait_for(lambda: len(revisions(space, "digits")) == 2, "one copy is replaced")
-    assert "UpgradeBlocked" in {e["reason"] for e in space.events()}
+    space.wait_for_events("UpgradeBlocked")
     assert before.items() & uids(space, "digits").items(), "the other copy serves"
+    space.apply("digits", **whole, rollout=BRIEF, placement=WRONG)
     rolled_back(space, "digits")
 
     assert revisions(space, "digits") == {revision} == {served(space, "digits")}
@@ -177,7 +181,7 @@ def test_first_revision_is_retried_without_rollback(space: Space, operator: Oper
     space.apply("digits", **ONE, rollout=BRIEF, placement=WRONG)
     wait_for(lambda: reason(space, "digits", "Progressing") == "ProgressDeadlineExceeded", "time is over", 60)
 
-    assert space.condition("digits", "Degraded")[:2] == ("True", "ImagePullBackOff")
+    wait_for(lambda: space.condition("digits", "Degraded")[:2] == ("True", "ImagePullBackOff"), "the pod's failure")
     (pod,) = uids(space, "digits")
     operator.idle()
     assert list(uids(space, "digits")) == [pod], "the kubelet tries on"
@@ -222,11 +226,11 @@ def test_kubectl_wait_waits_for_edited_revision(space: Space, operator: Operator
     space.apply("digits", **ONE, placement=WRONG)
     wait_for(lambda: len(space.pods("digits")) == 2, "the new beside the old")
     assert space.condition("digits", "Ready")[0] == "True" and served(space, "digits") == before
-    assert not waited("Ready", 2) and not waited("UpToDate", 1) and waited("Reconciling", 10)
+    assert not waited("Ready", 2) and not waited("UpToDate", 1) and waited("Reconciling", 50)
 
     space.apply("digits", **ONE, rollout=BRIEF, placement=WRONG)
     rolled_back(space, "digits")
-    assert waited("Stalled", 10) and not waited("Ready", 1)
+    assert waited("Stalled", 50) and not waited("Ready", 1)
 
     space.apply("digits", {"a": 1.0, "b": 2.0}, **ONE)
     assert waited("Ready", 50) and served(space, "digits") != before

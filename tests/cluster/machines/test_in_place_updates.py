@@ -97,4 +97,5 @@ def test_weights_and_members_change_without_a_failed_request_or_a_restart(
     assert not load.failures, load.summary()
     assert ensemble.containers() == before
     ensemble.wait("UpToDate")
-    assert {"RolledBack", "Promoted"} <= {event["reason"] for event in ensemble.space.events()}
+    for reason in ("RolledBack", "Promoted"):
+        ensemble.space.wait_for_events(reason)

@@ -256,6 +256,15 @@ class Space:
         """Return the ensemble's Events."""
         return self.plane.admin.items(f"/api/v1/namespaces/{self.namespace}/events")
 
+    def wait_for_events(self, reason: str) -> list[Manifest]:
+        """Wait for an Event with this reason, and return all such Events. They can lag behind the status."""
+
+        def list_matching() -> list[Manifest]:
+            return [event for event in self.events() if event["reason"] == reason]
+
+        wait_for(lambda: bool(list_matching()), f"an Event with the reason {reason}")
+        return list_matching()
+
     def clear(self) -> None:
         """Delete all ensembles, and wait until their pods are gone: other tests need the devices."""
         for found in self.plane.admin.items(f"{self._own}/inferenceensembles"):
