@@ -8,8 +8,9 @@ import re
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -17,14 +18,19 @@ import yaml
 
 from support.testbed.history import Recording, count_fewest_endpoints, get_ready_endpoints
 from support.testbed.kwok import Kwok, gpu_node
-from support.testbed.operating import Operator, Space
+from support.testbed.operating import ENSEMBLES, Operator, Space, is_ready
 from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
 ROOT = Path(__file__).parents[2]
-PREVIOUS = "7f0b1a2"
+BEFORE_AUTOSCALING = "7f0b1a2"
+"""The last release without autoscaling and rollout limits."""
+SELECTING_REVISIONS = ("5d52c7f", "7f0b1a2", "d3649ced")
+"""The releases whose Services select one revision."""
 NODES = (gpu_node("upgrade-a", count=2), gpu_node("upgrade-b", count=2))
 ONE = {"devices": {"kinds": ["GPU"], "max": 1}}
+
+Sources = Callable[[str], Path]
 
 
 def extract_release(commit: str, folder: Path) -> Path:
@@ -38,9 +44,14 @@ def extract_release(commit: str, folder: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The source of the last release without autoscaling and rollout limits."""
-    return extract_release(PREVIOUS, tmp_path_factory.mktemp("previous"))
+def sources(tmp_path_factory: pytest.TempPathFactory) -> Sources:
+    """Returns the source of a release, in a folder that is named after its commit."""
+
+    @cache
+    def provide_source(commit: str) -> Path:
+        return extract_release(commit, tmp_path_factory.mktemp(commit, numbered=False))
+
+    return provide_source
 
 
 @pytest.fixture
@@ -54,59 +65,96 @@ def space(kwok: Kwok, nodes: list[str], namespace: str) -> Iterator[Space]:
 
 @contextmanager
 def running(space: Space, source: Path, crds: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Install CRDs, and run the operator of a source tree until it is idle."""
+    """Install CRDs, and run the operator of a source tree. The block starts once it has reconciled every ensemble."""
     space.plane.install_crds(crds)
     monkeypatch.setenv("PYTHONPATH", f"{source / 'operator'}:{source / 'runtime'}")
-    with Operator(space.plane) as operator:
-        operator.idle()
-        yield
-        operator.idle()
+    selects_revision = source.name in SELECTING_REVISIONS
+
+    def has_own_selectors() -> bool:
         selectors = [service["spec"]["selector"] for service in space.items("services")]
-        selects_revision = {"ensembles.dev/revision" in selector for selector in selectors}
-        assert selects_revision == {source != ROOT}, "the intended version runs"
+        return {"ensembles.dev/revision" in selector for selector in selectors} == {selects_revision}
+
+    with Operator(space.plane) as operator:
+        # The first cycle deletes no pod, so only a later one shows that the operator keeps them.
+        wait_for(lambda: count_cycles(operator) > 0, "the first reconcile cycle")
+        reconcile_ensembles(space)
+        yield
+        wait_for(has_own_selectors, "the Service selectors of the intended release")
         operator.program.kill(signal.SIGTERM)
 
 
-@pytest.mark.slow
-def test_upgrade_and_downgrade_restart_no_pod(space: Space, previous: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def check(expected: set[str] | None = None) -> set[str]:
-        for name in ("one", "two"):
-            space.wait(name, "UpToDate", seconds=30)
-        pods = {pod["metadata"]["uid"] for pod in space.items("pods")}
-        assert len(pods) == 3 and pods == (expected or pods)
-        return pods
+def count_cycles(operator: Operator) -> float:
+    try:
+        return operator.metrics().get("ensembles_operator_reconcile_seconds_count", 0)
+    except OSError:  # it is not listening yet
+        return 0
 
+
+def reconcile_ensembles(space: Space) -> None:
+    """Change a field that no pod depends on, and wait until the operator reports the new generation as up to date."""
+    collection = f"{ENSEMBLES}/namespaces/{space.namespace}/inferenceensembles"
+    for ensemble in space.plane.admin.items(collection):
+        name = ensemble["metadata"]["name"]
+        priority = ensemble["spec"].get("priority", 0) + 1
+        space.plane.admin.merge(f"{collection}/{name}", {"spec": {"priority": priority}})
+        space.wait(name, "UpToDate")
+
+
+def wait_for_ready_pods(space: Space, name: str, count: int) -> set[str]:
+    """Wait until an ensemble is up to date with this many ready pods, and return their UIDs."""
+    space.wait(name, "UpToDate")
+    wait_for(lambda: sum(map(is_ready, space.pods(name))) == count, f"{count} ready pods of {name}")
+    return space.list_pod_uids(name)
+
+
+def test_upgrade_and_downgrade_restart_no_pod(space: Space, sources: Sources, monkeypatch: pytest.MonkeyPatch) -> None:
+    previous = sources(BEFORE_AUTOSCALING)
     with running(space, previous, previous / "crds", monkeypatch):
         space.apply("one", **ONE)
         space.apply("two", **ONE, replicas=2)
-        pods = check()
+        pods = wait_for_ready_pods(space, "one", 1) | wait_for_ready_pods(space, "two", 2)
+
+    def assert_same_pods() -> None:
+        assert {pod["metadata"]["uid"] for pod in space.items("pods")} == pods
+        assert len(space.pods()) == 3, "a pod is terminating"
+
+    def has_disruption_budget() -> bool:
+        return bool(space.made("one")["poddisruptionbudgets"])
+
     with running(space, ROOT, ROOT / "crds", monkeypatch):
-        check(pods)
-        assert space.made("one")["poddisruptionbudgets"]
+        wait_for(has_disruption_budget, "the disruption budget of the single replica")
+    assert_same_pods()
+
     with running(space, previous, ROOT / "crds", monkeypatch):  # the older chart with crds.install=false
-        space.apply("one", **ONE, priority=1)
-        check(pods)
-        assert not space.made("one")["poddisruptionbudgets"], "the older operator could not release it"
+        wait_for(lambda: not has_disruption_budget(), "the deletion of a budget that this operator cannot release")
+    assert_same_pods()
+
     with running(space, ROOT, ROOT / "crds", monkeypatch):
         space.apply("two", **ONE, replicas=2, rollout={"maxSurge": 1}, service={"type": "NodePort"})
-        check(pods)
+        space.wait("two", "UpToDate")
+    assert_same_pods()
+
     with running(space, previous, previous / "crds", monkeypatch):  # helm rollback, with new fields in use
-        space.plane.kubectl(
-            "patch", "ie/two", "--type=merge", "-p", '{"spec":{"priority":2}}', namespace=space.namespace
-        )
-        check(pods)
+        pass
+    assert_same_pods()
 
 
 @pytest.mark.parametrize(
     "release",
-    ["d3649ced", pytest.param("7f0b1a2", marks=pytest.mark.slow), pytest.param("5d52c7f", marks=pytest.mark.slow)],
+    [
+        "a490328a",
+        "d3649ced",
+        pytest.param("7f0b1a2", marks=pytest.mark.slow),
+        pytest.param("5d52c7f", marks=pytest.mark.slow),
+    ],
 )
 def test_upgrade_and_downgrade_keep_all_endpoints(
-    space: Space, release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    space: Space, release: str, sources: Sources, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    source = extract_release(release, tmp_path)
+    source = sources(release)
     with running(space, source, source / "crds", monkeypatch):
         space.apply("two", **ONE, replicas=2)
+        wait_for_ready_pods(space, "two", 2)
         wait_for(lambda: len(get_ready_endpoints(space, "two")) == 2, "both endpoints")
     labels = {pod["metadata"]["uid"]: pod["metadata"]["labels"] for pod in space.pods()}
     recording = Recording(space, "endpointslices")
@@ -122,14 +170,14 @@ def test_upgrade_and_downgrade_keep_all_endpoints(
 
 @pytest.mark.slow
 def test_autoscaled_ensemble_is_managed_after_the_documented_downgrade(
-    space: Space, previous: Path, monkeypatch: pytest.MonkeyPatch
+    space: Space, sources: Sources, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    previous = sources(BEFORE_AUTOSCALING)
     guide = (ROOT / "docs" / "how-to" / "upgrade.md").read_text()
     (patch,) = re.findall(r"kubectl patch ie NAME --type merge --patch '(.+)'", guide)
     with running(space, ROOT, ROOT / "crds", monkeypatch):
         space.apply("e", **ONE, objective={"p99Ms": 250}, autoscaling={"minReplicas": 3, "maxDevices": 4})
-        space.wait("e", "UpToDate")
-        pods = space.list_pod_uids("e")
+        pods = wait_for_ready_pods(space, "e", 3)
         space.plane.kubectl("patch", "ie", "e", "--type", "merge", "--patch", patch, namespace=space.namespace)
         space.wait("e", "UpToDate")
 
@@ -137,7 +185,7 @@ def test_autoscaled_ensemble_is_managed_after_the_documented_downgrade(
         assert space.condition("e", "Accepted")[0] == "True"
         assert space.list_pod_uids("e") == pods
         space.delete_pod(space.pods("e")[0])
-        wait_for(lambda: len(space.pods("e")) == 3, "the lost pod's successor", 30)
+        wait_for(lambda: len(space.pods("e")) == 3, "the lost pod's successor")
 
 
 def test_fields_of_later_crds_are_ignored_and_reported(
@@ -151,12 +199,11 @@ def test_fields_of_later_crds_are_ignored_and_reported(
 
     with running(space, ROOT, ROOT / "crds", monkeypatch):
         space.apply("one", **ONE)
-        space.wait("one", "UpToDate")
-        before = [pod["metadata"]["uid"] for pod in space.pods()]
+        before = wait_for_ready_pods(space, "one", 1)
         space.plane.install_crds(tmp_path)
-        wait_for(lambda: "future" in space.ensemble("one")["spec"], "the new defaults", 30)
+        wait_for(lambda: "future" in space.ensemble("one")["spec"], "the new defaults")
         space.apply("one", **ONE, replicas=2)
-        space.wait("one", "UpToDate", seconds=30)
+        assert before < wait_for_ready_pods(space, "one", 2)
 
         def is_reported() -> bool:
             """Send another event, since a watch that predates the new CRD prunes the fields for a few seconds."""
@@ -164,5 +211,5 @@ def test_fields_of_later_crds_are_ignored_and_reported(
             space.plane.kubectl("annotate", "--overwrite", "inferenceensemble/one", mark, namespace=space.namespace)
             return "spec.serving.future" in space.condition("one", "Accepted")[2]
 
-        wait_for(is_reported, "the report of the unknown fields", 60)
-        assert {*before} < {pod["metadata"]["uid"] for pod in space.pods()}
+        wait_for(is_reported, "the report of the unknown fields")
+        assert before < space.list_pod_uids("one")
