@@ -1,7 +1,7 @@
 """A blend of the four tabular libraries, trained on real data: is a country's life expectancy above 65 years?
 
-The data are Gapminder's (gapminder.org, CC BY 4.0), as shipped by Plotly, on which CatBoost depends. They have
-categories with commas and apostrophes, integers beyond 2^24, and floats.
+The data are Gapminder's (gapminder.org, CC BY 4.0), as shipped by Plotly. They have categories with
+commas and apostrophes, integers beyond 2^24, and floats.
 """
 
 from __future__ import annotations

@@ -58,6 +58,7 @@ def test_runtime_names_missing_extra() -> None:
     assert done.returncode == 1 and f"uvloop is not installed; {suggest_extras('runtime')}" in done.stderr
 
 
+@pytest.mark.lengthy
 def test_model_format_names_missing_extra(tmp_path: Path) -> None:
     file = tmp_path / "model.onnx"
     file.touch()
@@ -103,12 +104,14 @@ def test_every_package_of_these_extras_is_known() -> None:
         assert {*modules} <= {MODULES.get(package, package) for package in packages}
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("module", ["ensemble_operator.cli.main", "ensemble_operator.controller", "ensemble_runtime"])
 def test_each_command_prints_version(module: str) -> None:
     command = [sys.executable, "-m", module, "--version"]
     assert subprocess.run(command, capture_output=True, text=True, timeout=60).stdout == f"{version('ensemblectl')}\n"
 
 
+@pytest.mark.lengthy
 def test_the_operators_help_lists_its_settings() -> None:
     command = [sys.executable, "-m", "ensemble_operator.controller", "--help"]
     told = subprocess.run(command, capture_output=True, text=True, timeout=60).stdout

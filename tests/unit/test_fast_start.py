@@ -97,6 +97,7 @@ def test_scikit_learn_is_hidden_only_from_plain_boosters(formats: list[str], hid
     assert list_needless_modules(members) == hidden
 
 
+@pytest.mark.lengthy
 def test_boosters_predict_without_scikit_learn_which_can_be_imported_later() -> None:
     program = """
 import sys
@@ -115,6 +116,7 @@ import sklearn
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.lengthy
 def test_scikit_learn_format_does_not_import_torch() -> None:
     program = """
 import sys

@@ -43,6 +43,7 @@ def test_messages_are_reassembled_from_any_chunks(
     assert found == list(zip(heads, bodies, strict=True))
 
 
+@pytest.mark.lengthy
 def test_stacked_weights_match_individual_members(modules: dict[str, ModuleType]) -> None:
     def net(width: int, seed: int) -> torch.nn.Module:
         torch.manual_seed(seed)

@@ -56,6 +56,7 @@ def test_commit_hook_checks_subject_length(tmp_path: Path, message: str, passes:
     assert found.returncode == (0 if passes else 1), found.stdout + found.stderr
 
 
+@pytest.mark.lengthy
 def test_only_the_commands_and_the_controller_print() -> None:
     package = ROOT / "operator/ensemble_operator"
     printing = set()
@@ -71,6 +72,7 @@ def test_only_the_commands_and_the_controller_print() -> None:
     assert printing <= {"cli", "controller", "entry_points.py"}
 
 
+@pytest.mark.lengthy
 def test_library_shows_only_warnings_and_imports_no_command() -> None:
     script = (
         "import sys, ensemble_operator.inference\n"

@@ -33,8 +33,6 @@ from ensemble_operator.inference import Ensemble
 from ensemble_operator.local.serving import find_free_port
 from support.vision import SCORES, declare_image, declare_png_size, encode_photo, make_photo
 
-pytestmark = pytest.mark.measures
-
 HEADER = {"apiVersion": "ensembles.dev/v1alpha1", "metadata": {"name": "photos"}}
 BATCH_SECONDS = 0.3
 VOLUME_NET = """

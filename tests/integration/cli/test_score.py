@@ -44,8 +44,6 @@ from ensemble_operator.scoring.server import OfflineServer, read_offline_manifes
 from ensemble_operator.scoring.writer import PartWriter
 from ensemble_runtime.errors import EnsembleError
 
-pytestmark = pytest.mark.measures
-
 COLUMNS = ["a", "b", "c", "d"]
 WEIGHTS = np.random.default_rng(0).normal(size=(3, 4, 3)).astype(np.float32)
 ROWS = np.random.default_rng(1).normal(size=(3000, 4)).astype(np.float32)

@@ -27,8 +27,6 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.samples import read_samples, write_samples
 from support.vision import declare_image, declare_mask
 
-pytestmark = pytest.mark.measures
-
 BAD_ROWS = 3
 BAD_DATA = 65
 MISMATCH = 79

@@ -20,7 +20,7 @@ from ensemble_operator.verification.members import start_server
 from ensemble_runtime.errors import DataError, EnsembleError
 from ensemble_runtime.util.samples import Samples, read_samples, write_samples
 
-pytestmark = [pytest.mark.measures, pytest.mark.extended]
+pytestmark = pytest.mark.extended
 
 MISMATCH_EXIT_CODE = 79
 TABLE = pd.DataFrame(np.random.default_rng(0).normal(size=(300, 3)).round(2), columns=["age", "debt", "rent"])

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from ensemble_operator.cli.main import app
 
-pytestmark = [pytest.mark.measures, pytest.mark.extended]
+pytestmark = pytest.mark.extended
 
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "a", "good", "bad", "film"]
 

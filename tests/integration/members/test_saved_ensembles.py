@@ -226,7 +226,6 @@ def test_stacking_classifier_is_served_as_two_levels(target, passthrough):
 
 
 @pytest.mark.slow
-@pytest.mark.measures
 def test_stacking_regressor_is_served_with_a_link():
     stack = ensemble.StackingRegressor(make_regressors(), passthrough=True, cv=2).fit(TABLE, SCORE)
     joblib.dump(stack, "stack.joblib")

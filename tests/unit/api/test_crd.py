@@ -58,6 +58,7 @@ def test_crds_fit_client_side_apply_limit() -> None:
     assert all(len(text) < 200_000 for text in render().values())
 
 
+@pytest.mark.lengthy
 def test_generated_files_match_render(tmp_path: Path) -> None:
     main([str(tmp_path / "new")])
     assert {path.name: path.read_text() for path in (tmp_path / "new").iterdir()} == render()

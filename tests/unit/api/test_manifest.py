@@ -397,6 +397,7 @@ def test_profile_file_rejects_other_kinds(good: dict[str, Any]) -> None:
         load_profiles(yaml.safe_dump(good))
 
 
+@pytest.mark.lengthy
 @settings(deadline=None)
 @given(st.text(max_size=200))
 def test_arbitrary_text_raises_only_manifest_error(text: str) -> None:

@@ -49,6 +49,7 @@ def good(rows):
     return [np.zeros((rows, 3), np.float32)]
 
 
+@pytest.mark.lengthy
 @given(st.lists(tables, min_size=1, max_size=3))
 def test_non_finite_rows_are_found_exactly(arrays):
     rows = min(map(len, arrays))

@@ -44,6 +44,7 @@ def test_plan_as_a_table_names_devices_members_and_gain(ensemblectl: Run, manife
         assert word in table
 
 
+@pytest.mark.lengthy
 def test_plan_is_deterministic_across_processes(ensemblectl: Run, manifest: Path) -> None:
     command = [sys.executable, "-m", "ensemble_operator.cli.main", "plan", manifest, "-o", "json"]
     other = subprocess.run(command, capture_output=True, text=True, check=True, timeout=100)
@@ -182,6 +183,7 @@ def test_main_imports_no_heavy_library() -> None:
     assert done.stdout.strip() == "[]"
 
 
+@pytest.mark.lengthy
 def test_planning_never_imports_torch(manifest: Path, tmp_path: Path) -> None:
     code = (
         "import sys\n"

@@ -322,6 +322,7 @@ def test_saved_image_rows_include_file_names(tmp_path: Path) -> None:
     assert (tmp_path / "a.csv").read_text() == "file,p_0,p_1\ncat.png,0.5,0.5\n"
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("form", ["csv", "npy", "json"])
 def test_predict_reads_stdin_and_saves_csv(fake: Any, tmp_path: Path, form: str) -> None:
     rows = np.arange(8, dtype=np.float32).reshape(2, 4)

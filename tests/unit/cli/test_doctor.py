@@ -59,7 +59,7 @@ def unusable_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("STUB_NVML_UUIDS", stub_libraries.UUID)
 
 
-@pytest.mark.measures
+@pytest.mark.lengthy
 @pytest.mark.usefixtures("unusable_gpu")
 def test_plan_falls_back_to_the_cpu_with_the_install_command(ensemblectl: Run, tmp_path: Path) -> None:
     done = ensemblectl("plan", write_manifest(tmp_path, devices={"max": 1}))
@@ -69,6 +69,7 @@ def test_plan_falls_back_to_the_cpu_with_the_install_command(ensemblectl: Run, t
     assert "running m0 on the CPU" in done.stderr and "[gpu]'" in done.stderr
 
 
+@pytest.mark.lengthy
 @pytest.mark.usefixtures("unusable_gpu")
 def test_required_gpu_is_an_error_with_the_command_for_its_driver(
     ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -43,6 +43,7 @@ def evaluate(ensemblectl: Run, manifest: Path, tmp_path: Path) -> Run:
     return run
 
 
+@pytest.mark.lengthy
 def test_shuffled_labels_are_joined_and_weights_are_refitted(evaluate: Run, manifest: Path, tmp_path: Path) -> None:
     lines = ["Request ID,seen,label", *(f"{i:04},today,{TRUTH[i]}" for i in RANDOM.permutation(len(TRUTH)))]
     done = evaluate(
@@ -56,6 +57,7 @@ def test_shuffled_labels_are_joined_and_weights_are_refitted(evaluate: Run, mani
     assert big["weight"] > 2 * small["weight"] and "frontier" not in report
 
 
+@pytest.mark.lengthy
 def test_unusable_rows_and_labels_are_counted_and_skipped(evaluate: Run) -> None:
     rows = [make_row(i) for i in range(2, 10)]
     rows += [make_row(0, **{"output_y@small": None}), make_row(1, **{"sha256@big": "c" * 64})]
@@ -70,6 +72,7 @@ def test_unusable_rows_and_labels_are_counted_and_skipped(evaluate: Run) -> None
     assert all(f"'{i:04}'" in done.stderr for i in (0, 1, 2, 3, 4, 5, 30))
 
 
+@pytest.mark.lengthy
 def test_rows_of_one_request_are_joined_by_their_index(evaluate: Run) -> None:
     rows = [make_row(i, id="batch", row=i) for i in range(8)]
     done = evaluate(rows, ["label,row,id", *(f"{TRUTH[i]},{i},batch" for i in range(7, 1, -1))])
@@ -77,6 +80,7 @@ def test_rows_of_one_request_are_joined_by_their_index(evaluate: Run) -> None:
     assert "the best member, big, has 100.0%" in done.stdout and "µs" not in done.stdout
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("is_local", [True, False])
 def test_unpinned_member_selects_rows_of_its_file_or_of_the_newest(
     evaluate: Run, manifest: Path, is_local: bool
@@ -90,6 +94,7 @@ def test_unpinned_member_selects_rows_of_its_file_or_of_the_newest(
     assert json.loads(done.stdout)["rows"] == (6 if is_local else 4)
 
 
+@pytest.mark.lengthy
 def test_cascade_is_tuned_from_log_and_profiles(evaluate: Run, manifest: Path) -> None:
     lines = ["id,label", *(f"{i:04},{label}" for i, label in enumerate(TRUTH))]
     done = evaluate([make_row(i) for i in range(len(TRUTH))], lines, "--agreement", "0.95", "--write")

@@ -295,6 +295,7 @@ tensors = st.builds(
 ).filter(lambda tensor: tensor.name != "~")
 
 
+@pytest.mark.lengthy
 @given(
     inputs=st.lists(tensors, min_size=1, max_size=3, unique_by=lambda tensor: tensor.name),
     outputs=st.lists(tensors, min_size=1, max_size=3, unique_by=lambda tensor: tensor.name),
@@ -358,6 +359,7 @@ def write_fold(path: Path, seed: int, features: int = 4, activation: str = "Soft
     return path
 
 
+@pytest.mark.lengthy
 def test_init_on_folder_writes_manifest_and_reports_skipped_files(ensemblectl: Run, tmp_path: Path) -> None:
     for i in (0, 2, 10):
         write_fold(tmp_path / "iris" / f"fold{i}.onnx", i, activation="Identity")
@@ -375,6 +377,7 @@ def test_init_on_folder_writes_manifest_and_reports_skipped_files(ensemblectl: R
     assert (found.spec.combination.rule, found.spec.combination.predictions) == (Rule.MEDIAN, Predictions.LOGITS)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("activations", "expected"),
     [
@@ -391,6 +394,7 @@ def test_comment_counts_members_per_architecture(
     assert f"\n  members:  # {expected}\n" in done.stdout, done.stderr
 
 
+@pytest.mark.lengthy
 def test_remote_models_are_fetched_and_pinned(ensemblectl: Run, tmp_path: Path) -> None:
     """Remote models can be mixed with local files; the manifest keeps their URIs."""
     for i in range(2):

@@ -43,6 +43,7 @@ def write_net(path: Path, *row: int | str) -> Path:
     return path
 
 
+@pytest.mark.lengthy
 def test_image_graphs_are_written_per_resolution_without_overwriting(
     ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -101,6 +102,7 @@ def test_preprocessed_member_is_profiled_by_combined_digest_and_checked(
     )
 
 
+@pytest.mark.lengthy
 def test_image_option_requires_rgb_models(ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     done = ensemblectl("init", write_net(tmp_path / "a.onnx", 1, 8, 8), "--image", "8", "--normalize", "0-1")
@@ -132,6 +134,7 @@ def test_graph_resizes_normalizes_and_transposes(normalize: Normalization, last:
 VIT = {"size": 12, "resample": 2, "image_mean": [0.5, 0.5, 0.5], "image_std": [0.5, 0.5, 0.5]}
 
 
+@pytest.mark.lengthy
 def test_published_preprocessing_and_class_names_are_used(
     ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -180,6 +183,7 @@ def test_published_preprocessing_and_class_names_are_used(
     assert as_tensors.stdout.count("prepare-image-8x8-clip") == 1
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(("task", "crops"), [("segmentation", False), ("segmentation", True), ("regression", False)])
 def test_only_label_masks_of_whole_photos_get_their_size(
     ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, task: str, crops: bool

@@ -104,6 +104,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.lengthy
 @given(st.dictionaries(TEXTS, VALUES, min_size=1, max_size=3))
 def test_rendered_spec_reads_back_equal(spec: dict[str, object]) -> None:
     assert yaml.safe_load(render_spec("name", spec))["spec"] == spec

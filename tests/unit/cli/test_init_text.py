@@ -17,6 +17,7 @@ from support.language_models import write_repository
 Run = Callable[..., subprocess.CompletedProcess[str]]
 
 
+@pytest.mark.lengthy
 def test_text_ensemble_uses_each_models_tokenizer_and_classes(
     ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -35,6 +36,7 @@ def test_text_ensemble_uses_each_models_tokenizer_and_classes(
     ]
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("config", "options", "texts"),
     [
@@ -60,6 +62,7 @@ def test_text_pairs_follow_config_or_shape_option(
     assert load_manifest(done.stdout, folder=str(tmp_path)).ensemble.spec.inputs[0].shape == (texts,)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("config", "positions", "length", "side", "message"),
     [
@@ -95,6 +98,7 @@ def test_truncation_is_written_and_reported(
     assert "skipped" not in done.stderr
 
 
+@pytest.mark.lengthy
 def test_text_pairs_take_two_columns_of_the_data(ensemblectl: Run, tmp_path: Path) -> None:
     folder = write_repository(tmp_path / "a", {"good": (0, 4), "bad": (4, 0)})
     (tmp_path / "rows.csv").write_text("id,query,passage\n1,good,bad\n")
@@ -112,12 +116,14 @@ def test_damaged_tokenizer_config_is_rejected(ensemblectl: Run, tmp_path: Path) 
     assert "not a valid tokenizer_config.json" in rejected.stderr
 
 
+@pytest.mark.lengthy
 def test_three_texts_per_row_are_rejected(ensemblectl: Run, tmp_path: Path) -> None:
     folder = write_repository(tmp_path / "a", {"good": (0, 4), "bad": (4, 0)})
     rejected = ensemblectl("init", folder, "--text", "--shape", "text=3")
     assert (rejected.returncode, rejected.stdout) == (65, "") and "text=2 for pairs" in rejected.stderr
 
 
+@pytest.mark.lengthy
 def test_incompatible_tokens_error_suggests_text_option(ensemblectl: Run, tmp_path: Path) -> None:
     for name, words in (("a", ("good", "bad")), ("b", ("bad", "good")), ("typed", ("good", "bad"))):
         write_repository(tmp_path / name, dict.fromkeys(words, (0, 4)), types=name == "typed")
@@ -131,6 +137,7 @@ def test_incompatible_tokens_error_suggests_text_option(ensemblectl: Run, tmp_pa
     assert "input_ids" in alone and "tokenizer.json" not in alone
 
 
+@pytest.mark.lengthy
 def test_missing_tokenizer_is_reported(ensemblectl: Run, tmp_path: Path) -> None:
     folder = write_repository(tmp_path / "a", {"good": (0, 4), "bad": (4, 0)})
     (folder / "tokenizer.json").unlink()

@@ -74,6 +74,7 @@ def test_partitioned_plan_round_trips(prepared: PlanningInput, manifest: Path) -
     assert found.plan.problem == plan.problem
 
 
+@pytest.mark.lengthy
 def test_plan_is_not_cached_for_latency_objective(prepared: PlanningInput, manifest: Path) -> None:
     objective = "  objective: {goal: Latency, rate: 10}\n  devices:"
     manifest.write_text(manifest.read_text().replace("  devices:", objective))

@@ -11,7 +11,7 @@ import onnx
 import pytest
 from onnx import TensorProto, helper
 
-pytestmark = pytest.mark.measures
+pytestmark = pytest.mark.lengthy
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 

@@ -15,7 +15,7 @@ from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_operator.reports.partition import GanttChart, _describe_speedups, render_partition_html
 
-pytestmark = pytest.mark.measures
+pytestmark = pytest.mark.lengthy
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 

@@ -30,6 +30,7 @@ def problem(manifest: Path) -> Problem:
     )
 
 
+@pytest.mark.lengthy
 def test_first_ctrl_c_is_deferred_and_second_interrupts(capsys: pytest.CaptureFixture[str]) -> None:
     before = signal.getsignal(signal.SIGINT)
     with defer_first_interrupt() as interrupted:

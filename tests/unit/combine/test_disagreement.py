@@ -23,6 +23,7 @@ def ensembles(draw: st.DrawFn):
     return logits, weights
 
 
+@pytest.mark.lengthy
 @settings(max_examples=150, deadline=None)
 @given(ensembles())
 def test_signals_match_definitions_and_bounds(case):

@@ -50,6 +50,7 @@ def adapter(configuration: RuntimeConfig, answers: list[Array], rows: int = 12) 
 CHOSEN: list[Rows] = [slice(2, 7), [9, 0, 4, 5, 11], np.array([3, 1, 8, 2, 0])]
 
 
+@pytest.mark.lengthy
 @given(
     rule=st.sampled_from(["Mean", "WeightedMean", "SoftVote"]),
     own_rule=st.sampled_from([None, "Mean", "WeightedMean"]),
@@ -122,6 +123,7 @@ def test_group_beside_a_shadow_has_a_partial_sum() -> None:
     assert partial_sum_leaders(configuration) == (0,), "an update may add the shadow to the combination"
 
 
+@pytest.mark.lengthy
 @given(
     folds=st.sampled_from([["ab"], ["ca"], ["db", "ca"], ["cab"], ["dbca"]]),
     weights=st.lists(st.sampled_from([0.0, 0.3, 1.0, 7.5]), min_size=4, max_size=4),

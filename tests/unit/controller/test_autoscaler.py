@@ -201,6 +201,7 @@ def test_idle_members_start_on_one_gpu_and_are_resized_without_a_gap(start):
     assert bed.status["autoscaling"]["capacity"] >= 600 and bed.status["devices"] <= 8
 
 
+@pytest.mark.lengthy
 def test_larger_sizes_are_solved_only_when_the_load_approaches_the_capacity(start, monkeypatch):
     bed = start(autoscaled("ab"))
     pods, capacity = bed.pods(), bed.status["autoscaling"]["capacity"]
@@ -223,6 +224,7 @@ def test_larger_sizes_are_solved_only_when_the_load_approaches_the_capacity(star
     assert list_sizes() == ([1, 2], False)
 
 
+@pytest.mark.lengthy
 def test_restart_keeps_the_replicas_for_a_window(start, monkeypatch):
     bed = start(autoscaled())
     bed.run(3 * ONE_GPU)
@@ -279,6 +281,7 @@ def hpa(is_active, **status):
     return make_object("HorizontalPodAutoscaler", "hpa", spec=HPA_TARGET, status={"conditions": conditions, **status})
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("body", "replicas_when_idle"),
     [
@@ -300,6 +303,7 @@ def test_hpa_that_has_chosen_no_number_removes_no_busy_replica(start, body, repl
     assert len(bed.pods()) == (replicas_when_idle or count)
 
 
+@pytest.mark.lengthy
 def test_hpa_takes_over_and_the_conflict_is_reported(start):
     bed = start(autoscaled())
     bed.run(3 * ONE_GPU)
@@ -329,6 +333,7 @@ def test_no_capacity_is_released_without_load_data(start, response):
     assert bed.pods() == pods and bed.reason() == "NoLoadData"
 
 
+@pytest.mark.lengthy
 def test_idle_ensemble_moves_to_cpu_and_back(start):
     bed = start(autoscaled(idle={"afterSeconds": 40}), cpu=True)
     bed.run(100, 60)
@@ -365,6 +370,7 @@ def test_rollback_keeps_autoscaling_only_for_a_revision_with_a_target():
     assert [spec.autoscaling for spec in restored] == [present.autoscaling, None]
 
 
+@pytest.mark.lengthy
 def test_replicas_on_shared_gpus_follow_the_load(start):
     bed = start(autoscaled(devices={"sharing": "Namespace"}), resource_slice("node", count=4), gpus=0)
     assert labels.parse_devices(bed.pods()[0]["metadata"]["annotations"])[0].share is not None
@@ -377,6 +383,7 @@ def test_replicas_on_shared_gpus_follow_the_load(start):
     assert len(bed.pods()) == 1
 
 
+@pytest.mark.lengthy
 def test_turning_autoscaling_on_and_off_keeps_serving(start):
     bed = start(ensemble(members="ab"))
     assert bed.shapes() == {"2 GPU": 1} and "autoscaling" not in bed.status

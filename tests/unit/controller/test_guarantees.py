@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from contextlib import ExitStack
 
+import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -213,7 +214,7 @@ class OnCall(RuleBasedStateMachine):
         self.check_repair()
 
 
-TestOnCall = OnCall.TestCase
+TestOnCall = pytest.mark.lengthy(OnCall.TestCase)
 TestOnCall.settings = settings(
     max_examples=max(1, settings.default.max_examples // 5),
     stateful_step_count=15,

@@ -277,6 +277,7 @@ def test_revert_to_a_version_that_has_served_needs_no_analysis(deploy, rollout, 
     assert get_state(cluster, "UpToDate")[0] == "True"
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("is_from_earlier_release", [False, True])
 def test_capacity_does_not_resume_an_aborted_change(deploy, is_from_earlier_release):
     cluster = deploy(2, rollout=REPLACE_PODS, **AUTOSCALED)
@@ -358,6 +359,7 @@ def test_rollout_is_done_although_the_autoscaler_wants_more_gpus(deploy, change)
     assert get_state(cluster, "CapacityLimited") == ("True", "DoesNotFit")
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(("rollout", "left"), [({}, 2), ({"maxUnavailable": 1}, 3)])
 def test_contested_update_of_an_autoscaled_ensemble_stops(deploy, rollout, left):
     cluster = deploy(3, rollout=rollout, **AUTOSCALED)

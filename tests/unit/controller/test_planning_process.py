@@ -59,6 +59,7 @@ def deciders(monkeypatch):
     return importlib.import_module("support.sample_deciders")
 
 
+@pytest.mark.lengthy
 def test_child_process_sees_the_full_state(deciders):
     async def scenario():
         worker = PlanningProcess(deciders.echo_failures)
@@ -73,6 +74,7 @@ def test_child_process_sees_the_full_state(deciders):
     asyncio.run(scenario())
 
 
+@pytest.mark.lengthy
 def test_close_kills_the_child_process(deciders):
     async def scenario():
         worker = PlanningProcess(deciders.report_pid)
@@ -85,6 +87,7 @@ def test_close_kills_the_child_process(deciders):
     asyncio.run(scenario())
 
 
+@pytest.mark.lengthy
 def test_next_call_succeeds_after_an_error_or_exit(deciders):
     async def scenario():
         for failure in ("raise", "exit"):
@@ -99,6 +102,7 @@ def test_next_call_succeeds_after_an_error_or_exit(deciders):
     asyncio.run(scenario())
 
 
+@pytest.mark.lengthy
 def test_event_loop_runs_during_planning(deciders, tmp_path):
     async def scenario():
         worker = PlanningProcess(deciders.plan_until_released)

@@ -38,6 +38,7 @@ def test_full_gpu_is_logged(with_stub):
     assert "skipping GPU-65656565-0000-0000-0000-000000000001: " in line and "MiB of its memory are free" in line
 
 
+@pytest.mark.lengthy
 def test_plan_command_reports_skipped_gpu(with_stub, tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     tensor = {"name": "x", "datatype": "FP32", "shape": [1]}
@@ -127,6 +128,7 @@ def test_integrated_gpu_shares_host_memory(discovered):
     assert sum(cores) + shared["memory_bytes"] < available_memory()
 
 
+@pytest.mark.lengthy
 def test_interference_is_not_measured_on_exclusive_gpu(with_stub, tmp_path):
     """The second process would find the GPU busy."""
     (tmp_path / "model").write_bytes(b"")

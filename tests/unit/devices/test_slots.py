@@ -75,6 +75,7 @@ def test_gpu_named_by_uuid_takes_precedence(with_gpus: Bound) -> None:
     assert [d["uuid"] for d in found] == [FIRST, "GPU-65656565-0000-0000-0000-000000000001"]
 
 
+@pytest.mark.lengthy
 def test_too_few_gpus_is_an_error(with_gpus: Bound) -> None:
     assert with_gpus(gpu("gpu0"), gpu("gpu1"), gpus="1") == (
         f"69 gpu1: planned 2 GPUs, got {FIRST} (NVIDIA-A100-SXM4-40GB)"
@@ -102,6 +103,7 @@ def test_idle_gpu_has_all_planned_memory_free(with_gpus: Bound, product: str, to
     assert isinstance(with_gpus(gpu("gpu0", product, planned), mib=f"{total}/{free}"), list)
 
 
+@pytest.mark.lengthy
 def test_cell_memory_is_checked_against_free_memory(with_gpus: Bound) -> None:
     slot = gpu("gpu0", mib=40_360)
     fits, lacks = (with_gpus(slot, needs={"gpu0": size * 2**20}) for size in (400, 401))

@@ -307,6 +307,7 @@ def test_thresholds_relax_while_the_queue_exceeds_the_latency_target(loop: async
         assert status(cascade).relaxed == relaxed
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(("certainty", "least_sure"), [(certainty, least) for certainty, _, least in ENDS])
 def test_drift_widens_thresholds_until_target_is_met(
     loop: asyncio.AbstractEventLoop, caplog: pytest.LogCaptureFixture, certainty: Certainty, least_sure: float

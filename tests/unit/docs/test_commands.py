@@ -21,6 +21,8 @@ NOT_RUN = {
 """Programs whose lines no test runs, and why."""
 
 COMMANDS = [*typed(), *typed("sh"), *mentioned()]
+ENSEMBLECTL = typer.main.get_command(main.app)
+KUBECTL_PLUGIN = typer.main.get_command(kubectl.app)
 SOURCES = [*ROOT.glob("operator/**/*.py"), *ROOT.glob("runtime/**/*.py")]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
@@ -37,12 +39,12 @@ def test_every_program_is_checked_or_exempt() -> None:
 
 @pytest.mark.parametrize("command", of("ensemblectl"))
 def test_ensemblectl_command_parses(command: Command) -> None:
-    accept(typer.main.get_command(main.app), command.words[1:])
+    accept(ENSEMBLECTL, command.words[1:])
 
 
 @pytest.mark.parametrize("command", [one for one in of("kubectl") if "kubectl ensemble" in one.id])
 def test_kubectl_plugin_command_parses(command: Command) -> None:
-    accept(typer.main.get_command(kubectl.app), command.words[2:])
+    accept(KUBECTL_PLUGIN, command.words[2:])
 
 
 def accept(command: Any, words: list[str]) -> None:

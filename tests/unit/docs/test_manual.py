@@ -95,6 +95,7 @@ def build_site(project: Path, folder: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=project, capture_output=True, text=True)
 
 
+@pytest.mark.lengthy
 def test_site_builds_in_strict_mode(site: Path) -> None:
     assert len(list(site.rglob("index.html"))) == len(list(DOCS.rglob("*.md")))
 
@@ -150,6 +151,7 @@ def test_cli_reference_lists_every_exit_code() -> None:
     assert listed == defined | {"0", "2", "3", "130", "143"}
 
 
+@pytest.mark.lengthy
 def test_quoted_messages_occur_in_the_source() -> None:
     """Code spans in the guide's third-level headings are quotations, in which `...` stands for variable text."""
     headings = re.findall(r"^### (.+)$", (DOCS / "how-to" / "troubleshooting.md").read_text(), re.M)

@@ -96,6 +96,7 @@ def cascade_classes(found: CalibratedCascade, values: NDArray[np.float32]) -> ND
     return classes
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("agreement", [0.95, pytest.param(0.99, marks=pytest.mark.slow)])
 def test_agreement_holds_on_new_data(agreement: float) -> None:
     """At most 1 in 20 calibrations may miss the target. More than 8 in 60 has a probability of 1 in 500."""
@@ -108,6 +109,7 @@ def test_agreement_holds_on_new_data(agreement: float) -> None:
     assert broken <= 8
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("draw", "best"),
     [(random_confidence, Certainty.VOTES), pytest.param(near_ties, Certainty.ENTROPY, marks=pytest.mark.slow)],
@@ -126,6 +128,7 @@ def test_search_picks_most_informative_confidence_measure(
     assert chosen.count(best) >= 15 and broken <= 4
 
 
+@pytest.mark.lengthy
 def test_labels_preserve_accuracy_on_new_data() -> None:
     """An exact test on new rows rarely finds a loss with labels, and usually finds one without."""
     random, lost = np.random.default_rng(11), {True: 0, False: 0}
@@ -141,6 +144,7 @@ def test_labels_preserve_accuracy_on_new_data() -> None:
     assert lost[True] <= 2 and lost[False] >= 20
 
 
+@pytest.mark.lengthy
 def test_calibrated_cascade_costs_no_more_than_exact_one() -> None:
     """Votes are coarse: if one fewer would lose accuracy, a candidate may run nearly all members."""
     random, prices = np.random.default_rng(3), np.arange(1.0, 1 + MEMBERS)

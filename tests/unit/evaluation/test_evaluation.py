@@ -89,6 +89,7 @@ TUNED = {"agreement": 0.99, "stages": [["b"], ["a", "c"]], "thresholds": [0.625]
 """The tuned cascade in an evaluation report."""
 
 
+@pytest.mark.lengthy
 @given(
     st.booleans(),
     st.booleans(),

@@ -92,6 +92,7 @@ def draw_rows(seed: int, count: int) -> tuple[np.ndarray, np.ndarray]:
     return sample[np.concatenate([sets["calibration"], sets["search"]])], sample[sets["test"]]
 
 
+@pytest.mark.lengthy
 def test_one_budget_holds_on_new_rows() -> None:
     """The share of samples whose result misses the target is at most 5%; 3 of 20 would already be unlikely."""
     population = make_classifiers()

@@ -28,6 +28,7 @@ secrets = words(UNQUOTED.replace("=", ""), PRINTABLE, UNQUOTED, 6, 60)
 clients = st.dictionaries(names, secrets, min_size=1, max_size=8).filter(lambda d: len(set(d.values())) == len(d))
 
 
+@pytest.mark.lengthy
 @given(
     clients,
     st.sampled_from(["{}={}", "{} = {}", " {}={} ", '{}="{}"', "{}='{}'"]),

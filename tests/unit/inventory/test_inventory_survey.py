@@ -145,6 +145,7 @@ PODS = st.lists(
 )
 
 
+@pytest.mark.lengthy
 @settings(max_examples=150, deadline=None)
 @given(st.data(), AMOUNTS, AMOUNTS, PODS)
 def test_inventory_is_bounded_and_order_independent(

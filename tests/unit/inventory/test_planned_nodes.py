@@ -58,6 +58,7 @@ def test_new_node_is_reserved_for_pending_pods() -> None:
     assert not list(reserve_new_nodes([pool()], [node("new")], [*pods, there]))
 
 
+@pytest.mark.lengthy
 @given(st.lists(st.sampled_from(["a", "b", "c"]), max_size=12), st.integers(1, 3))
 def test_slot_numbers_are_unique_in_cluster(order: list[str], kinds: int) -> None:
     """Pods take planned nodes in turn. Some nodes are created, and their numbers stay in use."""

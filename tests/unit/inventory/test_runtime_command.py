@@ -10,6 +10,7 @@ import pytest
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 
 
+@pytest.mark.lengthy
 def test_failure_carries_runtime_message_and_exit_code(tmp_path: Path) -> None:
     config = tmp_path / "config.json"
     config.write_text("{}")

@@ -43,6 +43,7 @@ def spec(tmp_path: Path) -> EnsembleSpec:
     return EnsembleSpec.model_validate_json(json.dumps(document))
 
 
+@pytest.mark.lengthy
 def test_every_file_is_polled_and_changes_its_digest(spec: EnsembleSpec, tmp_path: Path) -> None:
     files = WatchedFiles()
     before = files.hash_sources(spec)
@@ -59,11 +60,13 @@ def test_every_file_is_polled_and_changes_its_digest(spec: EnsembleSpec, tmp_pat
         files.hash_sources(spec)
 
 
+@pytest.mark.lengthy
 def test_pinned_files_of_a_simulated_member_need_not_exist(spec: EnsembleSpec, tmp_path: Path) -> None:
     (tmp_path / "text.onnx").unlink()
     assert "members[3].model" not in WatchedFiles(simulated={"text"}).hash_sources(spec)
 
 
+@pytest.mark.lengthy
 def test_weights_that_arrive_after_their_graph_are_noticed(spec: EnsembleSpec, tmp_path: Path) -> None:
     (tmp_path / "weights").unlink()
     files = WatchedFiles()

@@ -6,6 +6,7 @@ import json
 import re
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -73,6 +74,7 @@ def millis(quantity: str) -> int:
 every = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
+@pytest.mark.lengthy
 @every
 @given(deployments())
 def test_names_are_short_enough_and_different(made: tuple[list[Plan], list[dict[str, Any]]]) -> None:
@@ -85,6 +87,7 @@ def test_names_are_short_enough_and_different(made: tuple[list[Plan], list[dict[
         assert all(LABEL_VALUE.fullmatch(value) for value in o["metadata"]["labels"].values())
 
 
+@pytest.mark.lengthy
 @every
 @given(deployments())
 def test_every_pod_passes_the_restricted_profile(made: tuple[list[Plan], list[dict[str, Any]]]) -> None:
@@ -96,6 +99,7 @@ def test_every_pod_passes_the_restricted_profile(made: tuple[list[Plan], list[di
         assert all(c["securityContext"]["readOnlyRootFilesystem"] for c in containers)
 
 
+@pytest.mark.lengthy
 @every
 @given(deployments())
 def test_pod_requests_exactly_its_devices(made: tuple[list[Plan], list[dict[str, Any]]]) -> None:
@@ -121,6 +125,7 @@ def test_pod_requests_exactly_its_devices(made: tuple[list[Plan], list[dict[str,
             )
 
 
+@pytest.mark.lengthy
 @every
 @given(deployments())
 def test_memory_holds_the_arena_and_the_cells(made: tuple[list[Plan], list[dict[str, Any]]]) -> None:
@@ -138,6 +143,7 @@ def test_memory_holds_the_arena_and_the_cells(made: tuple[list[Plan], list[dict[
         assert promised == on_cores * MIB
 
 
+@pytest.mark.lengthy
 @every
 @given(deployments())
 def test_runtime_config_matches_plan(made: tuple[list[Plan], list[dict[str, Any]]]) -> None:
@@ -151,6 +157,7 @@ def test_runtime_config_matches_plan(made: tuple[list[Plan], list[dict[str, Any]
         assert all(m.model.secret_name is None and not m.model.uri.startswith("pvc:") for m in config.members)
 
 
+@pytest.mark.lengthy
 @every
 @given(deployments())
 def test_pod_annotations_round_trip_cells(made: tuple[list[Plan], list[dict[str, Any]]]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -36,6 +37,7 @@ def deployed(cells: list[tuple[str, int, str, int]], **changes: Any) -> list[tup
     return [(pod, RuntimeConfig.model_validate_json(configs[name])) for pod, name in zip(pods, names, strict=True)]
 
 
+@pytest.mark.lengthy
 @settings(deadline=None)
 @given(plans)
 def test_every_cell_is_served_once_and_the_head_reaches_all(cells: list[tuple[str, int, str, int]]) -> None:
@@ -57,6 +59,7 @@ def test_every_cell_is_served_once_and_the_head_reaches_all(cells: list[tuple[st
             assert rows == sum(c.batch_size for c in shard.cells if c.member == member)
 
 
+@pytest.mark.lengthy
 @settings(deadline=None)
 @given(plans)
 def test_only_multi_node_replicas_mount_token(cells: list[tuple[str, int, str, int]]) -> None:

@@ -48,6 +48,7 @@ def build_graph(side: int, shortest: int | None, *, halves_to_even: bool = False
     return ImageGraph(side, side, images, channels_last=False).content()
 
 
+@pytest.mark.lengthy
 def test_line_of_pixels_needs_little_more_memory_than_the_largest_square(tmp_path: Path) -> None:
     network = """<ir_version: 8, opset_import: ["" : 17]> net (float[N,3,224,224] x) => (float[N,3] y) {
         means = GlobalAveragePool(x)

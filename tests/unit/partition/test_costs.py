@@ -15,7 +15,7 @@ from ensemble_runtime.partition.rewrite import select_splits, split_recurrent
 from ensemble_runtime.partition.schedule import Link, SimulatedGpu, build_problem, workspace_bytes
 from ensemble_runtime.partition.search import NoScheduleError
 
-pytestmark = pytest.mark.measures
+pytestmark = pytest.mark.lengthy
 
 LATENCY, MEMORY = PartitionObjective.LATENCY, PartitionObjective.MEMORY
 

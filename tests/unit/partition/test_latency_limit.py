@@ -43,7 +43,7 @@ from ensemble_runtime.partition.report import PartitionRequest, report_partition
 from ensemble_runtime.partition.schedule import SimulatedGpu
 from ensemble_runtime.partition.search import NoScheduleError, minimize_bytes, minimize_makespan
 
-pytestmark = pytest.mark.measures
+pytestmark = pytest.mark.lengthy
 
 LATENCY, MEMORY = PartitionObjective.LATENCY, PartitionObjective.MEMORY
 Devices = tuple[Device, Device]

@@ -120,6 +120,7 @@ def run_model(model: onnx.ModelProto, feeds: dict[str, np.ndarray]) -> list[np.n
     return session.run(None, feeds)
 
 
+@pytest.mark.lengthy
 @settings(max_examples=150, deadline=None)
 @given(cases())
 def test_split_node_matches_original(case: Case) -> None:

@@ -75,6 +75,7 @@ def assert_feasible(schedule: Schedule) -> None:
     assert schedule.makespan >= max(map(schedule.finish, schedule.sequence)) - 1e-9
 
 
+@pytest.mark.lengthy
 @settings(max_examples=12, deadline=None)
 @given(seeds, st.integers(1, 12))
 def test_schedule_is_feasible_and_no_worse_than_one_device(seed: int, count: int) -> None:
@@ -87,6 +88,7 @@ def test_schedule_is_feasible_and_no_worse_than_one_device(seed: int, count: int
         assert minimize_bytes(instance, alone.makespan).scarce_bytes <= alone.scarce_bytes
 
 
+@pytest.mark.lengthy
 @settings(max_examples=30, deadline=None, derandomize=True)
 @given(seeds, st.integers(1, 8))
 def test_search_is_within_five_percent_of_optimum(seed: int, count: int) -> None:
@@ -101,6 +103,7 @@ def test_search_is_within_five_percent_of_optimum(seed: int, count: int) -> None
     assert smallest.bound <= minimize_bytes_refined(instance, 1.3 * best.makespan).scarce_bytes <= 1.05 * smallest.bound
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("count", [9, *(pytest.param(n, marks=pytest.mark.slow) for n in range(10, MAX_TASKS + 1))])
 def test_search_is_within_five_percent_of_optimum_on_larger_graphs(count: int) -> None:
     """A 5% tolerance cuts the exact solver's node count to a tenth."""
@@ -134,6 +137,7 @@ def test_branch_and_bound_matches_brute_force(seed: int, count: int) -> None:
     assert proof.bound <= least <= proof.schedule.makespan <= least * 1.001 + 1e-12
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(("layers", "chunks", "speed"), [(2, 7, 1.0), (7, 2, 1.0), (2, 6, 3.0), (3, 4, 1.0)])
 def test_recurrent_stacks_are_within_five_percent_of_optimum(layers: int, chunks: int, speed: float) -> None:
     instance = stacked(layers, chunks, speed=speed)
@@ -143,6 +147,7 @@ def test_recurrent_stacks_are_within_five_percent_of_optimum(layers: int, chunks
     assert minimize_makespan(instance).makespan <= 1.05 * proof.schedule.makespan
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     "seed",
     [
@@ -178,6 +183,7 @@ def test_layers_overlap_as_a_wavefront() -> None:
     assert work / best.makespan > 1.7
 
 
+@pytest.mark.lengthy
 def test_memory_objective_moves_whole_layers() -> None:
     # Device 0 is three times faster. Allowing 1.5 times its makespan lets some layers move off it.
     instance = stacked(8, 4, speed=3.0)
@@ -206,6 +212,7 @@ def test_tensors_count_only_while_live() -> None:
     assert instance.scarce_bytes((1, 1, 0)) == 7 + 1
 
 
+@pytest.mark.lengthy
 def test_pareto_curve_is_monotonic() -> None:
     points = pareto_curve(stacked(6, 6, speed=2.0))
     assert all(a.makespan < b.makespan and a.scarce_bytes > b.scarce_bytes for a, b in pairwise(points))
@@ -276,6 +283,7 @@ def test_coarsening_merges_cheap_chains_but_not_large_weights() -> None:
     assert coarsen(instance, 1e-9) == ((0,), (1,), (2,), (3,), (4,))
 
 
+@pytest.mark.lengthy
 def test_search_scales_to_two_thousand_operators() -> None:
     instance = stacked(20, 100)
     best = minimize_makespan(instance)

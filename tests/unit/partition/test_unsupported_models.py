@@ -34,7 +34,7 @@ from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_
 from ensemble_runtime.partition.planning import CostModel, plan_partition
 from ensemble_runtime.partition.rewrite import GraphRewriter, select_splits, split_recurrent
 
-pytestmark = pytest.mark.measures
+pytestmark = pytest.mark.lengthy
 
 LATENCY, MEMORY = PartitionObjective.LATENCY, PartitionObjective.MEMORY
 Devices = tuple[Device, Device]

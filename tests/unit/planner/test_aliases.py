@@ -29,6 +29,7 @@ def list_imports(path: Path) -> Iterator[str]:
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
+@pytest.mark.lengthy
 def test_every_form_of_import_works_in_a_new_process() -> None:
     code = f"""
 import sys
@@ -76,6 +77,7 @@ def test_pickle_finds_a_class_by_its_released_path() -> None:
     assert pickle.loads(f"c{PLANNER}.plan\nPlan\n.".encode()) is planner.Plan
 
 
+@pytest.mark.lengthy
 def test_the_project_does_not_use_the_aliases() -> None:
     current_modules = {module.name for module in pkgutil.iter_modules(planner.__path__)}
     released = {f"{PLANNER}.{module}" for module in ALIASES.keys() - current_modules}

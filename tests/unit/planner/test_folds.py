@@ -182,6 +182,7 @@ def test_running_cells_reproduce_planned_fusion(cores: int, share: float) -> Non
         assert again.problem.folded == plan.problem.folded and again.rate == pytest.approx(plan.rate)
 
 
+@pytest.mark.lengthy
 @settings(max_examples=60, derandomize=True, deadline=None)
 @given(
     members=st.integers(2, 6),
@@ -203,6 +204,7 @@ def test_fused_plan_matches_evaluation_of_its_cells(
     assert given_plan(folded, cells).rate == pytest.approx(plan.rate, rel=1e-6)
 
 
+@pytest.mark.lengthy
 @settings(max_examples=8, derandomize=True, deadline=None)
 @given(parts=st.integers(1, 3), spare=st.integers(0, 1), lacking=st.integers(1, 2), place=st.integers(0, 100))
 def test_added_member_joins_one_group_without_moves(parts: int, spare: int, lacking: int, place: int) -> None:

@@ -59,6 +59,7 @@ def drawn(plan: Plan) -> Pipeline:
     return build_pipeline(instance, found.matrix, found.steady)
 
 
+@pytest.mark.lengthy
 @settings(max_examples=15, deadline=None)
 @given(st.integers(0, 10**6))
 def test_load_scales_member_cost(draw: Draw, seed: int) -> None:

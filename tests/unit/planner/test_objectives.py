@@ -27,6 +27,7 @@ def fastest(problem: Problem) -> Plan:
     return make_plan(problem)
 
 
+@pytest.mark.lengthy
 def test_lower_rate_gives_lower_latency(problem: Problem, fastest: Plan) -> None:
     calm = planned(problem, goal=Goal.LATENCY, rate=0.2 * fastest.rate)
     busy = planned(problem, goal=Goal.LATENCY, rate=0.7 * fastest.rate)

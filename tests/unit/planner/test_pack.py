@@ -68,6 +68,7 @@ def test_member_without_profile_is_named_in_error() -> None:
         build_instance(Problem(problem.devices, (*problem.members, PlanMember("bare", {}))))
 
 
+@pytest.mark.lengthy
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.integers(5, 40), min_size=1, max_size=4), st.data())
 def test_perfect_packing_is_always_found(devices: list[int], data: st.DataObject) -> None:

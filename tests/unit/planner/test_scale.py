@@ -3,6 +3,7 @@ from __future__ import annotations
 from types import ModuleType
 
 import numpy as np
+import pytest
 
 from ensemble_operator.planner import Problem
 from ensemble_operator.planner.model.instance import build_instance
@@ -11,6 +12,7 @@ from ensemble_operator.planner.model.throughput import solve_steady_state
 from ensemble_operator.planner.solve import make_plan
 
 
+@pytest.mark.lengthy
 def test_large_cluster_plan_is_close_to_bound(cases: ModuleType) -> None:
     """`benchmarks/planner/planner_scale.py` measures the planning time."""
     random = np.random.default_rng(0)

@@ -35,6 +35,7 @@ def memory_used(plan: Plan) -> list[int]:
     ]
 
 
+@pytest.mark.lengthy
 @settings(max_examples=25, deadline=None)
 @given(seeds)
 def test_plan_is_feasible_and_consistent(draw: Draw, seed: int) -> None:
@@ -58,6 +59,7 @@ def test_plan_is_feasible_and_consistent(draw: Draw, seed: int) -> None:
         assert served >= plan.rate * (1 - 1e-6)
 
 
+@pytest.mark.lengthy
 @settings(max_examples=10, deadline=None)
 @given(seeds, st.randoms(use_true_random=False))
 def test_input_order_does_not_affect_plan(draw: Draw, seed: int, random) -> None:
@@ -76,6 +78,7 @@ def test_plan_is_deterministic(draw: Draw) -> None:
     assert one.canonical_json() == other.canonical_json()
 
 
+@pytest.mark.lengthy
 @settings(max_examples=4, deadline=None)
 @given(seeds)
 def test_more_devices_or_memory_never_lower_rate(draw: Draw, seed: int) -> None:

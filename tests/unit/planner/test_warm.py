@@ -41,6 +41,7 @@ def test_unchanged_problem_moves_no_cells(cluster: Problem) -> None:
     assert again.digest == plan.digest
 
 
+@pytest.mark.lengthy
 def test_lost_device_moves_few_cells(cluster: Problem) -> None:
     plan = make_plan(cluster)
     rest = dataclasses.replace(cluster, devices=cluster.devices[:-1])
@@ -55,6 +56,7 @@ def test_lost_device_moves_few_cells(cluster: Problem) -> None:
     assert warm.rate >= cold.rate * (1 - cluster.move_cost) ** moved(plan, cold)
 
 
+@pytest.mark.lengthy
 def test_added_device_moves_no_cells_if_moves_are_expensive(cluster: Problem) -> None:
     plan = make_plan(dataclasses.replace(cluster, devices=cluster.devices[:-1]))
     warm = make_plan(dataclasses.replace(cluster, running=running(plan), move_cost=1.0))
@@ -63,6 +65,7 @@ def test_added_device_moves_no_cells_if_moves_are_expensive(cluster: Problem) ->
     assert eager.rate > warm.rate
 
 
+@pytest.mark.lengthy
 def test_high_node_cost_reduces_node_count(cluster: Problem) -> None:
     nodes = [
         len({device.node for device, _, _ in make_plan(dataclasses.replace(cluster, node_cost=cost)).cells})

@@ -77,6 +77,7 @@ def measure_layout(config: RuntimeConfig) -> int:
         os.close(fd)
 
 
+@pytest.mark.lengthy
 @settings(deadline=None)
 @given(configs())
 def test_size_bound_holds_and_is_tight(config: RuntimeConfig) -> None:
@@ -155,6 +156,7 @@ except SharedMemoryError as error:
 """
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(("mib", "said"), [(200, "12 MiB"), (8, "MiB of address space, more than this process may")])
 def test_arena_takes_little_more_address_space_than_memory(mib: int, said: str) -> None:
     """Some kernels give a process 512 GiB, some shells much less."""

@@ -102,6 +102,7 @@ def test_cell_may_die_anywhere_in_a_report(
     assert len(arena.reports[0]) + len(arena.reports[1]) == 2
 
 
+@pytest.mark.lengthy
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.integers(0, IN_FLIGHT - 1), st.integers(0, 40)), max_size=20))
 def test_only_unreported_batches_are_recovered(steps: list[tuple[int, int]]) -> None:
@@ -173,6 +174,7 @@ def test_idle_siblings_get_their_share(placed: tuple[Arena, Doorbells]) -> None:
     assert QueueConsumer(arena, 0).take() == 2
 
 
+@pytest.mark.lengthy
 @given(st.integers(0, 2**32 - 1), st.integers(0, 3), st.integers(1, 30))
 def test_cascade_backlog_is_age_of_oldest_entry(sent: int, late: int, rows: int) -> None:
     """This holds for any number of rows, and when generations wrap around."""
@@ -197,6 +199,7 @@ def test_busy_sibling_gets_nothing(placed: tuple[Arena, Doorbells]) -> None:
     assert QueueConsumer(arena, 1).take() == 3, "a full batch"
 
 
+@pytest.mark.lengthy
 @given(
     st.lists(st.tuples(st.sampled_from([RETRY, HIGH, NORMAL]), st.integers(1, 2)), max_size=12),
     st.lists(st.integers(0, 1), max_size=30),
@@ -228,6 +231,7 @@ def test_entries_are_taken_once_in_order_and_within_the_batch_size(
         assert not any(waiting.values())
 
 
+@pytest.mark.lengthy
 @given(st.lists(st.one_of(st.integers(1, 8), st.integers(-8, -1)), max_size=60))
 def test_ring_preserves_entries_across_wraparound(steps: list[int]) -> None:
     with arena_of(make_config(serving={"queueRows": 8})) as (arena, _):

@@ -60,6 +60,7 @@ def test_cell_may_die_anywhere_while_it_takes(died_before: int, heir: str) -> No
         assert sorted(done) == [0, 1, 2, 3]
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
 @settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.integers(0, 3), max_size=60))

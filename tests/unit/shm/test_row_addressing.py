@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -55,7 +56,7 @@ class Allocation(RuleBasedStateMachine):
         return max(map(len, "".join("x" if held else " " for held in self.held).split("x")))
 
 
-TestAllocation = Allocation.TestCase
+TestAllocation = pytest.mark.lengthy(Allocation.TestCase)
 
 
 @st.composite

@@ -48,6 +48,7 @@ def run_ensemblectl(folder: Path, command: str, exit_code: int = 0) -> Any:
     return json.loads(done.stdout)
 
 
+@pytest.mark.lengthy
 def test_interrupted_scoring_run_resumes(folder: Path) -> None:
     complete = pd.read_parquet(folder / "scores")
     for name in ("_SUCCESS", "part-000001.parquet"):
@@ -62,6 +63,7 @@ def test_interrupted_scoring_run_resumes(folder: Path) -> None:
     np.testing.assert_allclose(np.stack(resumed.y), np.stack(complete.y), atol=1e-6)
 
 
+@pytest.mark.lengthy
 def test_prediction_log_gives_the_same_evaluation(folder: Path) -> None:
     released = json.loads((folder / "evaluation.json").read_text())
 

@@ -529,6 +529,7 @@ class Pipeline(RuleBasedStateMachine):
         self.stack.close()
 
 
+@pytest.mark.lengthy
 def test_every_request_completes_once_and_correctly_despite_deaths() -> None:
     run_state_machine_as_test(
         Pipeline,

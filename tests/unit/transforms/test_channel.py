@@ -5,10 +5,12 @@ from __future__ import annotations
 from random import Random
 
 import numpy as np
+import pytest
 
 from ensemble_runtime.shm.transform_channel import Finished, FrameDecoder, encode_frame
 
 
+@pytest.mark.lengthy
 def test_frames_are_decoded_from_any_fragments() -> None:
     for seed in range(40):
         random = Random(seed)

@@ -238,6 +238,7 @@ for path in map(Path, sys.argv[1:]):
 """
 
 
+@pytest.mark.lengthy
 def test_limits_hold_within_64_mib(tmp_path: Path) -> None:
     Image.new("RGB", (1024, 1)).save(tmp_path / "line.png")
     Image.new("RGB", (1, 65535)).save(tmp_path / "column.png")
@@ -286,6 +287,7 @@ for steps, outputs in [
 """
 
 
+@pytest.mark.lengthy
 def test_pods_request_about_the_memory_of_the_largest_item(tmp_path: Path) -> None:
     Image.new("RGB", (2000, 2000)).save(tmp_path / "largest.jpg")
     command = [sys.executable, "-c", MEASURE_LARGEST_ITEMS, tmp_path / "largest.jpg"]

@@ -24,6 +24,7 @@ def test_a_whole_profile_fits() -> None:
     assert unpack(pack(records(32))) == records(32)
 
 
+@pytest.mark.lengthy
 @settings(deadline=None)
 @given(st.lists(st.dictionaries(st.text(max_size=20), st.text(max_size=200) | st.integers(), max_size=8), max_size=20))
 def test_trailing_records_are_dropped_to_fit(given_records: list[dict[str, Any]]) -> None:

@@ -64,6 +64,7 @@ def dump(model, folder: Path) -> Path:
     return folder / "model.joblib"
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_lost_category_column_is_named(library, tmp_path):
     table = make_table(200)

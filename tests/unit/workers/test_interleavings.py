@@ -186,6 +186,7 @@ def simulate(monkeypatch: pytest.MonkeyPatch, layout: str, scheduler: Scheduler)
         return sum(arena.lost_wakeups)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 300), marks=pytest.mark.slow)])
 @pytest.mark.parametrize("early_timeouts", [False, True], ids=["no timeouts", "timeouts race wake-ups"])
 @pytest.mark.parametrize("short_batch_seconds", [0.0, 1e3], ids=["long batches", "short batches"])

@@ -1,5 +1,6 @@
 from dataclasses import replace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -193,6 +194,7 @@ def test_deletion_budget_prefers_unready_pods():
 DEVICES = st.sets(st.sampled_from(["g0", "g1", "g2", "g3"]), min_size=1, max_size=2)
 
 
+@pytest.mark.lengthy
 @given(st.data(), st.integers(1, 3), st.sampled_from([ROLLING, RECREATE]))
 def test_rollout_converges_without_sharing_a_device(data, replicas, strategy):
     """Deletions and readiness each take one cycle here."""
@@ -270,6 +272,7 @@ def test_stuck_pod_with_an_unhealthy_device_does_not_block_its_replica():
     assert next_rollout_step([new], pods(old, **leaving, stuck=True), ROLLING).create == new.pods
 
 
+@pytest.mark.lengthy
 @settings(derandomize=True, deadline=None, max_examples=150)
 @given(st.data(), st.integers(2, 6), st.integers(0, 6), st.integers(0, 3))
 def test_rolling_update_stays_within_its_limits(data, replicas, surge, unavailable):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -114,6 +115,7 @@ def assert_sound(requests: list[DeviceRequest], inventory: Inventory, found: All
         assert (grant.waiting is None) == (len(grant.plans) == request.demand.replicas)
 
 
+@pytest.mark.lengthy
 @settings(max_examples=30, deadline=None)
 @given(st.data(), NODES, REQUESTS)
 def test_allocation_is_sound_and_order_independent(
@@ -124,6 +126,7 @@ def test_allocation_is_sound_and_order_independent(
     assert digests(allocate(data.draw(st.permutations(requests)), inventory, solve)) == digests(found)
 
 
+@pytest.mark.lengthy
 @settings(max_examples=30, deadline=None)
 @given(NODES, REQUESTS)
 def test_lower_ranks_do_not_affect_higher_ones(inventory: Inventory, requests: list[DeviceRequest]) -> None:
@@ -135,6 +138,7 @@ def test_lower_ranks_do_not_affect_higher_ones(inventory: Inventory, requests: l
         assert digests(alone)[request.key].keys() == digests(found)[request.key].keys()
 
 
+@pytest.mark.lengthy
 @settings(max_examples=20, deadline=None)
 @given(NODES, REQUESTS)
 def test_running_replicas_keep_their_devices(inventory: Inventory, requests: list[DeviceRequest]) -> None:
@@ -149,6 +153,7 @@ def test_running_replicas_keep_their_devices(inventory: Inventory, requests: lis
             ) < len(used(plan))
 
 
+@pytest.mark.lengthy
 @settings(max_examples=20, deadline=None)
 @given(NODES, REQUESTS, REQUEST)
 def test_new_ensemble_displaces_others_only_by_preemption(
@@ -171,6 +176,7 @@ def test_new_ensemble_displaces_others_only_by_preemption(
     )
 
 
+@pytest.mark.lengthy
 @settings(max_examples=15, deadline=None)
 @given(
     st.lists(st.integers(1, 3), min_size=1, max_size=2).filter(lambda counts: sum(counts) > 1),

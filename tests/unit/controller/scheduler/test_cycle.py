@@ -500,6 +500,7 @@ def test_resource_overrides_reduce_free_cores(scheduler):
     assert len(cores_of(later)) == 1
 
 
+@pytest.mark.lengthy
 def test_rejected_pod_is_replanned_elsewhere_or_smaller(scheduler):
     """Both cores of the node are free, but the pod also has a sidecar."""
     spread = {"members": [{"name": n, "model": MODEL, "batchSizes": [1]} for n in "ab"]}

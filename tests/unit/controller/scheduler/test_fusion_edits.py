@@ -71,6 +71,7 @@ def cells(plan):
     return Counter((members, size) for _, members, size in found)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(
     "edit",
     [

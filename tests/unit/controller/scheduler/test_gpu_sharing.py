@@ -234,6 +234,7 @@ def test_new_pod_gets_a_share_that_fits_the_current_profile():
     assert cluster.configs["a"]["devices"][0]["memoryBytes"] == (1500 + 512) * MIB
 
 
+@pytest.mark.lengthy
 def test_autoscaled_replicas_are_shares():
     cluster = started("a", gpus=3)
     cluster.apply("b", objective={"p99Ms": 200}, autoscaling={"maxDevices": 4})
@@ -395,6 +396,7 @@ EDITS = st.tuples(
 )
 
 
+@pytest.mark.lengthy
 @settings(derandomize=True, max_examples=20, deadline=None)
 @given(st.lists(EDITS, min_size=6, max_size=14))
 def test_no_history_overcommits_memory_or_mixes_namespaces(edits):

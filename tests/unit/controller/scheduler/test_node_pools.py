@@ -165,6 +165,7 @@ def test_price_and_spot_select_the_pool(there: tuple[Body, ...], spec: Body, hom
     assert planned_nodes(cluster.decide()) == {home}
 
 
+@pytest.mark.lengthy
 def test_smaller_node_than_expected_causes_replanning() -> None:
     cluster = Cluster(ensemble(members="ab"), profile(memory_mib=30_000), pools=(pool(count=2),))
     first = cluster.reconcile()
@@ -262,6 +263,7 @@ def test_failed_scale_up_tries_another_pool_then_waits() -> None:
     assert cluster.reconcile() == []
 
 
+@pytest.mark.lengthy
 @settings(max_examples=25, deadline=None, derandomize=True)
 @given(st.lists(st.integers(0, 3), max_size=3), st.lists(st.sampled_from(["a", "ab", "abc"]), min_size=1, max_size=4))
 def test_pools_do_not_move_ensembles_that_fit_existing_nodes(gpus: list[int], ensembles: list[str]) -> None:

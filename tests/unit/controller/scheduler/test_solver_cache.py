@@ -62,6 +62,7 @@ def test_equivalent_problems_are_solved_once(monkeypatch):
     assert {name for _, name, _ in second.cells} == {"u", "v"}
 
 
+@pytest.mark.lengthy
 def test_running_cells_are_part_of_the_key():
     input_problem = problem("gpu0", "gpu1")
     solve = solver()

@@ -144,6 +144,7 @@ def test_denied_eviction_selects_another_victim_and_rejected_pod_none():
     assert decide(ALL_VICTIMS).shortage.nomination is None and "denied" in decide(ALL_VICTIMS).shortage.message
 
 
+@pytest.mark.lengthy
 @settings(max_examples=15, deadline=None, derandomize=True)
 @given(st.integers(0, 5), st.lists(st.tuples(st.integers(1, 3), st.integers(1, 2)), min_size=1, max_size=3))
 def test_namespace_never_exceeds_its_gpu_quota(hard, ensembles):
