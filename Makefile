@@ -260,7 +260,7 @@ clean: ## Remove caches and what the demo trained; .venv stays
 	find $(CODE) -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit("Python 3.11 or newer is needed" if sys.version_info < (3, 11) else 0)'
+	@$(PYTHON) -c 'import sys; sys.exit(0 if (3, 11) <= sys.version_info < (3, 15) else "Python 3.11 to 3.14 is needed")'
 	$(PYTHON) -m venv $(VENV)
 
 # Compiling every module is slow, and the demo imports few.
