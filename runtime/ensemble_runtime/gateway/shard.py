@@ -128,6 +128,7 @@ class _PartialSums:
 
     def __init__(self, lease: Lease, partial: PartialSumSpec, members: Sequence[str]) -> None:
         self.rows = lease.rows
+        self.settled = lease.settled
         self.input = lease.input
         self.member_output = lease.member_output
         self.disagreement = lease.disagreement
