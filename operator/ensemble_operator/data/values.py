@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Sequence
 from decimal import Decimal
 from functools import partial
@@ -93,7 +94,9 @@ def take_rows(batch: Batch, rows: slice, selection: Selection) -> dict[str, Arra
 def _stack_numbers(rows: Sequence[Any]) -> Array | None:
     """Convert rows that hold only numbers with NumPy, which keeps their dtype. Return None for any other rows."""
     try:
-        array = np.asarray(rows)
+        # NumPy warns when it converts `np.ma.masked` to NaN, which is the intended result.
+        with warnings.catch_warnings(action="ignore", category=UserWarning):
+            array = np.asarray(rows)
     except ValueError:  # they differ in shape
         is_numeric = all(isinstance(row, np.ndarray) and row.dtype.kind in "biuf" for row in rows)
         return _to_objects(rows) if is_numeric else None

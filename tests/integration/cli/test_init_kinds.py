@@ -30,6 +30,7 @@ from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.tools.describe import describe
+from support.library_warnings import IGNORE_LIBRARY_WARNINGS
 
 X = np.random.default_rng(0).normal(size=(40, 4)).astype(np.float32)
 GUESS = "WARNING: this is a guess"
@@ -476,7 +477,7 @@ class Potential(nn.Module):
         return {"energy": energy.detach(), "forces": -slope}
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+@IGNORE_LIBRARY_WARNINGS
 def test_forces_from_gradients_are_averaged_as_plain_values(init: Init) -> None:
     nets = [Potential(), Potential()]
     for i, net in enumerate(nets):

@@ -286,7 +286,7 @@ def test_image_is_turned_upright_and_resizing_is_reported(start: Start) -> None:
     assert [(output["name"], output["shape"]) for output in outputs] == [("y0", [1, 2]), ("y0@a", [1, 2])]
 
 
-@pytest.mark.filterwarnings("ignore:Corrupt EXIF")
+@pytest.mark.filterwarnings("ignore:Corrupt EXIF", "ignore:Tag data larger than file")
 def test_invalid_images_are_rejected(start: Start, served: Any) -> None:
     images = start_echo(start, make_tensor("x", "FP32", 3, 8, 8), serving={"maxBodyMib": 1})
     path, good, huge = f"{INFER}?pixels=0-1", encode_image((64, 64), "JPEG"), BytesIO()

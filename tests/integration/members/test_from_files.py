@@ -32,6 +32,7 @@ from ensemble_runtime.config import Device, Rule
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.tools.describe import describe
+from support.library_warnings import IGNORE_LIBRARY_WARNINGS
 
 IRIS = load_iris()
 X = IRIS.data.astype(np.float32)
@@ -63,6 +64,7 @@ def predict_file(path: Path, device: Device, rows: dict[str, Any], **shapes: tup
     ],
     ids=lambda estimator: type(estimator).__name__,
 )
+@IGNORE_LIBRARY_WARNINGS
 def test_sklearn_estimator_matches_source(core: Device, tmp_path: Path, estimator: Any) -> None:
     estimator.fit(X, IRIS.target)
     (tmp_path / "m.onnx").write_bytes(to_onnx(estimator, X[:1]).SerializeToString())

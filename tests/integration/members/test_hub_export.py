@@ -83,7 +83,9 @@ def test_embedding_model_returns_one_vector_per_text(repository: Callable[..., P
     found = session.run(None, {each.name: given[each.name] for each in session.get_inputs()})[0]
     with torch.no_grad():
         model = transformers.BertModel.from_pretrained(folder).eval()
-        alone = [model(input_ids=torch.tensor([row[row > 0]])).last_hidden_state[0].mean(0).numpy() for row in tokens]
+        alone = [
+            model(input_ids=torch.tensor(row[None, row > 0])).last_hidden_state[0].mean(0).numpy() for row in tokens
+        ]
     np.testing.assert_allclose(found, [row / np.linalg.norm(row) for row in alone], atol=1e-5)
 
 

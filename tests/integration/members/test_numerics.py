@@ -13,8 +13,9 @@ from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.config import Datatype, ModelFormat, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
 from support.detections import assert_same_boxes
+from support.library_warnings import IGNORE_LIBRARY_WARNINGS
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = IGNORE_LIBRARY_WARNINGS
 SCRIPT = ModelFormat.TORCH_SCRIPT
 FORMATS = [SCRIPT, pytest.param(ModelFormat.TORCH_EXPORT, marks=pytest.mark.extended)]
 

@@ -30,9 +30,10 @@ from ensemble_runtime.config.unpacking import UnpackRequest
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tools.unpacking import unpack_ensemble
 from support.fixed_profiles import add_fixed_profiles
+from support.library_warnings import IGNORE_LIBRARY_WARNINGS
 from support.tables import init_table
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = IGNORE_LIBRARY_WARNINGS
 
 TABLE = pd.DataFrame(np.random.default_rng(0).normal(size=(200, 3)).round(2), columns=["debt", "age", "net rent"])
 SCORE = (TABLE["debt"] + TABLE["age"] * TABLE["net rent"]).to_numpy()

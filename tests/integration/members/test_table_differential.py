@@ -19,10 +19,11 @@ from sklearn.feature_extraction.text import TfidfVectorizer
 from threadpoolctl import threadpool_limits
 
 from support.date_features import split_dates
+from support.library_warnings import IGNORE_LIBRARY_WARNINGS
 from support.tables import init_table
 from support.trees import predict, save
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = IGNORE_LIBRARY_WARNINGS
 
 ROWS = 240
 POOLS: dict[str, list[Any]] = {

@@ -15,8 +15,9 @@ from torch.distributions import Categorical, MixtureSameFamily, Normal
 from tritonclient.utils import np_to_triton_dtype
 
 from support.detections import assert_same_boxes, fuse_with_reference, make_detections
+from support.library_warnings import IGNORE_LIBRARY_WARNINGS
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = IGNORE_LIBRARY_WARNINGS
 WEIGHTS = (1.0, 2.0, 5.0)
 SHARES = np.array(WEIGHTS) / sum(WEIGHTS)
 

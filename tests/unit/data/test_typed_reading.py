@@ -77,7 +77,6 @@ def test_sample_has_the_type_of_each_column(tmp_path: Path, name: str, city: str
 MARKERS = [None, np.nan, np.float32("nan"), pd.NA, pd.NaT, np.datetime64("NaT"), np.ma.masked, Decimal("NaN")]
 
 
-@pytest.mark.filterwarnings("ignore:.*converting a masked element")
 @pytest.mark.parametrize("marker", MARKERS, ids=repr)
 def test_every_marker_of_a_missing_value_is_recognized(marker: Any) -> None:
     number = TensorMetadata("x", Datatype.FP32, (1,))
