@@ -97,12 +97,21 @@ def reconcile_ensembles(space: Space) -> None:
         name = ensemble["metadata"]["name"]
         priority = ensemble["spec"].get("priority", 0) + 1
         space.plane.admin.merge(f"{collection}/{name}", {"spec": {"priority": priority}})
-        space.wait(name, "UpToDate")
+        wait_until_up_to_date(space, name)
+
+
+def wait_until_up_to_date(space: Space, name: str) -> None:
+    def is_up_to_date() -> bool:
+        if space.condition(name, "UpToDate")[0]:
+            return space.is_current(name, "UpToDate")
+        return space.is_current(name, "Progressing", "False")  # release 5d52c7f has no condition UpToDate
+
+    wait_for(is_up_to_date, f"the current generation of {name} to be up to date")
 
 
 def wait_for_ready_pods(space: Space, name: str, count: int) -> set[str]:
     """Wait until an ensemble is up to date with this many ready pods, and return their UIDs."""
-    space.wait(name, "UpToDate")
+    wait_until_up_to_date(space, name)
     wait_for(lambda: sum(map(is_ready, space.pods(name))) == count, f"{count} ready pods of {name}")
     return space.list_pod_uids(name)
 
