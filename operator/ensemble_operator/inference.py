@@ -19,9 +19,9 @@ from ensemble_operator.client.unknown_categories import describe_unknown_categor
 from ensemble_operator.data.memory import convert_items, open_rows
 from ensemble_operator.scoring.server import OfflineServer, read_offline_manifest
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.util.batches import read_columns
-from ensemble_runtime.util.table_schema import TableSchema
-from ensemble_runtime.util.tables import ignore_warning
+from ensemble_runtime.tables.batches import read_columns
+from ensemble_runtime.tables.parsing import ignore_warning
+from ensemble_runtime.tables.table_schema import TableSchema
 
 __all__ = ["DataFrame", "Ensemble"]
 

@@ -451,11 +451,11 @@ def _nnunet(options: argparse.Namespace) -> int:
     from ensemble_runtime.config.nnunet import FoldExportRequest, MaskComparisonRequest, ReferenceRequest
 
     if options.action == "export":
-        from ensemble_runtime.tools.export.nnunet import export_folds
+        from ensemble_runtime.integrations.nnunet.export import export_folds
 
         _emit(export_folds(_read_document(options.document, FoldExportRequest)).model_dump(by_alias=True))
         return 0
-    from ensemble_runtime.verification.nnunet import compare_masks, predict_reference_masks
+    from ensemble_runtime.integrations.nnunet.reference import compare_masks, predict_reference_masks
 
     if options.action == "predict":
         for mask in predict_reference_masks(_read_document(options.document, ReferenceRequest)):
@@ -468,8 +468,8 @@ def _nnunet(options: argparse.Namespace) -> int:
 
 def _autogluon(options: argparse.Namespace) -> int:
     from ensemble_runtime.config.autogluon import PredictorCheckRequest, PredictorImportRequest
-    from ensemble_runtime.tools.autogluon.predictor import import_predictor
-    from ensemble_runtime.verification.autogluon import check_predictor
+    from ensemble_runtime.integrations.autogluon.check import check_predictor
+    from ensemble_runtime.integrations.autogluon.conversion.predictor import import_predictor
 
     with redirect_stdout(sys.stderr):  # the libraries print, and stdout carries the result
         if options.action == "import":

@@ -28,9 +28,9 @@ from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.config.unpacking import UnpackRequest
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.members.postprocess import read_outputs
+from ensemble_runtime.tables.columns import map_columns, text_columns_for
 from ensemble_runtime.tools.describe import describe
 from ensemble_runtime.tools.unpacking import unpack_ensemble
-from ensemble_runtime.util.columns import map_columns, text_columns_for
 
 
 @dataclass

@@ -7,7 +7,7 @@ from itertools import accumulate
 import numpy as np
 import pytest
 
-from ensemble_runtime.util.xgboost_categories import complete_names, read_stand_ins
+from ensemble_runtime.tables.xgboost_categories import complete_names, read_stand_ins
 
 
 def store(names: list[str]) -> tuple[bytes, list[int]]:

@@ -12,7 +12,7 @@ from ensemble_operator.messages import format_names
 from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse
 from ensemble_runtime.errors import DataError, ManifestError
-from ensemble_runtime.util.columns import find_columns, match_columns
+from ensemble_runtime.tables.columns import find_columns, match_columns
 
 _NOT_A_FEATURE = re.compile(r"id|index|row_?id|unnamed: 0|column 1|y|target|labels?|class", re.IGNORECASE)
 

@@ -10,8 +10,8 @@ from ensemble_operator.authoring.evidence import InspectedModel, Names
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, SampleColumn
 from ensemble_runtime.errors import DataError, ModelInvalidError
-from ensemble_runtime.util.synthetic_tables import DEFAULT_EXAMPLES
-from ensemble_runtime.util.xgboost_categories import complete_names, list_stored_names
+from ensemble_runtime.tables.synthetic_tables import DEFAULT_EXAMPLES
+from ensemble_runtime.tables.xgboost_categories import complete_names, list_stored_names
 
 _MAX_FP64_INTEGER = 2**53
 _MAX_FP32_INTEGER = 2**20

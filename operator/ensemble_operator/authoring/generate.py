@@ -16,7 +16,6 @@ from pydantic import TypeAdapter, ValidationError
 
 from ensemble_operator.api.ensemble import ServiceName
 from ensemble_operator.api.manifest import Manifest, load_manifest
-from ensemble_operator.authoring import yolo
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.discovery import ModelFile, find_model_files, find_redirected_stdout, report_skipped
 from ensemble_operator.authoring.evidence import Hints, InspectedModel, require_runnable
@@ -34,6 +33,7 @@ from ensemble_operator.authoring.truncation import limit_texts
 from ensemble_operator.authoring.uris import file_uri
 from ensemble_operator.choices import Normalization
 from ensemble_operator.data.files import TextFormat, read_typed_rows
+from ensemble_operator.integrations.ultralytics import signature as yolo
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.local.models import fetch_digests
 from ensemble_operator.messages import format_names, note, progress
@@ -47,7 +47,7 @@ from ensemble_runtime.config.model_description import (
 )
 from ensemble_runtime.config.rules import DEFAULT_RULE, installed_rules, rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
-from ensemble_runtime.util.columns import match_columns
+from ensemble_runtime.tables.columns import match_columns
 
 _GENERIC_FOLDER = re.compile(
     r"(models?|weights|checkpoints?|ckpts?|exports?|exported|onnx|folds?|build|dist|out|outputs?|artifacts|tmp|src|data)"

@@ -20,7 +20,7 @@ from ensemble_operator.messages import format_names
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.model_description import FeatureUse
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
-from ensemble_runtime.util.columns import find_columns, match_columns
+from ensemble_runtime.tables.columns import find_columns, match_columns
 
 _MAX_INPUTS = 64
 """The limit of a manifest."""

@@ -11,8 +11,8 @@ from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.model_description import SampleColumn
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.column_values import ColumnValueError, convert_column, convert_untyped_texts
-from ensemble_runtime.util.columns import is_text_column
+from ensemble_runtime.tables.column_values import ColumnValueError, convert_column, convert_untyped_texts
+from ensemble_runtime.tables.columns import is_text_column
 
 _ROWS = 32
 """The rows on which the models are tried."""

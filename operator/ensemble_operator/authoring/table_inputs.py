@@ -16,7 +16,7 @@ from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse
-from ensemble_runtime.util.columns import find_columns, match_columns
+from ensemble_runtime.tables.columns import find_columns, match_columns
 
 _CATEGORY_BYTES = 256
 _HEADROOM = 2

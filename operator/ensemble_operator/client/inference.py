@@ -32,7 +32,7 @@ from ensemble_operator.client.unknown_categories import UnknownCategories, read_
 from ensemble_operator.errors import ServerRefusedError
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import DataError, EnsembleError
-from ensemble_runtime.util.unknown_categories import RESPONSE_PARAMETER
+from ensemble_runtime.tables.unknown_categories import RESPONSE_PARAMETER
 from ensemble_runtime.util.wire_elements import decode_texts, encode_texts, from_bf16, to_bf16
 
 Arrays = Mapping[str, NDArray[Any]]

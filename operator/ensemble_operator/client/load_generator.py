@@ -23,8 +23,8 @@ from ensemble_operator.client.unknown_categories import UnknownCategories
 from ensemble_operator.errors import ServerRefusedError
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.tables.synthetic_tables import make_synthetic_rows
 from ensemble_runtime.util.installation import suggest_extras
-from ensemble_runtime.util.synthetic_tables import make_synthetic_rows
 
 _WARM_UP_RATIO = 0.2
 _MAX_DISTINCT_REQUESTS, _MAX_REQUEST_BYTES = 8, 32 * 2**20

@@ -6,7 +6,7 @@ import json
 from collections import Counter
 from collections.abc import Mapping
 
-from ensemble_runtime.util.unknown_categories import RESPONSE_PARAMETER
+from ensemble_runtime.tables.unknown_categories import RESPONSE_PARAMETER
 
 UnknownCategories = Counter[tuple[str, str]]
 """The number of rows with an unknown category, by member and column."""

@@ -14,14 +14,14 @@ from numpy.typing import NDArray
 from ensemble_operator.client.files import to_object_array
 from ensemble_operator.data.files import TextFormat, read_bytes, read_rows
 from ensemble_operator.data.images import ImageFolder, list_images
-from ensemble_operator.data.values import fill_gaps
+from ensemble_operator.data.readers.values import fill_gaps
 from ensemble_operator.messages import format_names, note
 from ensemble_operator.reports.html import natural
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.columns import find_columns
-from ensemble_runtime.util.image_files import open_image
-from ensemble_runtime.util.tables import decode_text
+from ensemble_runtime.tables.columns import find_columns
+from ensemble_runtime.tables.parsing import decode_text
+from ensemble_runtime.vision.image_files import open_image
 
 Array = NDArray[Any]
 Data = Mapping[str, Array] | ImageFolder

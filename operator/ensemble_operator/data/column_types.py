@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
-from ensemble_operator.data.arrow_tables import ArrowReader
-from ensemble_operator.data.formats import TextFormat
-from ensemble_operator.data.partitions import PartitionedReader
+from ensemble_operator.data.readers.arrow_tables import ArrowReader
+from ensemble_operator.data.readers.formats import TextFormat
+from ensemble_operator.data.readers.partitions import PartitionedReader
 from ensemble_operator.data.sources import Source, read_all_columns
 from ensemble_runtime.config import ColumnType
-from ensemble_runtime.util.tables import MISSING_VALUES, Warn, ignore_warning, parse_number
+from ensemble_runtime.tables.parsing import MISSING_VALUES, Warn, ignore_warning, parse_number
 
 _DATE = re.compile(r"\d{4}-\d{2}-\d{2}")
 _TIMESTAMP = re.compile(r"\d{4}-\d{2}-\d{2}([T ]\d{2}:\d{2}(:\d{2}([.,]\d+)?)?(Z|[+-]\d{2}(:?\d{2})?)?)?")

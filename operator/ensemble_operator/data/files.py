@@ -16,17 +16,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.data.column_types import TypedColumn, read_typed_columns
-from ensemble_operator.data.formats import TextFormat as TextFormat
-from ensemble_operator.data.formats import get_format, import_pyarrow
 from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.data.listing import list_files
+from ensemble_operator.data.readers.formats import TextFormat as TextFormat
+from ensemble_operator.data.readers.formats import get_format, import_pyarrow
 from ensemble_operator.data.sources import Source, read_all_columns, read_selected_columns
 from ensemble_operator.json_text import to_json
 from ensemble_operator.messages import note
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.tables.parsing import TextColumns, Warn, no_text_columns
+from ensemble_runtime.tables.table_schema import TableSchema
 from ensemble_runtime.util.installation import suggest_extras
-from ensemble_runtime.util.table_schema import TableSchema
-from ensemble_runtime.util.tables import TextColumns, Warn, no_text_columns
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -13,16 +13,16 @@ import numpy as np
 import pyarrow
 from pyarrow import types
 
-from ensemble_operator.data.arrays import NumpyReader
-from ensemble_operator.data.arrow_tables import ArrowReader
-from ensemble_operator.data.formats import BINARY_FORMATS, TextFormat, get_format
-from ensemble_operator.data.partitions import PartitionedReader, parse_partitions
+from ensemble_operator.data.readers.arrays import NumpyReader
+from ensemble_operator.data.readers.arrow_tables import ArrowReader
+from ensemble_operator.data.readers.formats import BINARY_FORMATS, TextFormat, get_format
+from ensemble_operator.data.readers.partitions import PartitionedReader, parse_partitions
 from ensemble_operator.data.sources import Source
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.batches import Selection, TableReader
-from ensemble_runtime.util.columns import find_columns
-from ensemble_runtime.util.table_schema import match_ids
-from ensemble_runtime.util.tables import Warn, ignore_warning
+from ensemble_runtime.tables.batches import Selection, TableReader
+from ensemble_runtime.tables.columns import find_columns
+from ensemble_runtime.tables.parsing import Warn, ignore_warning
+from ensemble_runtime.tables.table_schema import match_ids
 
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
 _THREADS = 8

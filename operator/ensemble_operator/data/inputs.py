@@ -12,8 +12,8 @@ from ensemble_operator.client.server import ServedModel
 from ensemble_operator.data.files import Sources, TextFormat, read_selected
 from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.messages import note
-from ensemble_runtime.util.columns import map_columns
-from ensemble_runtime.util.table_schema import TableSchema
+from ensemble_runtime.tables.columns import map_columns
+from ensemble_runtime.tables.table_schema import TableSchema
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -16,17 +16,17 @@ from ensemble_operator.choices import PixelRange
 from ensemble_operator.client.files import ListedFile, to_object_array
 from ensemble_operator.client.server import ServedModel
 from ensemble_operator.data.file_layout import FileLayout, Item
-from ensemble_operator.data.formats import import_pillow, is_table_name
 from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.data.listing import DataFile, list_files
-from ensemble_operator.data.scans import SCAN_LAYOUT
+from ensemble_operator.data.readers.formats import import_pillow, is_table_name
+from ensemble_operator.integrations.nnunet.layout import SCAN_LAYOUT
 from ensemble_operator.messages import note
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.image_files import open_image
-from ensemble_runtime.util.images import infer_layout
 from ensemble_runtime.util.installation import suggest_extras
+from ensemble_runtime.vision.image_files import open_image
+from ensemble_runtime.vision.images import infer_layout
 
 LAYOUTS: dict[str, FileLayout] = {"NnUNet": SCAN_LAYOUT}
 """The transforms that have conventions of their own, by type."""

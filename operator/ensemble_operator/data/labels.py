@@ -21,14 +21,14 @@ from ensemble_operator.data.files import TextFormat, find_sources, read_rows, re
 from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.data.inputs import DataOptions, to_inputs
 from ensemble_operator.data.items import list_items, to_file_inputs, to_image_folder
-from ensemble_operator.data.values import fill_gaps
+from ensemble_operator.data.readers.values import fill_gaps
 from ensemble_operator.messages import format_names, note
 from ensemble_runtime.config import Combination, Datatype, OutputKind, Predictions, TensorSpec
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.columns import find_columns, normalize_name
-from ensemble_runtime.util.table_schema import TableSchema
-from ensemble_runtime.util.tables import MISSING_VALUES
+from ensemble_runtime.tables.columns import find_columns, normalize_name
+from ensemble_runtime.tables.parsing import MISSING_VALUES
+from ensemble_runtime.tables.table_schema import TableSchema
 
 Array = NDArray[Any]
 Arrays = Mapping[str, Array]

@@ -16,11 +16,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from ensemble_operator.data.formats import import_pillow, is_table_name, may_hold_rows
+from ensemble_operator.data.readers.formats import import_pillow, is_table_name, may_hold_rows
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.columns import format_names
+from ensemble_runtime.tables.columns import format_names
+from ensemble_runtime.tables.parsing import Warn
 from ensemble_runtime.util.filesystems import StorageError, resolve_filesystem, storage_errors
-from ensemble_runtime.util.tables import Warn
 
 _IGNORED = ("/", "/_SUCCESS", "/_metadata", "/_common_metadata", "/lost+found")
 _VERSION_KEYS = ("ETag", "etag", "blob_id", "mtime")

@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 
 from ensemble_operator.client.files import FileValue, to_object_array
 from ensemble_operator.client.server import TensorMetadata
-from ensemble_operator.data.arrays import DataFrameReader, MappingReader
-from ensemble_operator.data.arrow_tables import ArrowReader
-from ensemble_operator.data.formats import import_pyarrow
+from ensemble_operator.data.readers.arrays import DataFrameReader, MappingReader
+from ensemble_operator.data.readers.arrow_tables import ArrowReader
+from ensemble_operator.data.readers.formats import import_pyarrow
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.batches import TableReader
+from ensemble_runtime.tables.batches import TableReader
 
 _SOURCE = "rows"
 

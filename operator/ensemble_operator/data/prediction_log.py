@@ -24,12 +24,12 @@ from ensemble_operator.data.labels import (
     keep_labelled_rows,
     split_labels,
 )
-from ensemble_operator.data.values import fill_gaps
+from ensemble_operator.data.readers.values import fill_gaps
 from ensemble_operator.messages import format_names, note
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.config.prediction_log import format_digest_column, format_output_column
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.columns import find_columns
+from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.util.filesystems import resolve_filesystem, storage_errors
 
 _Key = tuple[str, int]

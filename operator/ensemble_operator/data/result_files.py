@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 
 from ensemble_operator.client.results import find_output_spec
 from ensemble_operator.client.server import ServedModel
-from ensemble_operator.data.formats import import_pillow
 from ensemble_operator.data.items import find_layout
+from ensemble_operator.data.readers.formats import import_pillow
 from ensemble_runtime.config import OutputKind
 from ensemble_runtime.errors import DataError
 

@@ -11,9 +11,10 @@ from typing import IO, Any
 
 from numpy.typing import NDArray
 
-from ensemble_operator.data.arrays import NpyRangeReader, NumpyReader
-from ensemble_operator.data.arrow_tables import ParquetReader
-from ensemble_operator.data.formats import (
+from ensemble_operator.data.listing import DataFile
+from ensemble_operator.data.readers.arrays import NpyRangeReader, NumpyReader
+from ensemble_operator.data.readers.arrow_tables import ParquetReader
+from ensemble_operator.data.readers.formats import (
     BINARY_FORMATS,
     SIGNATURE_BYTES,
     TextFormat,
@@ -22,16 +23,15 @@ from ensemble_operator.data.formats import (
     detect_codec,
     get_format,
 )
-from ensemble_operator.data.json_tables import JsonDocumentReader, JsonLinesReader, is_json_lines
-from ensemble_operator.data.listing import DataFile
-from ensemble_operator.data.partitions import PartitionedReader, parse_partitions
+from ensemble_operator.data.readers.json_tables import JsonDocumentReader, JsonLinesReader, is_json_lines
+from ensemble_operator.data.readers.partitions import PartitionedReader, parse_partitions
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.batches import Batch, Selection, TableReader, concatenate_columns, read_columns
-from ensemble_runtime.util.columns import match_columns
-from ensemble_runtime.util.csv_tables import CsvReader
+from ensemble_runtime.tables.batches import Batch, Selection, TableReader, concatenate_columns, read_columns
+from ensemble_runtime.tables.columns import match_columns
+from ensemble_runtime.tables.csv_tables import CsvReader
+from ensemble_runtime.tables.parsing import TextColumns, Warn, decode_lines, ignore_warning
+from ensemble_runtime.tables.table_schema import TableSchema
 from ensemble_runtime.util.filesystems import storage_errors
-from ensemble_runtime.util.table_schema import TableSchema
-from ensemble_runtime.util.tables import TextColumns, Warn, decode_lines, ignore_warning
 
 _SNIFF_LINES = 16
 _MAX_DECOMPRESSED_BYTES = 2**32

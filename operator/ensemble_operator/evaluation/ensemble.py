@@ -15,7 +15,6 @@ import numpy as np
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.client.inference import is_ragged
-from ensemble_operator.data.formats import import_pyarrow
 from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.data.labels import (
     HeldOutSet,
@@ -27,6 +26,7 @@ from ensemble_operator.data.labels import (
     read_held_out,
     with_item_outputs,
 )
+from ensemble_operator.data.readers.formats import import_pyarrow
 from ensemble_operator.evaluation.items import explain_missing_subsets, predict_items
 from ensemble_operator.evaluation.manifest_updates import write_cascade, write_weights
 from ensemble_operator.evaluation.stored_outputs import recall_outputs

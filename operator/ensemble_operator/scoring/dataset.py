@@ -13,18 +13,24 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from itertools import chain
 
-from ensemble_operator.data.arrays import read_npy_header
-from ensemble_operator.data.arrow_tables import ParquetReader
 from ensemble_operator.data.file_layout import Item
-from ensemble_operator.data.formats import SIGNATURE_BYTES, TextFormat, detect_binary_format, detect_codec, get_format
 from ensemble_operator.data.listing import DataFile, list_files
+from ensemble_operator.data.readers.arrays import read_npy_header
+from ensemble_operator.data.readers.arrow_tables import ParquetReader
+from ensemble_operator.data.readers.formats import (
+    SIGNATURE_BYTES,
+    TextFormat,
+    detect_binary_format,
+    detect_codec,
+    get_format,
+)
 from ensemble_operator.data.sources import Source, read_batches
 from ensemble_operator.messages import format_names, note
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.batches import Batch, Selection
+from ensemble_runtime.tables.batches import Batch, Selection
+from ensemble_runtime.tables.parsing import Warn
+from ensemble_runtime.tables.table_schema import TableSchema
 from ensemble_runtime.util.filesystems import storage_errors
-from ensemble_runtime.util.table_schema import TableSchema
-from ensemble_runtime.util.tables import Warn
 
 _UNITS = 64
 """A dataset is split into about this many units, unless they would exceed the following sizes."""

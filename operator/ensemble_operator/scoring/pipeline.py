@@ -34,9 +34,9 @@ from ensemble_operator.data.images import ImageDecoder
 from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.data.items import to_file_inputs
 from ensemble_operator.data.listing import DataFile
+from ensemble_operator.data.readers.values import take_rows
 from ensemble_operator.data.result_files import ResultWriter, list_large_outputs
 from ensemble_operator.data.sources import resolve_schema
-from ensemble_operator.data.values import take_rows
 from ensemble_operator.errors import ServerRefusedError
 from ensemble_operator.messages import note
 from ensemble_operator.scoring.dataset import Dataset, RowError, WorkUnit, read_unit
@@ -44,8 +44,8 @@ from ensemble_operator.scoring.parts import PartStore, RowCountError
 from ensemble_operator.scoring.server import OfflineServer
 from ensemble_operator.scoring.writer import PartWriter
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.batches import Batch, Selection
-from ensemble_runtime.util.table_schema import TableSchema
+from ensemble_runtime.tables.batches import Batch, Selection
+from ensemble_runtime.tables.table_schema import TableSchema
 
 Arrays = Mapping[str, NDArray[Any]]
 

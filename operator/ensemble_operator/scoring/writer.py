@@ -17,8 +17,8 @@ from ensemble_operator.choices import ScoreFormat
 from ensemble_operator.data.files import save_outputs
 from ensemble_operator.data.ids import to_arrow_array
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.tables.parsing import Warn, ignore_warning
 from ensemble_runtime.util.filesystems import storage_errors
-from ensemble_runtime.util.tables import Warn, ignore_warning
 
 _ROW_GROUP_BYTES, _ROW_GROUP_BATCHES = 2**23, 1024
 _DESTINATION = "the temporary folder (TMPDIR)"

@@ -11,11 +11,11 @@ from numpy.typing import NDArray
 
 from ensemble_operator.messages import format_names
 from ensemble_operator.verification.rows import Arrays, SelectedRows
+from ensemble_runtime.compare.differences import ValuePair, add_negative_class
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.config.outputs import BOX_COLUMNS
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.columns import find_columns
-from ensemble_runtime.util.differences import ValuePair, add_negative_class
+from ensemble_runtime.tables.columns import find_columns
 
 Array = NDArray[Any]
 

@@ -12,9 +12,9 @@ from ensemble_operator.client.results import BOX_CLASS, BOX_SCORE, remove_paddin
 from ensemble_operator.client.server import ServedModel
 from ensemble_operator.scoring.prediction import show_row_progress
 from ensemble_operator.verification.rows import Arrays
+from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.differences import Tolerance, ValuePair, summarize_differences
 from ensemble_runtime.config import OutputKind, TensorSpec
-from ensemble_runtime.util.comparison import Comparison
-from ensemble_runtime.util.differences import Tolerance, ValuePair, summarize_differences
 
 Array = NDArray[Any]
 

@@ -21,7 +21,7 @@ from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.config.transforms.photo import PhotoOptions, set_reduced_decoding
 from ensemble_runtime.config.transforms.spec import derive_signatures
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.util.image_files import open_image
+from ensemble_runtime.vision.image_files import open_image
 
 _NAME = "(JPEG decoding)"
 _CAUSE = "large JPEGs are decoded at a reduced size; set `reducedDecoding: false` in the options of Photo"

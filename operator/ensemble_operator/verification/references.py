@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.verification.autogluon import check_predictor
-from ensemble_operator.verification.scans import check_masks
+from ensemble_operator.integrations.autogluon.verification import check_predictor
+from ensemble_operator.integrations.nnunet.verification import check_masks
 from ensemble_operator.verification.served_items import ServedItems
 from ensemble_runtime.config.library_check import MemberCheck
 

@@ -20,8 +20,8 @@ from ensemble_operator.data.inputs import DataOptions, to_inputs
 from ensemble_operator.data.items import list_items, to_file_inputs
 from ensemble_operator.messages import note
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.columns import match_columns
-from ensemble_runtime.util.table_schema import TableSchema
+from ensemble_runtime.tables.columns import match_columns
+from ensemble_runtime.tables.table_schema import TableSchema
 
 Arrays = Mapping[str, NDArray[Any]]
 

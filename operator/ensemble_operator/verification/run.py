@@ -10,7 +10,7 @@ from ensemble_operator.client.server import ServedModel, describe_model, discove
 from ensemble_operator.data.files import TextFormat, read_rows
 from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.data.inputs import DataOptions
-from ensemble_operator.data.values import fill_gaps
+from ensemble_operator.data.readers.values import fill_gaps
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.messages import note, note_if_no_tty
 from ensemble_operator.reports.verification import VerificationReport
@@ -33,12 +33,12 @@ from ensemble_operator.verification.transforms import (
     check_members_on_rows,
     report_unverified_transforms,
 )
+from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.samples import Samples
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.errors import DataError, EnsembleError, VerificationError
-from ensemble_runtime.util.comparison import Comparison
-from ensemble_runtime.util.samples import Samples
 
 _INIT_ROWS = 200
 _INIT_FILES = 8

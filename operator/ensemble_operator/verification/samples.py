@@ -22,11 +22,11 @@ from ensemble_operator.messages import note
 from ensemble_operator.scoring.server import OfflineServer
 from ensemble_operator.verification.members import ServedRows, start_server
 from ensemble_operator.verification.rows import Arrays, take_rows
+from ensemble_runtime.compare.differences import ValuePair
+from ensemble_runtime.compare.samples import SampleBatch, Samples, write_samples
 from ensemble_runtime.config import DeviceKind, Precision
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.verification import hash_member
-from ensemble_runtime.util.differences import ValuePair
-from ensemble_runtime.util.samples import SampleBatch, Samples, write_samples
 
 _ROWS = 32
 _TARGET_BYTES = 8 * 2**20

@@ -14,7 +14,7 @@ from ensemble_runtime.backends.base import Array, Model, dtype_of
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.devices.cuda import is_gpu_unavailable, shorten_cuda_message
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.util.synthetic_tables import make_synthetic_rows
+from ensemble_runtime.tables.synthetic_tables import make_synthetic_rows
 
 _MAX_COMPARED_VALUES = 100_000
 """Maximum number of values compared per output."""

@@ -20,7 +20,7 @@ from ensemble_runtime.backends.tables import Column, decode_elements, flatten_in
 from ensemble_runtime.config import ColumnType, Member, TensorSpec
 from ensemble_runtime.config.model_description import ColumnSignature, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.util.columns import find_columns
+from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.util.installation import suggest_packages
 
 _MAX_LISTED = 8

@@ -142,7 +142,7 @@ _BUILT_IN: dict[str, FormatInfo] = {
     ModelFormat.AUTOGLUON: FormatInfo(
         extra="autogluon",
         preload=(
-            *("ensemble_runtime.backends.autogluon.encoders", "ensemble_runtime.backends.autogluon.predictors"),
+            *("ensemble_runtime.integrations.autogluon.encoders", "ensemble_runtime.integrations.autogluon.predictors"),
             *("lightgbm", "xgboost", "catboost", "sklearn.tree", "ensemble_runtime.backends.onnx.model", "onnx"),
         ),
         may_contain_pickle=True,

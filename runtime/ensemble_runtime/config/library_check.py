@@ -6,11 +6,11 @@ from pathlib import Path
 
 from pydantic import Field
 
+from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.config.base import Schema
 from ensemble_runtime.config.combination import Combination
 from ensemble_runtime.config.member import Member, TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance
-from ensemble_runtime.util.comparison import Comparison
 
 
 class DataFile(Schema):

@@ -10,9 +10,9 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
+from ensemble_runtime.compare.member_digests import MemberDigests
 from ensemble_runtime.config.base import ObjectName, Predictions, Schema, Sha256, optional
 from ensemble_runtime.config.member import Member, ModelSource, TensorSpec
-from ensemble_runtime.util.member_digests import MemberDigests
 
 SAMPLES_FORMAT = "Samples"
 """The format under which a samples file is fetched like a model. No backend loads it."""

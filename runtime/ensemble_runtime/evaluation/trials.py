@@ -35,9 +35,9 @@ from ensemble_runtime.profiling.processes import (
     read_process_memory,
 )
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
+from ensemble_runtime.tables.unknown_categories import Reports, collect_unknown_categories, find_unknown_rows
 from ensemble_runtime.util.cpu_features import select_weight_bits
 from ensemble_runtime.util.process import die_with_spawner
-from ensemble_runtime.util.unknown_categories import Reports, collect_unknown_categories, find_unknown_rows
 
 _BATCH_SIZE, _LARGE_ROW_BATCH_SIZE, _LARGE_ROW_BYTES = 32, 8, 2**16
 """Larger batches of large rows, such as images, take no less time per row."""

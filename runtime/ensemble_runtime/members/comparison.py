@@ -9,7 +9,7 @@ import numpy as np
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance
-from ensemble_runtime.util.boxes import CLASS, SCORE
+from ensemble_runtime.vision.boxes import CLASS, SCORE
 
 Row = Sequence[Array]
 """One array for each tensor, without the batch axis."""

@@ -12,13 +12,13 @@ import numpy as np
 from ensemble_runtime.backends.base import Array, Model, dtype_of
 from ensemble_runtime.backends.checks import find_working_length
 from ensemble_runtime.backends.registry import get_backend
+from ensemble_runtime.compare.samples import SampleBatch, Samples
 from ensemble_runtime.config import DeviceKind, Member, Precision, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.engines.autotune import varied_rows
 from ensemble_runtime.members.comparison import Row, describe_mismatch, split_rows
 from ensemble_runtime.members.stacked_inputs import StackedInput
-from ensemble_runtime.util.samples import SampleBatch, Samples
 
 Batch = Sequence[Array]
 """One array for each of the manifest's inputs."""

@@ -12,7 +12,7 @@ from ensemble_runtime.config.transforms.padding import find_image_axes, find_map
 from ensemble_runtime.config.transforms.spatial import get_box_frame
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.postprocess import read_outputs
-from ensemble_runtime.util.padded_image import PaddedImage
+from ensemble_runtime.vision.padded_image import PaddedImage
 
 _FRACTIONS = (1, 1)
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from multiprocessing import Pipe
 from pathlib import Path
 
+from ensemble_runtime.compare.samples import MAX_BYTES, read_samples
 from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.config.fusion import expand_fused_groups
 from ensemble_runtime.config.sharding import expand_config
@@ -41,7 +42,6 @@ from ensemble_runtime.storage.cache import (
     with_lease,
 )
 from ensemble_runtime.supervise.processes import describe_status, error_from_exit_code, kill, run_child
-from ensemble_runtime.util.samples import MAX_BYTES, read_samples
 
 logger = logging.getLogger(__name__)
 

@@ -38,7 +38,9 @@ from ensemble_runtime.config.model_description import (
     TensorSignature,
 )
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
+from ensemble_runtime.integrations.ultralytics.metadata import fix_image_size
 from ensemble_runtime.storage.cache import fetch
+from ensemble_runtime.tables.synthetic_texts import synthetic_texts
 from ensemble_runtime.tools.hub_metadata import (
     read_hub_metadata,
     with_audio_length,
@@ -47,8 +49,6 @@ from ensemble_runtime.tools.hub_metadata import (
 from ensemble_runtime.tools.sample_rows import keep_first_rows, make_rows, with_sample_rows
 from ensemble_runtime.tools.sibling_files import SiblingFiles
 from ensemble_runtime.tools.tokenizer_files import find_tokenizer
-from ensemble_runtime.tools.ultralytics_metadata import fix_image_size
-from ensemble_runtime.util.synthetic_texts import synthetic_texts
 
 logger = logging.getLogger(__name__)
 

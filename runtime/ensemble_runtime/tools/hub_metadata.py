@@ -27,8 +27,8 @@ from ensemble_runtime.config.model_description import (
     UltralyticsExport,
 )
 from ensemble_runtime.config.outputs import UNSUPPORTED_TASKS
+from ensemble_runtime.integrations.ultralytics.metadata import describe_preprocessing, parse_export
 from ensemble_runtime.tools.sibling_files import SiblingFiles
-from ensemble_runtime.tools.ultralytics_metadata import describe_preprocessing, parse_export
 
 _MAX_CLASS_NAME = 256
 _MAX_SAMPLING_RATE = 192_000

@@ -12,7 +12,7 @@ from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.config.model_description import SampleColumn, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.util.columns import find_columns
+from ensemble_runtime.tables.columns import find_columns
 
 _Row = Sequence[tuple[str, ...]]
 """The cells of each input."""

@@ -8,9 +8,9 @@ import numpy as np
 
 from ensemble_runtime.config import OutputKind
 from ensemble_runtime.config.transforms.base import ItemSpec
+from ensemble_runtime.tables.synthetic_tables import make_synthetic_rows
 from ensemble_runtime.transforms.base import Array, Tensors
 from ensemble_runtime.transforms.chain import Chain
-from ensemble_runtime.util.synthetic_tables import make_synthetic_rows
 
 _DEFAULT_LENGTH = 256
 """The size of an item's variable dimension, unless `TransformContext.example_shape` or `maxLength` says otherwise."""

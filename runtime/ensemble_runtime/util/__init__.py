@@ -1,1 +1,1 @@
-"""Helpers that the operator and the runtime share."""
+"""Helpers that know nothing about models. The operator shares this package."""

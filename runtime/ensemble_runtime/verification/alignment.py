@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from ensemble_runtime.compare.differences import ValuePair, add_negative_class
 from ensemble_runtime.config import Combination, Member, OutputKind, Predictions, TensorSpec
-from ensemble_runtime.util.differences import ValuePair, add_negative_class
 from ensemble_runtime.verification.libraries.base import Array, NoReferenceError, Outputs
 
 

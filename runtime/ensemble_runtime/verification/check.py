@@ -14,13 +14,14 @@ import numpy as np
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.backends.registry import read_signature
+from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.differences import ValuePair, summarize_differences
 from ensemble_runtime.config import Member, ModelFormat, OutputKind, TensorSpec
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.library_check import LibraryCheckRequest, MemberCheck
 from ensemble_runtime.config.tolerances import Tolerance
+from ensemble_runtime.integrations.huggingface.text_reference import open_text_reference
 from ensemble_runtime.storage.cache import fetch
-from ensemble_runtime.util.comparison import Comparison
-from ensemble_runtime.util.differences import ValuePair, summarize_differences
 from ensemble_runtime.util.optional_dependencies import install_hint
 from ensemble_runtime.verification.alignment import Alignment
 from ensemble_runtime.verification.diagnosis import Mismatch, find_cause
@@ -29,7 +30,6 @@ from ensemble_runtime.verification.libraries.networks import open_onnx_reference
 from ensemble_runtime.verification.libraries.rows import UserRows, read_user_rows
 from ensemble_runtime.verification.libraries.stacks import add_stacked_columns, list_member_inputs
 from ensemble_runtime.verification.libraries.tables import open_table_reference
-from ensemble_runtime.verification.libraries.texts import open_text_reference
 
 OpenReference = Callable[[Subject, UserRows], Reference]
 

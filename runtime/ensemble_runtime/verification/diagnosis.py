@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from ensemble_runtime.compare.differences import ValuePair
 from ensemble_runtime.config import Member
-from ensemble_runtime.util.differences import ValuePair
 from ensemble_runtime.verification.libraries.base import Array, Outputs, Reference
 
 _PROBE_ROWS = 16

@@ -36,7 +36,7 @@ from ensemble_runtime.shm.arena import Arena, batch_input_shapes, read_variable_
 from ensemble_runtime.shm.codes import ROW_COUNT
 from ensemble_runtime.shm.doorbells import ring, wait_for_ring_timeout
 from ensemble_runtime.shm.rings import Entries, entry_rows
-from ensemble_runtime.util.unknown_categories import collect_unknown_categories
+from ensemble_runtime.tables.unknown_categories import collect_unknown_categories
 from ensemble_runtime.workers.unknown_categories import record_unknown_categories
 
 NonFiniteRows = NDArray[np.bool_] | None

@@ -33,7 +33,7 @@ from ensemble_runtime.shm.codes import FAILED, LOADING, WARMING
 from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, spin_wait
 from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
-from ensemble_runtime.util.unknown_categories import collect_unknown_categories
+from ensemble_runtime.tables.unknown_categories import collect_unknown_categories
 from ensemble_runtime.workers.instances import (
     AsyncInstance,
     GpuInstance,

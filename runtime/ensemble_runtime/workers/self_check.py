@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.checks import classify_error, summarize_error
+from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.verification import SAMPLES_KEY, VerificationState
@@ -19,7 +20,6 @@ from ensemble_runtime.members.comparison import Row, split_rows
 from ensemble_runtime.members.expectations import Batch, Expectation, StoredRows, UnverifiableError, compute_expectation
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
-from ensemble_runtime.util.samples import read_samples
 
 logger = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from ensemble_runtime.backends.base import Array
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.unknown_categories import UnknownCategoryTable
-from ensemble_runtime.util.unknown_categories import Reports, collect_unknown_categories, find_unknown_rows
+from ensemble_runtime.tables.unknown_categories import Reports, collect_unknown_categories, find_unknown_rows
 
 
 def list_rows(rows: Rows) -> NDArray[np.intp]:

@@ -163,7 +163,8 @@ def test_fast_path_that_differs_from_autogluon_is_not_used(tmp_path: Path) -> No
     program = """
 import json, sys
 from ensemble_runtime.config.autogluon import PredictorImportRequest
-from ensemble_runtime.tools.autogluon import fast_paths, predictor
+from ensemble_runtime.integrations.autogluon.conversion import fast_paths
+from ensemble_runtime.integrations.autogluon.conversion import predictor
 
 def convert_without_a_tree(model, sample):
     path = fast_paths._convert_forest(model, sample)

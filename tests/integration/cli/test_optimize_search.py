@@ -15,7 +15,7 @@ import pandas as pd
 import pytest
 import yaml
 
-from ensemble_runtime.util.samples import read_samples
+from ensemble_runtime.compare.samples import read_samples
 from support.fixed_timings import add_fixed_timings
 
 FOLDS, FEATURES, ROWS = 5, 6, 3000

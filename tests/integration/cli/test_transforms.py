@@ -23,8 +23,8 @@ from typer.testing import CliRunner
 from ensemble_operator.cli.main import app
 from ensemble_operator.inference import Ensemble
 from ensemble_operator.local.serving import find_free_port
+from ensemble_runtime.compare.samples import read_samples, write_samples
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.util.samples import read_samples, write_samples
 from support.vision import declare_image, declare_mask
 
 BAD_ROWS = 3

@@ -17,8 +17,8 @@ from ensemble_operator.cli.main import app
 from ensemble_operator.inference import Ensemble
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.verification.members import start_server
+from ensemble_runtime.compare.samples import Samples, read_samples, write_samples
 from ensemble_runtime.errors import DataError, EnsembleError
-from ensemble_runtime.util.samples import Samples, read_samples, write_samples
 
 pytestmark = pytest.mark.extended
 

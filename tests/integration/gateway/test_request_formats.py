@@ -19,7 +19,7 @@ from tritonclient.utils import InferenceServerException, np_to_triton_dtype, ser
 from ensemble_operator.choices import PixelRange
 from ensemble_operator.client.server import discover_model
 from ensemble_operator.data.images import list_images
-from ensemble_runtime.util.images import ImageLayout
+from ensemble_runtime.vision.images import ImageLayout
 
 Start = Callable[..., Any]
 V1 = "/v1/models/digits:predict"

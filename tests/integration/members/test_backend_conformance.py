@@ -15,7 +15,6 @@ import torch
 from pydantic import ValidationError
 
 from ensemble_runtime.backends import registry
-from ensemble_runtime.backends.autogluon.files import Header, write_file
 from ensemble_runtime.backends.base import ModelBackend, default_cpu_device
 from ensemble_runtime.backends.pickles import ALLOW_PICKLE
 from ensemble_runtime.backends.torch.graph import suppress_warnings
@@ -23,6 +22,7 @@ from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource
 from ensemble_runtime.config.formats import format_info, installed_formats
 from ensemble_runtime.config.model_description import DescriptionRequest, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.integrations.autogluon.files import Header, write_file
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.plugins import FormatInfo, check_backend
 from ensemble_runtime.tools.describe import describe

@@ -28,7 +28,7 @@ from ensemble_runtime.engines.registry import load_engine
 from ensemble_runtime.engines.trees.nodes import ThresholdBenchmark
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.util.unknown_categories import collect_unknown_categories
+from ensemble_runtime.tables.unknown_categories import collect_unknown_categories
 from support.trees import make_table, make_target, predict, save, train
 
 LIBRARIES = ["XGBoost", "LightGBM", "CatBoost", "SKLearn"]

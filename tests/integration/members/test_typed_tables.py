@@ -25,7 +25,7 @@ from ensemble_runtime.engines.guard import GuardedModel
 from ensemble_runtime.errors import DigestMismatchError, EnsembleError, ModelInvalidError
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.storage.cache import fetch
-from ensemble_runtime.util.unknown_categories import collect_unknown_categories
+from ensemble_runtime.tables.unknown_categories import collect_unknown_categories
 from support.tables import ServedTable, init_table
 from support.trees import make_table, predict, save, train
 

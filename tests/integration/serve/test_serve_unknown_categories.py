@@ -17,7 +17,7 @@ from ensemble_runtime.config.updates import Update, Version
 Document = dict[str, Any]
 CODE = """
 import numpy as np
-from ensemble_runtime.util.unknown_categories import report_unknown_categories
+from ensemble_runtime.tables.unknown_categories import report_unknown_categories
 
 class Model:
     inputs = {{"x": ("BYTES", [2])}}

@@ -14,11 +14,11 @@ import psutil
 import pytest
 from onnx import numpy_helper
 
+from ensemble_runtime.compare.samples import SampleBatch, Samples, write_samples
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.updates import Update, Version
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.errors import DigestMismatchError, VerificationError
-from ensemble_runtime.util.samples import SampleBatch, Samples, write_samples
 from support import faulty_engines
 from support.gpu.fake_gpu import FAULTY_KERNEL
 from support.gpu.stub_libraries import UUID, environment

@@ -13,7 +13,8 @@ import yaml
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.authoring.evidence import Hints
 from ensemble_operator.authoring.generate import generate_manifest
-from ensemble_operator.authoring.importers import nnunet, registry
+from ensemble_operator.authoring.importers import registry
+from ensemble_operator.integrations.nnunet import importer as nnunet
 from ensemble_operator.manifest_editor import set_transform
 from ensemble_runtime.config.nnunet import MODEL_FILE, NnUNetModel, read_model
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 from sklearn.preprocessing import QuantileTransformer
 
-from ensemble_runtime.backends.autogluon.backend import load_fold
-from ensemble_runtime.backends.autogluon.encoders import NumericColumns
-from ensemble_runtime.backends.autogluon.files import Header, read_content, write_file
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.util.autogluon import get_python_version
+from ensemble_runtime.integrations.autogluon.backend import load_fold
+from ensemble_runtime.integrations.autogluon.encoders import NumericColumns
+from ensemble_runtime.integrations.autogluon.files import Header, read_content, write_file
+from ensemble_runtime.integrations.autogluon.loading import get_python_version
 
 
 class Trap:

@@ -26,9 +26,9 @@ from ensemble_operator.data.files import TextFormat, read_rows, save_outputs
 from ensemble_operator.data.images import ImageFolder, list_images
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.columns import map_columns
-from ensemble_runtime.util.csv_tables import read_table
-from ensemble_runtime.util.tables import decode_text
+from ensemble_runtime.tables.columns import map_columns
+from ensemble_runtime.tables.csv_tables import read_table
+from ensemble_runtime.tables.parsing import decode_text
 
 FRAME = pd.DataFrame({"age": [31, 45], "weight": [70.5, None], "city": ["Köln", "Bern"]})
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ensemble_operator.data.listing import DataFile
-from ensemble_operator.data.scans import find_labels, group_cases
+from ensemble_operator.integrations.nnunet.layout import find_labels, group_cases
 from ensemble_runtime.errors import DataError
 
 

@@ -15,7 +15,7 @@ from ensemble_operator.data.files import read_rows, save_outputs
 from ensemble_operator.data.labels import encode_text_output, to_text_targets
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.columns import map_columns, text_columns_for
+from ensemble_runtime.tables.columns import map_columns, text_columns_for
 
 TEXT = TensorMetadata("text", Datatype.BYTES, (1,))
 CODE, WEIGHT = TensorMetadata("code", Datatype.BYTES, (1,)), TensorMetadata("weight", Datatype.FP32, (1,))

@@ -21,8 +21,8 @@ from ensemble_operator.data.memory import open_rows
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.gateway.ui import read_first_row
-from ensemble_runtime.util.batches import read_columns
-from ensemble_runtime.util.table_schema import TableSchema
+from ensemble_runtime.tables.batches import read_columns
+from ensemble_runtime.tables.table_schema import TableSchema
 
 FRAME = pd.DataFrame(
     {

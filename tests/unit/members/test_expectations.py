@@ -6,12 +6,12 @@ import numpy as np
 import onnx
 import pytest
 
+from ensemble_runtime.compare.samples import SampleBatch, Samples
 from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.members.comparison import describe_mismatch, split_rows
 from ensemble_runtime.members.expectations import Expectation, StoredRows, UnverifiableError, compute_expectation
-from ensemble_runtime.util.samples import SampleBatch, Samples
 
 SHA = "a" * 64
 SCORES = TensorSpec(name="y", datatype="FP32", shape=(2,))

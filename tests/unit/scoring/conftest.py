@@ -15,11 +15,11 @@ from ensemble_operator.cli.commands.score import score_locally
 from ensemble_operator.cli.output import OutputFormat
 from ensemble_operator.client.inference import InferenceResult, validate_inputs
 from ensemble_operator.client.server import ServedModel, TensorMetadata
-from ensemble_operator.data import arrow_tables, json_tables
+from ensemble_operator.data.readers import arrow_tables, json_tables
 from ensemble_operator.scoring import pipeline
 from ensemble_operator.scoring import run as scoring_run
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.util import csv_tables
+from ensemble_runtime.tables import csv_tables
 
 
 def echo(model: ServedModel, arrays: Any, **_: object) -> InferenceResult:

@@ -14,15 +14,15 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from ensemble_operator.data import arrays, arrow_tables, json_tables
 from ensemble_operator.data.files import read_rows
-from ensemble_operator.data.formats import TextFormat
+from ensemble_operator.data.readers import arrays, arrow_tables, json_tables
+from ensemble_operator.data.readers.formats import TextFormat
 from ensemble_operator.scoring.dataset import Dataset, RowError, list_dataset, read_unit
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util import csv_tables
-from ensemble_runtime.util.batches import Selection, TableReader
+from ensemble_runtime.tables import csv_tables
+from ensemble_runtime.tables.batches import Selection, TableReader
+from ensemble_runtime.tables.parsing import ignore_warning
 from ensemble_runtime.util.filesystems import StorageError
-from ensemble_runtime.util.tables import ignore_warning
 
 
 @pytest.fixture(autouse=True)

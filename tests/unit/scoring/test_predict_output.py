@@ -19,8 +19,8 @@ from ensemble_operator.reports.predictions import _format_heading, format_row
 from ensemble_operator.scoring.prediction import Predictions, mask_labels_of_nan_rows
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.columns import find_columns, map_columns
-from ensemble_runtime.util.csv_tables import read_table
+from ensemble_runtime.tables.columns import find_columns, map_columns
+from ensemble_runtime.tables.csv_tables import read_table
 
 NAMED = TensorMetadata("x", Datatype.FP32, (3,), columns=("rooms", "floor_area", "age"))
 BOXES = np.array([[[1, 2, 3, 4, 0.75, 1], [0] * 6], [[0] * 6] * 2], np.float32)

@@ -18,7 +18,7 @@ from ensemble_runtime.config.transforms.photo import PhotoOptions, set_reduced_d
 from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.transforms.base import InvalidItemError, ItemTooLargeError
 from ensemble_runtime.transforms.vision import photo, photo_outputs
-from ensemble_runtime.util.image_files import open_image
+from ensemble_runtime.vision.image_files import open_image
 from support.vision import (
     BOXES,
     SCORES,

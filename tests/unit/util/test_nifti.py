@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ensemble_runtime.util.nifti import InvalidNiftiError, check_nifti, has_finite_voxels
+from ensemble_runtime.integrations.nnunet.nifti import InvalidNiftiError, check_nifti, has_finite_voxels
 from support.nnunet.volumes import HEADER_BYTES, encode_header
 
 LIMIT = 1000

@@ -10,10 +10,10 @@ from ensemble_operator.data.file_layout import Item
 from ensemble_operator.verification.expected import locate_rows, pair_with_expected
 from ensemble_operator.verification.rows import SelectedRows
 from ensemble_operator.verification.samples import choose_sample_rows
+from ensemble_runtime.compare.differences import ValuePair, summarize_differences
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.util.differences import ValuePair, summarize_differences
 
 POSITIVE = np.array([0.2, 0.9, 0.6])
 BOTH = np.stack([1 - POSITIVE, POSITIVE], axis=1)

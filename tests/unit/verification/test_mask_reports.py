@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from ensemble_operator.reports.scans import average_dice, find_lowest_dice
-from ensemble_operator.verification.scans import summarize_masks
+from ensemble_operator.integrations.nnunet.report import average_dice, find_lowest_dice
+from ensemble_operator.integrations.nnunet.verification import summarize_masks
 from ensemble_runtime.config.nnunet import MaskComparison
 
 

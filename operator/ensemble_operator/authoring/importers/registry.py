@@ -7,8 +7,10 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from ensemble_operator.authoring.evidence import Hints
-from ensemble_operator.authoring.importers import autogluon, lightgbm_cv, nnunet, scikit_learn
+from ensemble_operator.authoring.importers import lightgbm_cv, scikit_learn
 from ensemble_operator.authoring.importers.base import Importer
+from ensemble_operator.integrations.autogluon import importer as autogluon
+from ensemble_operator.integrations.nnunet import importer as nnunet
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.util.installation import suggest_extras, suggest_packages
 

@@ -20,7 +20,7 @@ from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_runtime.config import Rule
 from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest
 from ensemble_runtime.config.unpacking import UnpackedEnsemble
-from ensemble_runtime.util.columns import match_columns
+from ensemble_runtime.tables.columns import match_columns
 
 Spec = dict[str, Any]
 

@@ -7,10 +7,10 @@ from pathlib import Path
 from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.cli.output import OutputFormat, emit, save_html
 from ensemble_operator.evaluation.ensemble import EvaluateOptions, evaluate_ensemble, write_evaluation
-from ensemble_operator.evaluation.scans import evaluate_scans, write_patch_cascade
+from ensemble_operator.integrations.nnunet.evaluation import evaluate_scans, write_patch_cascade
+from ensemble_operator.integrations.nnunet.masks import is_nnunet
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.reports.evaluation import render_evaluation, render_evaluation_html
-from ensemble_operator.scoring.scans import is_nnunet
 from ensemble_runtime.errors import DataError
 
 

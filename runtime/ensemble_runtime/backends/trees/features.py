@@ -26,10 +26,10 @@ from ensemble_runtime.backends.tables import (
 from ensemble_runtime.config import ColumnType, Datatype, Member, TensorSpec
 from ensemble_runtime.config.model_description import FeatureUse
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.util.columns import find_columns
-from ensemble_runtime.util.tables import MISSING_VALUES
-from ensemble_runtime.util.unknown_categories import report_unknown_categories
-from ensemble_runtime.util.xgboost_categories import list_stored_names
+from ensemble_runtime.tables.columns import find_columns
+from ensemble_runtime.tables.parsing import MISSING_VALUES
+from ensemble_runtime.tables.unknown_categories import report_unknown_categories
+from ensemble_runtime.tables.xgboost_categories import list_stored_names
 
 logger = logging.getLogger(__name__)
 

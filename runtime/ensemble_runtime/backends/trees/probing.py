@@ -17,8 +17,8 @@ from ensemble_runtime.backends.trees.model import Estimator, TabularModel
 from ensemble_runtime.config import ColumnType, Datatype, Member, TensorSpec
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, SampleColumn
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.util.columns import find_columns
-from ensemble_runtime.util.synthetic_tables import DEFAULT_EXAMPLES
+from ensemble_runtime.tables.columns import find_columns
+from ensemble_runtime.tables.synthetic_tables import DEFAULT_EXAMPLES
 
 Columns = list[ColumnSignature]
 _Changes = Mapping[int, tuple[ColumnType, Sequence[str]]]

@@ -22,7 +22,7 @@ from ensemble_runtime.backends.trees.model import (
     softmax,
 )
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
-from ensemble_runtime.util.xgboost_categories import read_stand_ins
+from ensemble_runtime.tables.xgboost_categories import read_stand_ins
 
 _LINKS: dict[str, Transform | None] = {
     **dict.fromkeys(("binary:logistic", "reg:logistic"), sigmoid),

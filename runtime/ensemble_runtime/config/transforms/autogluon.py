@@ -12,11 +12,11 @@ class AutoGluonOptions(TransformOptions):
     """Turns the columns of a table into the features of the folds. `ensemblectl init` writes the file `generator`."""
 
     type_name = "AutoGluon"
-    implementation = "ensemble_runtime.transforms.autogluon:AutoGluonTransform"
+    implementation = "ensemble_runtime.integrations.autogluon.transform:AutoGluonTransform"
     required_files = ("generator",)
     pickled_files = ("generator",)
     extra = "autogluon"
-    preload = ("autogluon.features.generators", "ensemble_runtime.transforms.autogluon")
+    preload = ("autogluon.features.generators", "ensemble_runtime.integrations.autogluon.transform")
     has_expensive_calls = True
 
     inputs: tuple[ItemSpec, ...] = Field(

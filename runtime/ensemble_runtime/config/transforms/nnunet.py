@@ -23,7 +23,7 @@ class NnUNetOptions(TransformOptions):
     """Reads NIfTI scans and writes their masks with nnU-Net's own code. `ensemblectl init` writes this transform."""
 
     type_name = "NnUNet"
-    implementation = "ensemble_runtime.transforms.nnunet:NnUNet"
+    implementation = "ensemble_runtime.integrations.nnunet.transform:NnUNet"
     required_files = (PLANS,)
     extra = "nnunet"
     estimates_later_transforms = True

@@ -21,8 +21,8 @@ from ensemble_runtime.config.transforms.spatial import (
     with_variable_size,
 )
 from ensemble_runtime.config.transforms.spec import TransformSpec
-from ensemble_runtime.util.image_files import ImageFile, Size
-from ensemble_runtime.util.images import ImageLayout, infer_layout
+from ensemble_runtime.vision.image_files import ImageFile, Size
+from ensemble_runtime.vision.images import ImageLayout, infer_layout
 
 PHOTO_INPUT = "image"
 """The name of a request's input, if the members have several."""

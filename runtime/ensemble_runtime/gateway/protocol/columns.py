@@ -21,7 +21,7 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.gateway.errors import RequestError, bad_request
 from ensemble_runtime.gateway.protocol.json_tensors import decode_tensor, list_elements
 from ensemble_runtime.gateway.protocol.typed_inputs import convert_values, to_wire_format
-from ensemble_runtime.util.columns import select_columns
+from ensemble_runtime.tables.columns import select_columns
 from ensemble_runtime.util.wire_elements import (
     decode_texts,
     decode_texts_into,

@@ -29,7 +29,7 @@ from ensemble_runtime.gateway.response import (
     serialize_headers,
 )
 from ensemble_runtime.shm.unknown_categories import UnknownRows
-from ensemble_runtime.util.unknown_categories import RESPONSE_PARAMETER
+from ensemble_runtime.tables.unknown_categories import RESPONSE_PARAMETER
 from ensemble_runtime.util.wire_elements import (
     ENCODED_TYPES,
     encode_elements,

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.gateway.errors import RequestError, bad_request
-from ensemble_runtime.util.image_files import open_image
-from ensemble_runtime.util.images import PIXEL_RANGES, ImageLayout, infer_layout
+from ensemble_runtime.vision.image_files import open_image
+from ensemble_runtime.vision.images import PIXEL_RANGES, ImageLayout, infer_layout
 
 PIXELS_PER_MIB = 500_000
 """The pixel limit for each MiB of `serving.maxBodyMib`."""

@@ -18,7 +18,7 @@ from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.dispatch.port import Health
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
-from ensemble_runtime.util.synthetic_tables import DEFAULT_EXAMPLES
+from ensemble_runtime.tables.synthetic_tables import DEFAULT_EXAMPLES
 
 EXTENSIONS = ("binary_tensor_data", "classification", "model_configuration", "model_repository", "statistics")
 

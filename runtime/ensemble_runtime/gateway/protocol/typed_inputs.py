@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import ColumnType, TensorSpec
 from ensemble_runtime.gateway.errors import bad_request
-from ensemble_runtime.util.column_values import INTEGER_LIMITS, ColumnValueError, convert_column
+from ensemble_runtime.tables.column_values import INTEGER_LIMITS, ColumnValueError, convert_column
 from ensemble_runtime.util.wire_elements import encode_texts, round_to_bf16
 
 Array = NDArray[Any]

@@ -18,9 +18,9 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS
-from ensemble_runtime.util.csv_tables import read_table
-from ensemble_runtime.util.table_schema import TableSchema
-from ensemble_runtime.util.tables import decode_text
+from ensemble_runtime.tables.csv_tables import read_table
+from ensemble_runtime.tables.parsing import decode_text
+from ensemble_runtime.tables.table_schema import TableSchema
 
 
 @cache

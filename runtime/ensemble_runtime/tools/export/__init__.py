@@ -59,7 +59,7 @@ def _run(job: ExportJob) -> None:
     """Run the exporter for the source. Each imports only its own libraries, which takes seconds."""
     path = Path(job.request.repository)
     if not path.is_file():
-        from ensemble_runtime.tools.export.hugging_face import export_repository
+        from ensemble_runtime.integrations.huggingface.export import export_repository
 
         export_repository(job)
     elif path.suffix == ".keras":

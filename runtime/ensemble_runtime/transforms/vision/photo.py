@@ -23,7 +23,7 @@ from ensemble_runtime.transforms.base import (
 )
 from ensemble_runtime.transforms.vision.photo_geometry import Placement, place_input, resize_and_crop
 from ensemble_runtime.transforms.vision.photo_outputs import PhotoOutputs
-from ensemble_runtime.util.image_files import Box, ImageFile, Size, open_image
+from ensemble_runtime.vision.image_files import Box, ImageFile, Size, open_image
 
 _FORMATS = ("JPEG", "PNG")
 _STRIP_PIXELS = 2**20

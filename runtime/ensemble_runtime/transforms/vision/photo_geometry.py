@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from PIL import Image
 
 from ensemble_runtime.config.transforms.photo import CropRounding, Resize
-from ensemble_runtime.util.image_files import Box, Size
-from ensemble_runtime.util.images import ImageLayout
+from ensemble_runtime.vision.image_files import Box, Size
+from ensemble_runtime.vision.images import ImageLayout
 
 _MAX_WHOLE_PIXELS = 2**20
 """Up to this size, before and after resizing, the whole photo is resized and then cropped."""

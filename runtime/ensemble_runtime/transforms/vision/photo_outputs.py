@@ -14,8 +14,8 @@ from ensemble_runtime.config.transforms.spatial import Axes, get_box_frame
 from ensemble_runtime.members.labels import make_derivation
 from ensemble_runtime.transforms.base import Array, Tensors, TransformContext
 from ensemble_runtime.transforms.vision.photo_geometry import Placement
-from ensemble_runtime.util.geometry import map_boxes, resize_map
-from ensemble_runtime.util.image_files import Size
+from ensemble_runtime.vision.geometry import map_boxes, resize_map
+from ensemble_runtime.vision.image_files import Size
 
 _STRIP_ELEMENTS = 2**22
 

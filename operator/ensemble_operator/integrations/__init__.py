@@ -1,0 +1,1 @@
+"""One package for each model library. The core finds them through entry points, and imports none of them."""

@@ -1,0 +1,1 @@
+"""Imports and verifies AutoGluon's tabular predictors."""

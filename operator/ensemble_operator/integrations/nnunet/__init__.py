@@ -1,0 +1,1 @@
+"""Imports, verifies and evaluates nnU-Net's result folders."""

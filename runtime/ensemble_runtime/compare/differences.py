@@ -1,0 +1,104 @@
+"""Compares served values with expected ones, row by row. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ensemble_runtime.compare.comparison import Comparison
+
+Array = NDArray[Any]
+
+
+class Tolerance(Protocol):
+    """The differences that are no mismatch, such as a `config.tolerances.Tolerance`."""
+
+    @property
+    def relative(self) -> float:
+        """The largest difference; see `ValuePair.find_mismatches`."""
+
+    def count_allowed_outliers(self, rows: int) -> int:
+        """Return how many rows may differ by more."""
+
+
+@dataclass(frozen=True)
+class ValuePair:
+    """The expected and the served values of one output, in one shape, with the batch axis first."""
+
+    expected: Array
+    served: Array
+    are_probabilities: bool = False
+    class_axis: int | None = None
+    """The axis of a distribution over classes. Probabilities without one are independent yes-or-no questions."""
+
+    def measure_differences(self) -> Array:
+        """Return the absolute difference of each value. It is infinite if labels differ, or if only one side is NaN."""
+        if self.served.dtype.kind not in "biuf" or self.expected.dtype.kind not in "biuf":
+            return np.where(self.expected.astype(str) == self.served.astype(str), 0.0, np.inf)
+        expected = self.expected.astype(np.float64)
+        served = self.served.astype(np.float64)
+        are_equal = (expected == served) | (np.isnan(expected) & np.isnan(served))
+        with np.errstate(invalid="ignore"):
+            differences = np.abs(expected - served)
+        differences[np.isnan(differences)] = np.inf
+        differences[are_equal] = 0.0
+        return differences
+
+    def find_mismatches(self, tolerance: float) -> NDArray[np.bool_]:
+        """Return, for each row, whether one of its values differs by more than the tolerance.
+
+        The tolerance is absolute for probabilities, and does not apply to integers and labels. For other values it is
+        relative to the larger of the value and the median magnitude, so that one outlier hides no error in other rows.
+        """
+        return _any_in_row(self.measure_differences() > tolerance * self._measure_scale())
+
+    def find_class_changes(self) -> NDArray[np.bool_]:
+        """Return, for each row, whether the most probable class differs."""
+        if self.class_axis is not None:
+            return _any_in_row(self.expected.argmax(self.class_axis) != self.served.argmax(self.class_axis))
+        if self.are_probabilities:
+            return _any_in_row((self.expected > 0.5) != (self.served > 0.5))
+        if self.served.dtype.kind != "f":
+            return _any_in_row(self.measure_differences() > 0)
+        return np.zeros(len(self.served), np.bool_)
+
+    def _measure_scale(self) -> Array | float:
+        if self.are_probabilities:
+            return 1.0
+        if self.served.dtype.kind != "f" or self.expected.dtype.kind not in "biuf":
+            return 0.0
+        magnitudes = np.abs(np.nan_to_num(self.expected.astype(np.float64), nan=0.0, posinf=0.0, neginf=0.0))
+        # Sparse outputs, such as those after a ReLU, would have a median of 0.
+        nonzero = magnitudes[magnitudes > 0]
+        typical = float(np.median(nonzero)) if nonzero.size else 1.0
+        scale: Array = np.maximum(magnitudes, typical)
+        return scale
+
+
+def summarize_differences(output: str, values: ValuePair, rows: Array, tolerance: Tolerance) -> Comparison:
+    """Return the result for one output; `rows` has the index of each compared row in the user's file."""
+    mismatched = rows[values.find_mismatches(tolerance.relative)]
+    return Comparison(
+        output=output,
+        rows=len(rows),
+        tolerance=tolerance.relative,
+        largest_difference=float(values.measure_differences().max(initial=0.0)),
+        mismatched_rows=mismatched.tolist(),
+        changed_class_rows=rows[values.find_class_changes()].tolist(),
+        is_mismatch=len(mismatched) > tolerance.count_allowed_outliers(len(rows)),
+    )
+
+
+def add_negative_class(probabilities: Array) -> Array:
+    """Return the probabilities of a binary classifier in two columns, whether it has one or two."""
+    columns = probabilities.reshape(len(probabilities), -1)
+    if columns.shape[1] != 1:
+        return columns
+    return np.hstack((1 - columns, columns))
+
+
+def _any_in_row(flags: Array) -> NDArray[np.bool_]:
+    return np.asarray(flags.any(axis=tuple(range(1, flags.ndim))))

@@ -1,0 +1,1 @@
+"""Exports nnU-Net's folds, runs its preprocessing, and predicts with nnU-Net as a reference."""

@@ -1,0 +1,124 @@
+"""The reference for served nnU-Net models: the masks of `nnUNetPredictor`, and nnU-Net's Dice scores."""
+
+from __future__ import annotations
+
+import math
+import pickle
+import sys
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from pathlib import Path
+from typing import Any
+
+import nibabel
+import numpy as np
+import torch
+from nnunetv2.evaluation.evaluate_predictions import compute_metrics
+from nnunetv2.inference.predict_from_raw_data import nnUNetPredictor
+from nnunetv2.postprocessing.remove_connected_components import load_postprocess_save
+from nnunetv2.utilities.plans_handling.plans_handler import PlansManager
+
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.config.nnunet import (
+    MaskComparison,
+    MaskComparisonRequest,
+    NnUNetModel,
+    ReferenceRequest,
+    read_model,
+)
+from ensemble_runtime.config.transforms.nnunet import MAX_VOXELS
+from ensemble_runtime.errors import DataError, ModelInvalidError, ModelUnavailableError
+from ensemble_runtime.integrations.nnunet.nifti import InvalidNiftiError, check_nifti, format_size
+
+_AFFINE_TOLERANCE = 1e-3
+"""In millimetres. A header stores its affine in FP32."""
+
+
+def predict_reference_masks(request: ReferenceRequest) -> Iterator[Path]:
+    """Write each case's mask from the original result folder, and yield its path. It loads that folder's pickles.
+
+    Raises:
+        ModelUnavailableError: The result folder is no longer where it was exported from.
+        ModelInvalidError: nnU-Net cannot load it.
+    """
+    model = read_model(request.model)
+    folder = (request.model.parent / model.folder).resolve()
+    if not (folder / "plans.json").is_file():
+        raise ModelUnavailableError(
+            f"{folder}: the result folder is missing; restore it, or correct `folder` in {request.model}"
+        )
+    with redirect_stdout(sys.stderr):
+        predictor = _load_predictor(request, folder, model.checkpoint)
+    reader = predictor.plans_manager.image_reader_writer_class()
+
+    for index, files in enumerate(request.cases):
+        stem = str(request.destination / str(index))
+        mask = stem + model.file_ending
+        with redirect_stdout(sys.stderr):
+            predictor.predict_from_files_sequential([list(map(str, files))], [stem])
+            if request.use_postprocessing and model.postprocessing is not None:
+                functions, arguments = pickle.loads((folder / model.postprocessing).read_bytes())  # noqa: S301
+                load_postprocess_save(mask, mask, reader, functions, arguments)
+        yield Path(mask)
+
+
+def _load_predictor(request: ReferenceRequest, folder: Path, checkpoint: str) -> Any:
+    # On a GPU nnU-Net computes in FP16, which is no reference for FP32.
+    predictor = nnUNetPredictor(
+        tile_step_size=request.step_size,
+        use_mirroring=request.use_mirroring,
+        device=torch.device("cpu"),
+        perform_everything_on_device=False,
+        allow_tqdm=False,
+    )
+    try:
+        predictor.initialize_from_trained_model_folder(str(folder), request.folds, checkpoint)
+    except Exception as error:  # torch and nnU-Net raise arbitrary exceptions
+        raise ModelInvalidError(f"{folder}: nnU-Net cannot load it: {summarize_error(error)}") from error
+    return predictor
+
+
+def compare_masks(request: MaskComparisonRequest) -> Iterator[MaskComparison]:
+    """Yield the comparison of each pair of masks.
+
+    Raises:
+        DataError: A reference is damaged, or has another size than its mask.
+    """
+    model = read_model(request.model)
+    for reference, mask in request.pairs:
+        with redirect_stdout(sys.stderr):
+            comparison = _compare_pair(model, reference, mask)
+        yield comparison
+
+
+def _compare_pair(model: NnUNetModel, reference: Path, mask: Path) -> MaskComparison:
+    try:
+        check_nifti(reference.read_bytes(), MAX_VOXELS)
+    except (InvalidNiftiError, OSError) as error:
+        raise DataError(f"{reference}: {error}") from error
+    expected = nibabel.load(reference)
+    found = nibabel.load(mask)
+    if expected.shape != found.shape:
+        raise DataError(f"{reference}: got {format_size(expected.shape)} voxels, expected {format_size(found.shape)}")
+
+    differing = np.count_nonzero(np.asarray(expected.dataobj) != np.asarray(found.dataobj))
+    return MaskComparison(
+        voxels=math.prod(found.shape),
+        differing_voxels=int(differing),
+        has_equal_geometry=bool(np.allclose(expected.affine, found.affine, rtol=0, atol=_AFFINE_TOLERANCE)),
+        dice=_compute_dice(model, reference, mask),
+    )
+
+
+def _compute_dice(model: NnUNetModel, reference: Path, mask: Path) -> dict[str, float]:
+    plans = PlansManager(model.plans)
+    labels = plans.get_label_manager(model.dataset)
+    regions = {
+        name: tuple(region) if isinstance(region, list) else int(region)
+        for name, region in model.dataset["labels"].items()
+        if name not in ("background", "ignore")
+    }
+    reader = plans.image_reader_writer_class()
+    metrics = compute_metrics(str(reference), str(mask), reader, list(regions.values()), labels.ignore_label)["metrics"]
+    scores = {name: float(metrics[region]["Dice"]) for name, region in regions.items()}
+    return {name: score for name, score in scores.items() if not math.isnan(score)}

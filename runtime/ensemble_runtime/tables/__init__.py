@@ -1,0 +1,1 @@
+"""Columns, their types and categories, and CSV. The operator shares this package."""

@@ -1,0 +1,165 @@
+"""Decides once which columns feed an ensemble, and finds the same columns by name in every further file."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+from numpy.typing import NDArray
+
+from ensemble_runtime.errors import DataError
+from ensemble_runtime.tables.batches import Selection, TableReader
+from ensemble_runtime.tables.columns import (
+    TableInput,
+    find_columns,
+    format_names,
+    map_columns,
+    select_columns,
+    text_columns_for,
+    typed_columns_for,
+)
+from ensemble_runtime.tables.parsing import Warn, ignore_warning
+
+Arrays = Mapping[str, NDArray[Any]]
+LabelFinder = Callable[[Collection[str]], Sequence[str]]
+"""Returns the label columns among the columns of a table."""
+
+
+class TableSchema:
+    """The columns of a run. The first table that is passed to `select` determines them."""
+
+    def __init__(
+        self,
+        inputs: Sequence[TableInput],
+        chosen: Sequence[str] = (),
+        warn: Warn = ignore_warning,
+        *,
+        ids: Sequence[str] = (),
+        find_labels: LabelFinder = lambda _: (),
+        reports_ignored: bool = True,
+    ) -> None:
+        """Describe what the run needs.
+
+        Args:
+            inputs: The ensemble's inputs.
+            chosen: The columns that the user has chosen for them, in order.
+            warn: Receives the columns that are ignored or taken by position.
+            ids: The columns to copy. They feed an input only if it or `chosen` names them.
+            find_labels: Selects further columns to convert, which follow those of the inputs.
+            reports_ignored: Whether `warn` receives the ignored columns.
+        """
+        self._inputs = inputs
+        self._chosen = chosen
+        self._warn = warn
+        self._reports_ignored = reports_ignored
+        self._ids = ids
+        self._find_labels = find_labels
+        self._is_text = text_columns_for(inputs)
+        self._is_typed = typed_columns_for(inputs)
+        self._features: list[str] = []
+        self._labels: list[str] = []
+        self._first_source = ""
+        self._sparse_samples: dict[str, NDArray[Any]] = {}
+
+    @property
+    def is_resolved(self) -> bool:
+        """Whether a table has determined the columns."""
+        return bool(self._features)
+
+    def to_inputs(self, columns: Arrays) -> Arrays:
+        """Convert the selected columns, without the labels, into the ensemble's inputs; see `map_columns`."""
+        return map_columns(self._inputs, columns, list(columns))
+
+    def select(self, reader: TableReader) -> Selection:
+        """Return the columns to read from a file, in the same order for every file.
+
+        Raises:
+            DataError: Columns are missing, or the mapping is ambiguous.
+        """
+        # A sparse file may lack a column because all its values are missing.
+        may_lack_names = self.is_resolved and reader.is_sparse
+        names = list(reader.names)
+        if reader.is_sparse and not self.is_resolved:
+            names = list(dict.fromkeys([*self._sparse_samples, *names]))
+            self._sparse_samples |= {name: reader.sample(name) for name in reader.names}
+
+        ids = match_ids(self._ids, names, may_lack_names=may_lack_names)
+        if self.is_resolved:
+            matches = find_columns([*self._features, *self._labels], names)
+            labels = [matches.get(name, name) for name in self._labels]
+            features = self._match_features(reader, matches, [*ids, *labels])
+        else:
+            labels = list(self._find_labels(names))
+            features = self._resolve_features(reader, names, [*ids, *labels], self._warn)
+            self._remember(reader, features, labels)
+
+        used = {*features, *labels, *ids, *reader.partitions}
+        ignored = [name for name in self._chosen or names if name not in used]
+        if ignored and self._reports_ignored:
+            self._warn(f"ignored columns: {format_names(ignored)}")
+        columns = list(dict.fromkeys([*features, *labels]))
+        return Selection(columns, ids, lambda name: name not in labels and self._is_text(name), self._is_typed)
+
+    def _resolve_features(
+        self, reader: TableReader, names: Sequence[str], reserved: Collection[str], warn: Warn
+    ) -> list[str]:
+        """Apply the rules of `select_columns`. Reserved and partition columns are never taken by position."""
+        wanted = [name for tensor in self._inputs for name in (tensor.name, *(tensor.columns or ()))]
+        named = {*self._chosen, *find_columns(wanted, names).values()}
+        excluded = {*reserved, *reader.partitions} - named
+        samples = {name: self._get_sample(reader, name) for name in names if name not in excluded}
+        parts = select_columns(self._inputs, samples, self._chosen, warn)
+        return list(dict.fromkeys(name for part in parts.values() for name in part))
+
+    def _get_sample(self, reader: TableReader, name: str) -> NDArray[Any]:
+        return reader.sample(name) if name in reader.names else self._sparse_samples[name]
+
+    def _remember(self, reader: TableReader, features: list[str], labels: list[str]) -> None:
+        """Fix the run's columns, unless the file holds whole arrays, which have no columns to put in order."""
+        if reader.is_sparse or not self._holds_arrays(reader, features):
+            self._features = features
+            self._labels = labels
+            self._first_source = reader.source
+
+    def _holds_arrays(self, reader: TableReader, features: Sequence[str]) -> bool:
+        return all(not name or self._get_sample(reader, name).ndim != 1 for name in features)
+
+    def _match_features(self, reader: TableReader, matches: Mapping[str, str], reserved: Collection[str]) -> list[str]:
+        missing = [name for name in (*self._features, *self._labels) if name not in matches]
+        has_variable_width = any(-1 in tensor.shape for tensor in self._inputs)
+        if reader.is_sparse or not (missing or has_variable_width):
+            return [matches.get(name, name) for name in self._features]
+        try:
+            features = self._resolve_features(reader, reader.names, reserved, ignore_warning)
+        except DataError:
+            features = []
+        is_other_length = has_variable_width and _list_stems(features) == _list_stems(self._features)
+        is_other_length = is_other_length and len(features) != len(self._features)
+        has_labels = all(name in matches for name in self._labels)
+        if features and has_labels and (is_other_length or self._holds_arrays(reader, features)):
+            return features
+        if missing:
+            raise DataError(
+                f"data: missing columns: {format_names(missing)}; the data has {format_names(reader.names)}, "
+                f"but needs the same columns as {self._first_source}"
+            )
+        return [matches[name] for name in self._features]
+
+
+def match_ids(ids: Sequence[str], names: Collection[str], *, may_lack_names: bool = False) -> list[str]:
+    """Return the spelling in `names` of each id column.
+
+    Raises:
+        DataError: An id column is missing.
+    """
+    matches = find_columns(ids, names)
+    missing = [name for name in ids if name not in matches]
+    if missing and not may_lack_names:
+        raise DataError(f"--id: there is no '{missing[0]}'; the data has {format_names(names)}")
+    return [matches.get(name, name) for name in ids]
+
+
+def _list_stems(names: Sequence[str]) -> set[str]:
+    """Return the names without their numbers, so that `x_0`, `x_1` ... count as one."""
+    return {re.sub(r"\d+", "", name).casefold() for name in names}

@@ -1,0 +1,1 @@
+"""Images and boxes. The operator shares this package."""

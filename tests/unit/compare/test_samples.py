@@ -1,0 +1,106 @@
+"""Samples files keep every tensor as it was, and a damaged or hostile one is rejected with one error."""
+
+from __future__ import annotations
+
+import io
+import json
+import zipfile
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from hypothesis.extra import numpy as arrays
+
+from ensemble_runtime.compare import samples as module
+from ensemble_runtime.compare.member_digests import MemberDigests
+from ensemble_runtime.compare.samples import MAX_ROWS, SampleBatch, Samples, read_samples, write_samples
+from ensemble_runtime.errors import ManifestError
+
+DIGESTS = {"a": MemberDigests("1" * 64, None, "2" * 64)}
+TENSORS = arrays.arrays(st.sampled_from(["?", "u1", "i8", "f2", "f4", "f8", "S7"]), arrays.array_shapes(max_side=4))
+
+
+def make_samples(*inputs):
+    return Samples(DIGESTS, [SampleBatch({"x": x}, {"a": {"y": x[::-1]}}) for x in inputs])
+
+
+@pytest.fixture(scope="module")
+def path(tmp_path_factory):
+    return tmp_path_factory.mktemp("samples") / "samples.npz"
+
+
+def replace_entry(path, name, change):
+    write_samples(path, make_samples(np.ones((2, 3))))
+    with zipfile.ZipFile(path) as archive:
+        entries = {entry: archive.read(entry) for entry in archive.namelist()}
+    entries[name] = change(entries[name])
+    with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
+        for entry, content in entries.items():
+            archive.writestr(entry, content)
+
+
+@settings(deadline=None, derandomize=True, max_examples=50)
+@given(st.lists(TENSORS, min_size=1, max_size=3))
+def test_tensors_survive_and_equal_samples_have_one_digest(path, inputs):
+    digest = write_samples(path, make_samples(*inputs))
+
+    samples = read_samples(path)
+
+    assert samples.members == DIGESTS
+    for batch, x in zip(samples.batches, inputs, strict=True):
+        np.testing.assert_array_equal(batch.inputs["x"], x, strict=x.dtype.kind != "S")
+        np.testing.assert_array_equal(batch.outputs["a"]["y"], x[::-1])
+    assert write_samples(path, samples) == digest
+
+
+def test_strings_are_stored_as_utf_8(path):
+    write_samples(path, make_samples(np.array([["naïve", ""]], object)))
+
+    assert read_samples(path).batches[0].inputs["x"].tolist() == [["naïve".encode(), b""]]
+
+
+def test_damaged_files_raise_only_manifest_errors(path):
+    write_samples(path, make_samples(np.ones((2, 3))))
+    content = path.read_bytes()
+    random = np.random.default_rng(0)
+    rejected = 0
+    for _ in range(500):
+        damaged = bytearray(content)
+        damaged[random.integers(len(content))] = random.integers(256)
+        path.write_bytes(damaged)
+        try:
+            np.testing.assert_array_equal(read_samples(path).batches[0].inputs["x"], np.ones((2, 3)))
+        except ManifestError:
+            rejected += 1
+    assert rejected > 100
+
+
+def test_pickle_is_rejected(path):
+    pickled = io.BytesIO()
+    np.save(pickled, np.array([[{}] * 3] * 2, object), allow_pickle=True)
+    replace_entry(path, "0.npy", lambda _: pickled.getvalue())
+
+    with pytest.raises(ManifestError, match="allow_pickle"):
+        read_samples(path)
+
+
+def test_later_version_is_named(path):
+    replace_entry(path, "samples.json", lambda _: json.dumps({"version": 2}).encode())
+
+    with pytest.raises(ManifestError, match="version 2, expected 1"):
+        read_samples(path)
+
+
+def test_size_is_limited_before_decompression(path, monkeypatch):
+    replace_entry(path, "0.npy", lambda content: content + bytes(10**6))
+    monkeypatch.setattr(module, "MAX_BYTES", 10**5)
+    assert path.stat().st_size < module.MAX_BYTES
+
+    with pytest.raises(ManifestError, match="at most 100,000"):
+        read_samples(path)
+
+
+def test_too_many_rows_are_not_written(path):
+    with pytest.raises(ManifestError, match=f"expected 1 to {MAX_ROWS}"):
+        write_samples(path, make_samples(np.ones(MAX_ROWS + 1)))
