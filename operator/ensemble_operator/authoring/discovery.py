@@ -11,8 +11,8 @@ from glob import glob
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from ensemble_operator.authoring.image_graph import is_image_graph
 from ensemble_operator.authoring.importers.registry import find_importer, reject_saved_ensemble
+from ensemble_operator.authoring.preprocessing.image_graph import is_image_graph
 from ensemble_operator.data.images import natural_key
 from ensemble_operator.messages import format_names, note
 from ensemble_runtime.config.formats import is_model_file, model_suffixes

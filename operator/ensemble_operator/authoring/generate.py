@@ -19,17 +19,17 @@ from ensemble_operator.api.manifest import Manifest, load_manifest
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.discovery import ModelFile, find_model_files, find_redirected_stdout, report_skipped
 from ensemble_operator.authoring.evidence import Hints, InspectedModel, require_runnable
-from ensemble_operator.authoring.image_graph import ImageGraph, graph_digest, write_graphs
-from ensemble_operator.authoring.images import infer_image_signature
 from ensemble_operator.authoring.importers.base import ImportedMembers
 from ensemble_operator.authoring.imports import Imports, import_ensembles
+from ensemble_operator.authoring.inputs.sample_table import describe_column
 from ensemble_operator.authoring.manifest import MemberEntry, render_manifest, render_spec
-from ensemble_operator.authoring.photos import enable_reduced_decoding, shrinks_photos
-from ensemble_operator.authoring.sample_table import describe_column
+from ensemble_operator.authoring.preprocessing.image_graph import ImageGraph, graph_digest, write_graphs
+from ensemble_operator.authoring.preprocessing.images import infer_image_signature
+from ensemble_operator.authoring.preprocessing.photos import enable_reduced_decoding, shrinks_photos
+from ensemble_operator.authoring.preprocessing.text import infer_text_signature
+from ensemble_operator.authoring.preprocessing.truncation import limit_texts
 from ensemble_operator.authoring.signature import EnsembleSignature, infer_signature
 from ensemble_operator.authoring.tasks import parse_task
-from ensemble_operator.authoring.text import infer_text_signature
-from ensemble_operator.authoring.truncation import limit_texts
 from ensemble_operator.authoring.uris import file_uri
 from ensemble_operator.choices import Normalization
 from ensemble_operator.data.files import TextFormat, read_typed_rows

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.evidence import NO_HINTS, Evidence, Hints, InspectedModel, Names
-from ensemble_operator.authoring.inputs import infer_inputs
+from ensemble_operator.authoring.inputs.assembly import infer_inputs
 from ensemble_operator.authoring.matching import match_outputs
 from ensemble_operator.authoring.outputs.assembly import assemble_outputs
 from ensemble_operator.authoring.outputs.detections import build_detections

@@ -21,7 +21,6 @@ from hypothesis import strategies as st
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.authoring.classes import merge_class_orders
 from ensemble_operator.authoring.discovery import find_model_files
 from ensemble_operator.authoring.evidence import InspectedModel
 from ensemble_operator.authoring.generate import (
@@ -30,6 +29,7 @@ from ensemble_operator.authoring.generate import (
     file_uri,
 )
 from ensemble_operator.authoring.manifest import MemberEntry, render_manifest
+from ensemble_operator.authoring.outputs.classes import merge_class_orders
 from ensemble_operator.authoring.signature import EnsembleSignature, MemberOverrides, infer_signature
 from ensemble_operator.authoring.tensors import EnsembleTensor
 from ensemble_runtime.backends.base import match_tensors

@@ -17,7 +17,7 @@ from onnx import TensorProto, helper
 from PIL import Image
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.authoring.image_graph import ImageGraph
+from ensemble_operator.authoring.preprocessing.image_graph import ImageGraph
 from ensemble_operator.choices import MEAN_AND_STD, Normalization
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.model_description import ImagePreprocessing

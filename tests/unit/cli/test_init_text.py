@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.authoring.classes import merge_class_orders
+from ensemble_operator.authoring.outputs.classes import merge_class_orders
 from ensemble_runtime.config import Datatype, ModelFormat, Truncation
 from support.language_models import write_repository
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ensemble_operator.authoring.classes import NO_CLASSES, AlignedClasses, align_classes
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.evidence import Evidence, Names, require_equal
+from ensemble_operator.authoring.outputs.classes import NO_CLASSES, AlignedClasses, align_classes
 from ensemble_operator.authoring.outputs.records import BuiltOutput
 from ensemble_operator.messages import format_names
 

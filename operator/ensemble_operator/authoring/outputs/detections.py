@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ensemble_operator.authoring.classes import align_classes
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.evidence import Evidence, InspectedModel, most_common
+from ensemble_operator.authoring.outputs.classes import align_classes
 from ensemble_operator.authoring.outputs.records import InferredOutputs, MemberOutputs
 from ensemble_operator.authoring.outputs.report import declare_kind, report_unused_outputs
 from ensemble_operator.authoring.rules.layouts import SINGLE_TENSOR, Detector

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ensemble_operator.authoring.classes import NO_CLASSES
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.evidence import Evidence
 from ensemble_operator.authoring.outputs.class_order import align_output_classes
+from ensemble_operator.authoring.outputs.classes import NO_CLASSES
 from ensemble_operator.authoring.outputs.records import BuiltOutput
 from ensemble_operator.authoring.outputs.report import declare_kind
 from ensemble_operator.authoring.samples import MatchedOutput, row_shape

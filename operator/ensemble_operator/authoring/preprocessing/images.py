@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from ensemble_operator.authoring.evidence import NO_HINTS, Hints, InspectedModel
-from ensemble_operator.authoring.image_graph import ImageGraph
-from ensemble_operator.authoring.photos import add_photo_transform
+from ensemble_operator.authoring.preprocessing.image_graph import ImageGraph
+from ensemble_operator.authoring.preprocessing.photos import add_photo_transform
 from ensemble_operator.authoring.signature import EnsembleSignature, infer_precision, infer_signature
 from ensemble_operator.choices import Normalization
 from ensemble_runtime.config import Datatype

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from ensemble_operator.authoring.column_names import (
+from ensemble_operator.authoring.decisions import Decisions
+from ensemble_operator.authoring.evidence import Hints, InspectedModel, Names, most_common, require_equal
+from ensemble_operator.authoring.inputs.column_names import (
     ColumnNames,
     count_columns,
     list_features,
     may_take_text,
     name_columns,
 )
-from ensemble_operator.authoring.decisions import Decisions
-from ensemble_operator.authoring.evidence import Hints, InspectedModel, Names, most_common, require_equal
-from ensemble_operator.authoring.table_inputs import as_table_model, build_table_inputs, list_unnamed_examples
+from ensemble_operator.authoring.inputs.table_inputs import as_table_model, build_table_inputs, list_unnamed_examples
 from ensemble_operator.authoring.tensors import EnsembleTensor, map_names, merge_tensors, with_fields
 from ensemble_operator.messages import format_names
 from ensemble_runtime.config import Datatype

@@ -6,10 +6,10 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from ensemble_operator.authoring.column_names import ColumnNames, list_features
-from ensemble_operator.authoring.column_types import ColumnUse, TypedColumn, decide_column, name_categories
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.evidence import Hints, InspectedModel, Names, most_common
+from ensemble_operator.authoring.inputs.column_names import ColumnNames, list_features
+from ensemble_operator.authoring.inputs.column_types import ColumnUse, TypedColumn, decide_column, name_categories
 from ensemble_operator.authoring.tensors import EnsembleTensor, merge_tensors, with_fields
 from ensemble_operator.messages import format_names
 from ensemble_runtime.config import ColumnType, Datatype

@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.authoring.decisions import Decisions
-from ensemble_operator.authoring.image_graph import ImageGraph
 from ensemble_operator.authoring.outputs.labels import derive_output
+from ensemble_operator.authoring.preprocessing.image_graph import ImageGraph
 from ensemble_operator.authoring.signature import EnsembleSignature
 from ensemble_operator.authoring.tasks import Task
 from ensemble_operator.authoring.tensors import EnsembleTensor
