@@ -20,7 +20,7 @@ from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.data.listing import DataFile, list_files
 from ensemble_operator.data.readers.formats import import_pillow, is_table_name
-from ensemble_operator.integrations.nnunet.layout import SCAN_LAYOUT
+from ensemble_operator.integration_registry import find_hook, list_hooks
 from ensemble_operator.messages import note
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError
@@ -28,13 +28,10 @@ from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.vision.image_files import open_image
 from ensemble_runtime.vision.images import infer_layout
 
-LAYOUTS: dict[str, FileLayout] = {"NnUNet": SCAN_LAYOUT}
-"""The transforms that have conventions of their own, by type."""
-
 
 def is_item_data(path: Path) -> bool:
     """Return whether a file or a folder holds images, or the files of a layout, and so is not a table."""
-    suffixes = tuple(suffix for layout in LAYOUTS.values() for suffix in layout.suffixes)
+    suffixes = tuple(suffix for layout in list_hooks("layout") for suffix in layout.suffixes)
     for file in path.rglob("[!.]*") if path.is_dir() else [path]:
         media_type = mimetypes.guess_type(file.name)[0] or ""
         if media_type.startswith("image/") or file.name.lower().endswith(suffixes):
@@ -46,7 +43,7 @@ def find_layout(server: ServedModel) -> FileLayout:
     """Return the conventions of the transform that receives the files."""
     has_images = all(kind.startswith("image/") for tensor in server.inputs for kind in tensor.media_types)
     default = FileLayout(suffixes=()) if has_images else FileLayout()
-    return LAYOUTS.get(server.transforms[0], default) if server.transforms else default
+    return find_hook("layout", server.transforms[:1]) or default
 
 
 def list_items(

@@ -25,10 +25,9 @@ from ensemble_operator.verification.members import (
     start_server,
 )
 from ensemble_operator.verification.reduced_decoding import check_reduced_decoding, try_reduced_decoding
-from ensemble_operator.verification.references import find_reference
 from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, select_rows, take_rows
 from ensemble_operator.verification.samples import record_samples, store_samples
-from ensemble_operator.verification.served_items import ServedItems
+from ensemble_operator.verification.served_items import ServedItems, find_reference
 from ensemble_operator.verification.transforms import (
     check_members_on_rows,
     report_unverified_transforms,

@@ -44,7 +44,7 @@ IMPORTER = Importer("a saved run", lambda path: (path / "run.json").exists(), co
 
 @pytest.fixture(autouse=True)
 def saved_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(registry, "IMPORTERS", [IMPORTER])
+    monkeypatch.setattr(registry, "list_importers", lambda: [IMPORTER])
     monkeypatch.chdir(tmp_path)
     Path("runs/churn/fold").mkdir(parents=True)
     for name in ("run.json", "fold/weights.pth", "fold/part.onnx"):
@@ -85,14 +85,14 @@ def test_failed_import_leaves_no_files(arguments: list[str], settings: dict[str,
 
 def test_missing_library_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     importer = replace(IMPORTER, module="no_such_library", extra="runs")
-    monkeypatch.setattr(registry, "IMPORTERS", [importer])
+    monkeypatch.setattr(registry, "list_importers", lambda: [importer])
     with pytest.raises(EnsembleError, match=r"pip install .*\[runs\]"):
         init("runs/churn")
 
 
 def test_imported_members_take_the_place_of_their_argument(monkeypatch: pytest.MonkeyPatch) -> None:
     importer = replace(IMPORTER, convert=lambda request: ImportedMembers([export_fold(request)]))
-    monkeypatch.setattr(registry, "IMPORTERS", [importer])
+    monkeypatch.setattr(registry, "list_importers", lambda: [importer])
     with import_ensembles(["a.onnx", "runs/churn", "b*.onnx"], Path(), TRUSTING, []) as imports:
         assert imports.arguments == ["a.onnx", "churn-members/fold.onnx", "b*.onnx"]
 

@@ -3,29 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
 from ensemble_operator.authoring.evidence import Hints
 from ensemble_operator.authoring.importers import lightgbm_cv, scikit_learn
 from ensemble_operator.authoring.importers.base import Importer
-from ensemble_operator.integrations.autogluon import importer as autogluon
-from ensemble_operator.integrations.nnunet import importer as nnunet
+from ensemble_operator.integration_registry import list_hooks
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.util.installation import suggest_extras, suggest_packages
 
-IMPORTERS: Sequence[Importer] = (
-    autogluon.IMPORTER,
-    nnunet.IMPORTER,
-    lightgbm_cv.IMPORTER,
-    scikit_learn.IMPORTER,
-)  # fmt: skip
-"""The first importer that recognizes a path reads it."""
+
+@cache
+def list_importers() -> Sequence[Importer]:
+    """Return the importers of the integrations, followed by those of single files."""
+    return (*list_hooks("importer"), lightgbm_cv.IMPORTER, scikit_learn.IMPORTER)
 
 
 def find_importer(path: Path) -> Importer | None:
-    """Return the importer that recognizes a folder or file."""
-    return next((importer for importer in IMPORTERS if importer.recognize(path)), None)
+    """Return the first importer that recognizes a folder or file."""
+    return next((importer for importer in list_importers() if importer.recognize(path)), None)
 
 
 def reject_saved_ensemble(folder: Path) -> None:

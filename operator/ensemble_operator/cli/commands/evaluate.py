@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.cli.output import OutputFormat, emit, save_html
 from ensemble_operator.evaluation.ensemble import EvaluateOptions, evaluate_ensemble, write_evaluation
-from ensemble_operator.integrations.nnunet.evaluation import evaluate_scans, write_patch_cascade
-from ensemble_operator.integrations.nnunet.masks import is_nnunet
+from ensemble_operator.evaluation.evaluator import Evaluator
+from ensemble_operator.integration_registry import find_hook
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.reports.evaluation import render_evaluation, render_evaluation_html
 from ensemble_runtime.errors import DataError
@@ -21,8 +20,15 @@ def show_evaluation(file: Path, options: EvaluateOptions, html: Path | None, out
         EnsembleError: The manifest, a model or a device is invalid or missing, or the data does not match the inputs.
     """
     manifest = read_manifest(file, to_evaluate=True)
-    if is_nnunet(manifest.ensemble.spec):
-        _show_mask_evaluation(file, manifest, options, html, output)
+    transform_types = [transform.type for transform in manifest.ensemble.spec.transforms or ()]
+    evaluator: Evaluator | None = find_hook("evaluator", transform_types[:1])
+    if evaluator is not None:
+        if html is not None:
+            raise DataError(f"--html: does not apply to an ensemble with the transform {transform_types[0]}; remove it")
+        result = evaluator(manifest, options)
+        emit(output, result.document, result.render)
+        if options.write:
+            result.write(file)
         return
     evaluation = evaluate_ensemble(file, options)
     emit(output, evaluation.report, lambda: render_evaluation(evaluation.report))
@@ -30,20 +36,3 @@ def show_evaluation(file: Path, options: EvaluateOptions, html: Path | None, out
         save_html(html, render_evaluation_html(evaluation.name, evaluation.report))
     if options.write:
         write_evaluation(file, evaluation, options)
-
-
-def _show_mask_evaluation(
-    file: Path, manifest: Manifest, options: EvaluateOptions, html: Path | None, output: OutputFormat
-) -> None:
-    if not isinstance(options.data, Path):
-        raise DataError("--log: does not apply to an nnU-Net ensemble; pass its scans with --data")
-    for option, value in {"--html": html, "--metric": options.metric, "--target": options.target}.items():
-        if value is not None:
-            raise DataError(f"{option}: does not apply to an nnU-Net ensemble; remove it")
-    if options.write and options.agreement is None:
-        raise DataError("--write: folds have no weights to fit; add --agreement DICE to calibrate a cascade")
-    labels = None if options.labels is None else Path(options.labels)
-    report = evaluate_scans(manifest, options.data, labels, options.agreement, options.profiles)
-    emit(output, report.to_document(), report.render)
-    if options.write:
-        write_patch_cascade(file, manifest.ensemble.spec, report)

@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from ensemble_operator.api.ensemble import EnsembleSpec
@@ -17,6 +18,8 @@ from ensemble_operator.client.server import describe_model
 from ensemble_operator.data.file_layout import Item
 from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.data.items import list_items
+from ensemble_operator.evaluation.ensemble import EvaluateOptions
+from ensemble_operator.evaluation.evaluator import EvaluatorResult
 from ensemble_operator.integrations.nnunet.layout import find_labels
 from ensemble_operator.integrations.nnunet.masks import (
     Masks,
@@ -65,6 +68,21 @@ class _Runner:
             masks = write_masks(server.model, self._cases, folder, get_file_ending(spec))
         self.runs.append(_Run(spec, masks))
         return masks
+
+
+def evaluate_manifest(manifest: Manifest, options: EvaluateOptions) -> EvaluatorResult:
+    """Check the options of `evaluate`, and run `evaluate_scans`."""
+    if not isinstance(options.data, Path):
+        raise DataError("--log: does not apply to an nnU-Net ensemble; pass its scans with --data")
+    for option, value in {"--metric": options.metric, "--target": options.target}.items():
+        if value is not None:
+            raise DataError(f"{option}: does not apply to an nnU-Net ensemble; remove it")
+    if options.write and options.agreement is None:
+        raise DataError("--write: folds have no weights to fit; add --agreement DICE to calibrate a cascade")
+    labels = None if options.labels is None else Path(options.labels)
+    report = evaluate_scans(manifest, options.data, labels, options.agreement, options.profiles)
+    write = partial(write_patch_cascade, spec=manifest.ensemble.spec, report=report)
+    return EvaluatorResult(report.to_document(), report.render, write)
 
 
 def evaluate_scans(

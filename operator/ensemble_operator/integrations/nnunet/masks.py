@@ -32,11 +32,6 @@ class Masks:
     """The mean time from sending a scan to receiving its mask."""
 
 
-def is_nnunet(spec: EnsembleSpec) -> bool:
-    """Return whether the items of an ensemble are scans for nnU-Net."""
-    return spec.transforms is not None and spec.transforms[0].type == NnUNetOptions.type_name
-
-
 def fetch_plans(spec: EnsembleSpec) -> Path:
     """Return the local path of the NnUNet transform's file, after its digest has been checked."""
     assert spec.transforms is not None and spec.transforms[0].files is not None
