@@ -165,15 +165,21 @@ Start = Callable[..., Ensemble]
 
 @pytest.fixture
 def start(fork_server: Any, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Start]:
-    """start(config, "script", *arguments) starts an ensemble whose gateway runs a coroutine of the test's file."""
+    """start(config, "script", *arguments) starts an ensemble whose gateway runs a coroutine of the test's file.
+
+    `constants` replaces constants of the runtime's modules, by their dotted names.
+    """
     started: list[Ensemble] = []
 
-    def start_one(config: RuntimeConfig, script: str = "nothing", *arguments: Any) -> Ensemble:
+    def start_one(
+        config: RuntimeConfig, script: str = "nothing", *arguments: Any, constants: dict[str, Any] | None = None
+    ) -> Ensemble:
         inbox, outbox = fork_server.Pipe(duplex=False)
         folder = tmp_path / str(len(started))
         folder.mkdir()
         job = (config.model_dump_json(by_alias=True), str(folder), str(request.path), script, arguments, outbox)
-        process = fork_server.Process(target=runpy.run_path, args=(str(DRIVER), {"job": job}, "<driver>"))
+        variables = {"job": job, "constants": constants or {}}
+        process = fork_server.Process(target=runpy.run_path, args=(str(DRIVER), variables, "<driver>"))
         process.start()
         outbox.close()
         started.append(Ensemble(process, inbox, folder))
@@ -192,8 +198,8 @@ def start(fork_server: Any, tmp_path: Path, request: pytest.FixtureRequest) -> I
 def run(start: Start) -> Callable[..., Any]:
     """run(config, "script", *arguments) returns the script's result and checks for a clean shutdown."""
 
-    def run_to_the_end(config: RuntimeConfig, script: str, *arguments: Any) -> Any:
-        ensemble = start(config, script, *arguments)
+    def run_to_the_end(config: RuntimeConfig, script: str, *arguments: Any, **options: Any) -> Any:
+        ensemble = start(config, script, *arguments, **options)
         result = ensemble.hear()
         assert ensemble.exit_code() == 0, ensemble.log()
         ensemble.assert_gone()

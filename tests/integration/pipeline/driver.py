@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 import uvloop
 
 from ensemble_runtime.backends.simulated import simulated_outputs
@@ -223,4 +224,6 @@ def main(config: str, files: str, script_file: str, script: str, arguments: tupl
 
 
 if __name__ == "<driver>":
+    for name, value in constants.items():  # noqa: F821  # given by run_path
+        pytest.MonkeyPatch().setattr(name, value)
     sys.exit(main(*job))  # noqa: F821  # given by run_path

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -72,8 +73,14 @@ def test_hundreds_of_prediction_processes_serve(
 async def compete_for_busy_device(client: Any) -> None:
     """At any speed, c may take the busy device only when the backlog of a has shrunk to its own."""
     many, few = 60, 12
-    submitted = [client.submit(client.rows(8), only=("a", "b"), min_members=2) for _ in range(many)]
-    submitted += [client.submit(client.rows(8), only=("c",), min_members=1) for _ in range(few)]
+    backlogs = {"a": 8 * many, "b": 8 * many, "c": 8 * few}
+    # No process may compare the backlogs while they are still growing.
+    with ExitStack() as stack:
+        for pid in {cell.pid for cell in client.batcher.health().cells}:
+            stack.enter_context(suspended(pid))
+        submitted = [client.submit(client.rows(8), only=("a", "b"), min_members=2) for _ in range(many)]
+        submitted += [client.submit(client.rows(8), only=("c",), min_members=1) for _ in range(few)]
+        await client.until(lambda: client.batcher.health().queue_rows == backlogs)
 
     def has_finished() -> bool:
         batches_of_c = client.cells("c")[0].batches  # first, because both counters grow
@@ -90,8 +97,10 @@ def test_member_runs_on_the_less_busy_device(
 ) -> None:
     cells = [("busy", "a", 8), ("busy", "b", 8), ("busy", "c", 8), ("free", "c", 8)]
     seconds = {"a": 0.004, "b": 0.004, "c": 0.02}
-    serving = {"hosting": hosting, "queueRows": 1024}
-    run(simulated(["a", "b", "c"], cells, seconds, serving=serving), "compete_for_busy_device")
+    serving = {"hosting": hosting, "queueRows": 1024, **PATIENT}
+    # After this timeout, a waiter takes the device out of turn, in case the process that should wake it has died.
+    constants = {"ensemble_runtime.workers.device_turns._TIMEOUT": 3600.0}
+    run(simulated(["a", "b", "c"], cells, seconds, serving=serving), "compete_for_busy_device", constants=constants)
 
 
 async def open_descriptors(client: Any) -> int:
