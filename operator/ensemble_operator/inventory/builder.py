@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import replace
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import (
@@ -32,8 +32,8 @@ from ensemble_operator.inventory.slices import (
     find_unknown_drivers,
     offer_published_gpus,
 )
-from ensemble_operator.inventory.static import StaticInventory, assume_node_record, offer_static_gpus
-from ensemble_operator.inventory.usage import ClaimUsage, PodUsage, collect_foreign_devices
+from ensemble_operator.inventory.static import StaticInventory, StaticNode, assume_node_record, offer_static_gpus
+from ensemble_operator.inventory.usage import ClaimUsage, DeviceId, PodUsage, collect_foreign_devices
 
 GPU_RESERVE_BYTES = 600 * 2**20
 LINUX = ("linux",)
@@ -76,83 +76,189 @@ def build_inventory(
         taint_rules: Device taints that do not appear in the slices.
         preemptible_below: Other workloads' GPU pods of lower priority become occupants, whose GPUs are listed too.
     """
-    held, broken, kept, slices = held or {}, broken or {}, kept or {}, tuple(slices)
+    held = held or {}
+    broken = broken or {}
+    kept = kept or {}
+    slices = tuple(slices)
     claims = tuple(claims)
-    taken: dict[str, Counter[str]] = {}
-    preemptible: dict[str, list[PodUsage]] = {}
-    bound: set[tuple[str, str]] = set()
-    for pod in pods:
-        node = pod.node or next((name for name, _ in pod.holds or ()), "")
-        taken.setdefault(node, Counter()).update(pod.requests if pod.holds is None else pod.beyond)
-        taken[node]["pods"] += 1
-        bound.update(pod.holds or () if pod.node else ())
-        is_lower = preemptible_below is not None and pod.priority < preemptible_below
-        if is_lower and pod.holds is None and not pod.daemon and select_gpu_requests(pod.requests):
-            preemptible.setdefault(node, []).append(pod)
-    strangers = find_unknown_drivers(slices, drivers)
+    static_nodes = static.nodes if static else {}
+
+    # 1. Sum what the pods use on each node.
+    usage_by_node, bound_gpus = _sum_usage(pods, preemptible_below)
+
+    # 2. Read what the DRA drivers publish.
     foreign = collect_foreign_devices(claims)
-    releasing = {device for claim in claims if claim.shared and claim.deleting for device in claim.devices}
-    offers = offer_published_gpus(slices, foreign, held, reserve_bytes, drivers, taint_rules, releasing)
-    known = static.nodes if static else {}
-    records = {node.name: node for node in nodes}
-    records |= {name: assume_node_record(node) for name, node in known.items() if name not in records}
-    slices_by_node: dict[str, list[ResourceSlice]] = {}
+    releasing = _list_releasing_devices(claims)
+    published = offer_published_gpus(slices, foreign, held, reserve_bytes, drivers, taint_rules, releasing)
+    unknown_drivers = find_unknown_drivers(slices, drivers)
+    slices_by_node = _group_slices(slices)
+
+    inventory = []
+    for record in _list_records(nodes, static_nodes):
+        name = record.name
+        usage = usage_by_node[name]
+        held_gpus = held.get(name, ())
+
+        # 3. Take the node's GPUs from one source. The static inventory is authoritative.
+        if name in static_nodes:
+            source = InventorySource.STATIC
+            offer = offer_static_gpus(static_nodes[name], usage.sum_firm_requests(), held_gpus, reserve_bytes)
+        else:
+            if usage.preemptible and _has_shared_gpus(record):
+                usage.preemptible.clear()  # kube-scheduler preempts nothing while a shared GPU has slots left
+            source, offer = _discover_gpus(
+                record, published.get(name), usage, held_gpus, broken.get(name, ()), reserve_bytes
+            )
+            offer = _add_held_gpus(offer, [device.whole for device in kept.get(name, ())])
+
+        # 4. Add its free resources, and the pods that could be preempted.
+        occupants = _assign_occupants(usage.preemptible, offer.devices, held_gpus, bound_gpus)
+        node = _build_node(
+            record,
+            source,
+            offer,
+            usage.requests,
+            occupants,
+            slices=slices_by_node[name],
+            unknown_drivers=unknown_drivers.get(name, ()),
+            platforms=platforms,
+        )
+        inventory.append(node)
+    return Inventory(tuple(inventory))
+
+
+@dataclass
+class _NodeUsage:
+    """What the pods of one node request."""
+
+    requests: Counter[str] = field(default_factory=Counter)
+    preemptible: list[PodUsage] = field(default_factory=list)
+
+    def sum_firm_requests(self) -> Counter[str]:
+        """Return the requests that preemption cannot free."""
+        requests = self.requests
+        for pod in self.preemptible:
+            requests = requests - Counter(pod.requests)
+        return requests
+
+
+def _sum_usage(
+    pods: Iterable[PodUsage], preemptible_below: int | None
+) -> tuple[defaultdict[str, _NodeUsage], set[tuple[str, str]]]:
+    """Return the usage by node, and the node and name of each device that a scheduled pod of ours holds."""
+    usage_by_node: defaultdict[str, _NodeUsage] = defaultdict(_NodeUsage)
+    bound_gpus: set[tuple[str, str]] = set()
+    for pod in pods:
+        devices = pod.holds or ()
+        if pod.node:
+            bound_gpus.update(devices)
+        # A pending pod of ours counts on the node for which it was planned.
+        node = pod.node or next((name for name, _ in devices), "")
+        usage = usage_by_node[node]
+        is_foreign = pod.holds is None
+        usage.requests.update(pod.requests if is_foreign else pod.beyond)
+        usage.requests["pods"] += 1
+        has_lower_priority = preemptible_below is not None and pod.priority < preemptible_below
+        if has_lower_priority and is_foreign and not pod.daemon and select_gpu_requests(pod.requests):
+            usage.preemptible.append(pod)
+    return usage_by_node, bound_gpus
+
+
+def _list_releasing_devices(claims: Iterable[ClaimUsage]) -> set[DeviceId]:
+    """Return the devices of shared claims that are being deleted."""
+    devices: set[DeviceId] = set()
+    for claim in claims:
+        if claim.shared and claim.deleting:
+            devices.update(claim.devices)
+    return devices
+
+
+def _group_slices(slices: Iterable[ResourceSlice]) -> defaultdict[str, list[ResourceSlice]]:
+    """Return the slices of each node, with the newest generation first."""
+    slices_by_node = defaultdict(list)
     for part in sorted(slices, key=lambda part: (-part.generation, part.name)):
         for name in {device.node for device in part.devices}:
-            slices_by_node.setdefault(name, []).append(part)
-    found = []
-    for name in sorted(records):
-        record, use, ours = records[name], taken.get(name, Counter()), held.get(name, ())
-        lower = preemptible.get(name, ())
-        if lower and name not in known and any(find_sharing_strategy(record, r) for r in list_gpu_resources(record)):
-            lower = ()  # kube-scheduler preempts nothing while a shared GPU has slots left
-        firm = use - sum((Counter(pod.requests) for pod in lower), Counter[str]()) if lower else use
-        if name in known:
-            source, offer = InventorySource.STATIC, offer_static_gpus(known[name], firm, ours, reserve_bytes)
-        elif list_gpu_resources(record) and name in offers:
-            source, offer = InventorySource.NONE, GpuOffer(notes=(_CONFLICTING_SOURCES,))
-        elif name in offers:
-            source, offer = InventorySource.RESOURCE_SLICES, offers[name]
-        elif list_gpu_resources(record):
-            source = InventorySource.LABELS
-            offer = offer_labelled_gpus(record, firm, ours, reserve_bytes, broken.get(name, ()))
-        else:
-            source, offer = InventorySource.NONE, GpuOffer()
-        if source is not InventorySource.STATIC:  # the static inventory is authoritative
-            offer = _add_held_gpus(offer, [device.whole for device in kept.get(name, ())])
-        ignored = (f"driver {driver} is not a known GPU driver" for driver in strangers.get(name, ()))
-        by_type = {gpu.type: gpu for gpu in offer.devices}
-        gpus = {kind: read_gpu_platform(gpu, record, slices_by_node.get(name, ())) for kind, gpu in by_type.items()}
-        cpu, memory = record.allocatable.get("cpu", 0), record.allocatable.get("memory", 0)
-        listed = Node(
-            name=name,
-            ready=record.ready,
-            excluded=_explain_exclusion(record, platforms),
-            devices=offer.devices,
-            cpu_millis=cpu,
-            memory_bytes=memory,
-            cpu_free_millis=max(0, cpu - use["cpu"]),
-            memory_free_bytes=max(0, memory - use["memory"]),
-            taints=record.taints,
-            pods_free=record.allocatable.get("pods", UNLIMITED_PODS) - use["pods"],
-            labels=record.labels,
-            source=source,
-            notes=(*offer.notes, *sorted(ignored), *describe_other_vendors(record.allocatable)),
-            memory_deficit_bytes=max(0, use["memory"] - memory),
-            occupants=_assign_occupants(lower, offer.devices, ours, bound) if lower else (),
-            foreign_gpus=sum(select_gpu_requests(use).values()) + len(offer.barred),
-            removable=KARPENTER_POOL in record.labels,
-            gpu_platforms=gpus,
-            closed_gpus=offer.closed,
-        )
-        found.append(listed)
-    return Inventory(tuple(found))
+            slices_by_node[name].append(part)
+    return slices_by_node
+
+
+def _list_records(nodes: Iterable[NodeRecord], static_nodes: Mapping[str, StaticNode]) -> list[NodeRecord]:
+    """Return the cluster's nodes and those that only the static inventory has, in the order of their names."""
+    records = {node.name: node for node in nodes}
+    for name, node in static_nodes.items():
+        if name not in records:
+            records[name] = assume_node_record(node)
+    return [records[name] for name in sorted(records)]
+
+
+def _has_shared_gpus(record: NodeRecord) -> bool:
+    return any(find_sharing_strategy(record, resource) for resource in list_gpu_resources(record))
+
+
+def _discover_gpus(
+    record: NodeRecord,
+    published: GpuOffer | None,
+    usage: _NodeUsage,
+    held: Collection[str],
+    broken: Collection[str],
+    reserve_bytes: int,
+) -> tuple[InventorySource, GpuOffer]:
+    """Return the GPUs that a node's DRA driver has `published`, or else those of its device plugin."""
+    has_device_plugin = bool(list_gpu_resources(record))
+    if published is not None and has_device_plugin:
+        return InventorySource.NONE, GpuOffer(notes=(_CONFLICTING_SOURCES,))
+    if published is not None:
+        return InventorySource.RESOURCE_SLICES, published
+    if has_device_plugin:
+        offer = offer_labelled_gpus(record, usage.sum_firm_requests(), held, reserve_bytes, broken)
+        return InventorySource.LABELS, offer
+    return InventorySource.NONE, GpuOffer()
+
+
+def _build_node(
+    record: NodeRecord,
+    source: InventorySource,
+    offer: GpuOffer,
+    requests: Counter[str],
+    occupants: tuple[Occupant, ...],
+    *,
+    slices: Sequence[ResourceSlice],
+    unknown_drivers: Iterable[str],
+    platforms: Collection[str],
+) -> Node:
+    driver_notes = sorted(f"driver {driver} is not a known GPU driver" for driver in unknown_drivers)
+    gpu_by_type = {gpu.type: gpu for gpu in offer.devices}
+    cpu = record.allocatable.get("cpu", 0)
+    memory = record.allocatable.get("memory", 0)
+    return Node(
+        name=record.name,
+        ready=record.ready,
+        excluded=_explain_exclusion(record, platforms),
+        devices=offer.devices,
+        cpu_millis=cpu,
+        memory_bytes=memory,
+        cpu_free_millis=max(0, cpu - requests["cpu"]),
+        memory_free_bytes=max(0, memory - requests["memory"]),
+        taints=record.taints,
+        pods_free=record.allocatable.get("pods", UNLIMITED_PODS) - requests["pods"],
+        labels=record.labels,
+        source=source,
+        notes=(*offer.notes, *driver_notes, *describe_other_vendors(record.allocatable)),
+        memory_deficit_bytes=max(0, requests["memory"] - memory),
+        occupants=occupants,
+        foreign_gpus=sum(select_gpu_requests(requests).values()) + len(offer.barred),
+        removable=KARPENTER_POOL in record.labels,
+        gpu_platforms={kind: read_gpu_platform(gpu, record, slices) for kind, gpu in gpu_by_type.items()},
+        closed_gpus=offer.closed,
+    )
 
 
 def _assign_occupants(
-    pods: Iterable[PodUsage], devices: Iterable[Device], held: Collection[str], bound: Collection[tuple[str, str]]
+    pods: Collection[PodUsage], devices: Iterable[Device], held: Collection[str], bound: Collection[tuple[str, str]]
 ) -> tuple[Occupant, ...]:
     """Assign a node's anonymous GPUs to preemptible pods. The lowest priorities get those of our pending pods."""
+    if not pods:
+        return ()
     unbound = [device.name for device in devices if device.uuid is None and (device.node, device.name) not in bound]
     left = sorted(unbound, key=lambda name: name not in held)[::-1]
     found = []

@@ -31,7 +31,8 @@ from ensemble_runtime.partition.execute import gpu_runs
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.execute.program import Run
 from ensemble_runtime.partition.execute.sessions import make_run_callable
-from ensemble_runtime.partition.execute.shared_tensors import ByteRange, plan_transfers
+from ensemble_runtime.partition.execute.shared_tensors import ByteRange
+from ensemble_runtime.partition.execute.transfers import plan_transfers
 from ensemble_runtime.partition.graph import Placement, parse_graph
 from ensemble_runtime.partition.measure import measure_links, measure_operators
 from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_split

@@ -21,16 +21,8 @@ from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemble_runtime.partition.execute.program import Run
 from ensemble_runtime.partition.execute.second_process import FlagChannel
 from ensemble_runtime.partition.execute.sessions import AsyncRuns, make_run_callable
-from ensemble_runtime.partition.execute.shared_tensors import (
-    GPU,
-    BindingArguments,
-    ByteRange,
-    HostMemory,
-    RunTransfers,
-    TransferPlan,
-    pin_pages,
-    plan_transfers,
-)
+from ensemble_runtime.partition.execute.shared_tensors import BindingArguments, ByteRange, HostMemory, pin_pages
+from ensemble_runtime.partition.execute.transfers import GPU, RunTransfers, TransferPlan, plan_transfers
 
 logger = logging.getLogger(__name__)
 
