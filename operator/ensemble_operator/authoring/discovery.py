@@ -18,7 +18,7 @@ from ensemble_operator.messages import format_names, note
 from ensemble_runtime.config.formats import is_model_file, model_suffixes
 from ensemble_runtime.config.model_description import METADATA_FILES, ResolvedModel
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.util.model_files import identify_unsupported
+from ensemble_runtime.model_files import identify_unsupported
 
 _SOURCE_FILES = frozenset({"MLmodel", "config.pbtxt"})
 """Files that make their folder an MLflow model or a Triton model."""

@@ -9,7 +9,7 @@ from ensemble_operator.authoring.generate import derive_member_names
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.messages import note, progress
 from ensemble_runtime.errors import ManifestError, ModelUnavailableError
-from ensemble_runtime.util.model_files import CHECKPOINT_SUFFIXES, HUB_CONFIGS, HUB_WEIGHTS
+from ensemble_runtime.model_files import CHECKPOINT_SUFFIXES, HUB_CONFIGS, HUB_WEIGHTS
 
 
 def export_models(arguments: Sequence[str], to: Path, options: Mapping[str, object]) -> None:

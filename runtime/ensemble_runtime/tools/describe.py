@@ -38,17 +38,13 @@ from ensemble_runtime.config.model_description import (
     TensorSignature,
 )
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
-from ensemble_runtime.integrations.ultralytics.metadata import fix_image_size
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.tables.synthetic_texts import synthetic_texts
-from ensemble_runtime.tools.hub_metadata import (
-    read_hub_metadata,
-    with_audio_length,
-    with_classes,
-)
+from ensemble_runtime.tools.metadata import read_metadata, with_audio_length, with_classes
 from ensemble_runtime.tools.sample_rows import keep_first_rows, make_rows, with_sample_rows
 from ensemble_runtime.tools.sibling_files import SiblingFiles
 from ensemble_runtime.tools.tokenizer_files import find_tokenizer
+from ensemble_runtime.util.registry import PluginError
 
 logger = logging.getLogger(__name__)
 
@@ -87,39 +83,48 @@ def _describe_files(request: DescriptionRequest, cache: Path) -> Iterator[Descri
             yield DescribedModel(file=file, refused="inspecting it runs its code; if you trust it, pass --allow-code")
             continue
         try:
-            digest = request.digests.get(file)
-            if digest is None:
-                digest = fetch(make_trusted_source(path, signature), cache).sha256
-            resolved = request.resolved.get(file, ResolvedModel())
-            declared = signature.model_copy(update={"inputs": resolved.inputs})
-            complete = _complete_signature(signature, [declared, *known], request)
-            siblings = SiblingFiles(file if file in request.digests else path.as_uri(), cache)
-            evidence = _read_evidence(path, signature.format)
-            metadata = read_hub_metadata(siblings, resolved.metadata | evidence.metadata | _name_features(signature))
-            complete = fix_image_size(complete, metadata.ultralytics, is_stated=bool(request.shapes))
-            complete, observed = _run_model(path, complete, request.table)
-            observed = with_audio_length(observed, complete, metadata.sampling_rate)
-            observed = _with_operators(observed, evidence)
-            if any(x.datatype is Datatype.FP64 for x in observed.outputs):
-                complete = _with_float64_inputs(complete, signature)
-            wanted = request.tokenizers or any(x.name == "input_ids" for x in complete.inputs)
-            yield DescribedModel(
-                file=file,
-                sha256=digest,
-                architecture=architecture_hash(path, signature.format),
-                signature=complete,
-                sample=with_classes(observed, metadata.classes),
-                images=metadata.images,
-                ultralytics=metadata.ultralytics,
-                tokenizer=find_tokenizer(siblings, is_required=request.tokenizers) if wanted else None,
-                pairs=metadata.pairs,
-                task=metadata.task,
-                classes=metadata.classes,
-                columns=metadata.columns,
-                unread=siblings.unread,
-            )
+            yield _describe_file(file, path, signature, known, request, cache)
+        except PluginError as error:  # a rejected file in a folder would only be skipped
+            raise PluginError(f"{path.name}: {error}") from error
         except EnsembleError as error:
             yield DescribedModel(file=file, refused=str(error))
+
+
+def _describe_file(
+    file: str, path: Path, signature: Signature, known: Sequence[Signature], request: DescriptionRequest, cache: Path
+) -> DescribedModel:
+    digest = request.digests.get(file)
+    if digest is None:
+        digest = fetch(make_trusted_source(path, signature), cache).sha256
+    resolved = request.resolved.get(file, ResolvedModel())
+    declared = signature.model_copy(update={"inputs": resolved.inputs})
+    complete = _complete_signature(signature, [declared, *known], request)
+    siblings = SiblingFiles(file if file in request.digests else path.as_uri(), cache)
+    evidence = _read_evidence(path, signature.format)
+    metadata = read_metadata(siblings, resolved.metadata | evidence.metadata | _name_features(signature))
+    if metadata.fit_signature is not None and not request.shapes:
+        complete = metadata.fit_signature(complete)
+    complete, observed = _run_model(path, complete, request.table)
+    observed = with_audio_length(observed, complete, metadata.sampling_rate)
+    observed = _with_operators(observed, evidence)
+    if any(x.datatype is Datatype.FP64 for x in observed.outputs):
+        complete = _with_float64_inputs(complete, signature)
+    wanted = request.tokenizers or any(x.name == "input_ids" for x in complete.inputs)
+    return DescribedModel(
+        file=file,
+        sha256=digest,
+        architecture=architecture_hash(path, signature.format),
+        signature=complete,
+        sample=with_classes(observed, metadata.classes),
+        images=metadata.images,
+        ultralytics=metadata.ultralytics,
+        tokenizer=find_tokenizer(siblings, is_required=request.tokenizers) if wanted else None,
+        pairs=metadata.pairs,
+        task=metadata.task,
+        classes=metadata.classes,
+        columns=metadata.columns,
+        unread=siblings.unread,
+    )
 
 
 def _name_features(signature: Signature) -> dict[str, str]:

@@ -20,8 +20,8 @@ from ensemble_runtime.config import Member, ModelFormat, OutputKind, TensorSpec
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.library_check import LibraryCheckRequest, MemberCheck
 from ensemble_runtime.config.tolerances import Tolerance
-from ensemble_runtime.integrations.huggingface.text_reference import open_text_reference
 from ensemble_runtime.storage.cache import fetch
+from ensemble_runtime.tools.hooks import load_hooks
 from ensemble_runtime.util.optional_dependencies import install_hint
 from ensemble_runtime.verification.alignment import Alignment
 from ensemble_runtime.verification.diagnosis import Mismatch, find_cause
@@ -32,6 +32,8 @@ from ensemble_runtime.verification.libraries.stacks import add_stacked_columns, 
 from ensemble_runtime.verification.libraries.tables import open_table_reference
 
 OpenReference = Callable[[Subject, UserRows], Reference]
+ChooseReference = Callable[[Member], OpenReference | None]
+"""Returns how an integration runs a member, or None if the member is not of its library."""
 
 _REFERENCES: dict[tuple[str, str | None], OpenReference] = {
     (ModelFormat.XGBOOST, None): open_table_reference,
@@ -41,9 +43,6 @@ _REFERENCES: dict[tuple[str, str | None], OpenReference] = {
     (ModelFormat.ONNX, None): open_onnx_reference,
     (ModelFormat.TORCH_SCRIPT, None): open_torch_reference,
     (ModelFormat.TORCH_EXPORT, None): open_torch_reference,
-    (ModelFormat.ONNX, ModelFormat.TOKENIZER): open_text_reference,
-    (ModelFormat.TORCH_SCRIPT, ModelFormat.TOKENIZER): open_text_reference,
-    (ModelFormat.TORCH_EXPORT, ModelFormat.TOKENIZER): open_text_reference,
 }
 """The references, by the formats of a member's model and of its `prepare`."""
 
@@ -68,6 +67,10 @@ def _choose_reference(member: Member) -> OpenReference:
         raise NoReferenceError("its dropout makes every result different")
     if format_info(member.model.format).runs_code:
         raise NoReferenceError("the server already runs the user's own code; use --expected")
+    choosers: list[ChooseReference] = load_hooks("reference")
+    for choose in choosers:
+        if open_reference := choose(member):
+            return open_reference
     prepare = None if member.prepare is None else member.prepare.format
     if (member.model.format, prepare) in _REFERENCES:
         return _REFERENCES[member.model.format, prepare]

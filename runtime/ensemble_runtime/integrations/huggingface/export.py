@@ -18,9 +18,9 @@ from transformers.utils import cached_file
 from ensemble_runtime.backends.tokenizer import TOKEN_TENSORS
 from ensemble_runtime.config.model_description import EXPORT_SOURCE_KEY
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
+from ensemble_runtime.integrations.huggingface.image_preprocessing import parse_image_preprocessing
 from ensemble_runtime.tools.export.checkpoint import read_checkpoint
 from ensemble_runtime.tools.export.job import ExportJob, Tensors, format_keys, make_examples
-from ensemble_runtime.tools.hub_metadata import parse_image_preprocessing
 
 _HEADS = {
     "SequenceClassification": ("logits",),

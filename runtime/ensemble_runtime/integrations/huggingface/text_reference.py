@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 
 import numpy as np
 
-from ensemble_runtime.config import ModelFormat, ModelSource
+from ensemble_runtime.config import Member, ModelFormat, ModelSource
 from ensemble_runtime.config.model_description import EXPORT_SOURCE_KEY
 from ensemble_runtime.verification.libraries.base import (
     Array,
@@ -99,6 +99,13 @@ class _Pipeline:
         traits["have capital letters, so check the tokenizer's casing"] = np.array([x != x.lower() for x in joined])
         traits["have characters beyond ASCII, so check the tokenizer"] = np.array([not x.isascii() for x in joined])
         return traits
+
+
+def choose_reference(member: Member) -> Callable[[Subject, UserRows], Reference] | None:
+    """Return the reference of a network that has a tokenizer."""
+    has_tokenizer = member.prepare is not None and member.prepare.format == ModelFormat.TOKENIZER
+    is_network = member.model.format in (ModelFormat.ONNX, ModelFormat.TORCH_SCRIPT, ModelFormat.TORCH_EXPORT)
+    return open_text_reference if has_tokenizer and is_network else None
 
 
 def open_text_reference(subject: Subject, rows: UserRows) -> Reference:

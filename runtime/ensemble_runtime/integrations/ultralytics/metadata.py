@@ -4,13 +4,25 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from pydantic import ValidationError
 
 from ensemble_runtime.config.model_description import ImagePreprocessing, Signature, UltralyticsExport
+from ensemble_runtime.tools.metadata import MetadataSources, ModelMetadata
 
 _QUERY_HEAD = re.compile(r"rt-?detr", re.IGNORECASE)
+
+
+def read_metadata(sources: MetadataSources, metadata: ModelMetadata) -> ModelMetadata:
+    """Add the image size, the kind of head, and a classifier's preprocessing."""
+    export = parse_export(sources.embedded)
+    if export is None:
+        return metadata
+    images = describe_preprocessing(export)
+    return replace(metadata, images=images, ultralytics=export, fit_signature=partial(_fix_image_size, export))
 
 
 def parse_export(metadata: Mapping[str, Any]) -> UltralyticsExport | None:
@@ -50,12 +62,9 @@ def describe_preprocessing(export: UltralyticsExport) -> ImagePreprocessing | No
     )
 
 
-def fix_image_size(signature: Signature, export: UltralyticsExport | None, *, is_stated: bool) -> Signature:
-    """Give a variable image the size of the export, unless the user has stated its shape.
-
-    A detector rejects the sizes that its stride does not divide.
-    """
-    if export is None or is_stated or len(signature.inputs) != 1:
+def _fix_image_size(export: UltralyticsExport, signature: Signature) -> Signature:
+    """Give a variable image the size of the export. A detector rejects the sizes that its stride does not divide."""
+    if len(signature.inputs) != 1:
         return signature
     (image,) = signature.inputs
     if image.shape is None or image.shape[2:] != (-1, -1):

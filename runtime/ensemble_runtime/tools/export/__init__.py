@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 import tempfile
 import warnings
+from collections.abc import Callable
 from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
@@ -15,9 +16,13 @@ from typing import Any
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.tools.export.job import ExportJob, ExportRequest
+from ensemble_runtime.tools.hooks import require_hook
 from ensemble_runtime.util.optional_dependencies import install_hint
 
 __all__ = ["ExportRequest", "export"]
+
+ExportRepository = Callable[[ExportJob], None]
+"""Exports a model that is a folder or a repository."""
 
 
 def export(request: ExportRequest) -> dict[str, Any]:
@@ -59,8 +64,7 @@ def _run(job: ExportJob) -> None:
     """Run the exporter for the source. Each imports only its own libraries, which takes seconds."""
     path = Path(job.request.repository)
     if not path.is_file():
-        from ensemble_runtime.integrations.huggingface.export import export_repository
-
+        export_repository: ExportRepository = require_hook("huggingface", "export")
         export_repository(job)
     elif path.suffix == ".keras":
         from ensemble_runtime.tools.export.keras_file import export_keras

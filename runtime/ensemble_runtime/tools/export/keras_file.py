@@ -11,8 +11,8 @@ import torch
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
+from ensemble_runtime.model_files import identify_unsupported
 from ensemble_runtime.tools.export.job import ExportJob, Tensors, make_examples, name_outputs
-from ensemble_runtime.util.model_files import identify_unsupported
 
 
 def export_keras(job: ExportJob, path: Path) -> None:

@@ -10,17 +10,17 @@ import pytest
 
 from ensemble_runtime.config import Datatype, ModelFormat
 from ensemble_runtime.config.model_description import Sample, Signature, TensorSignature
-from ensemble_runtime.tools.hub_metadata import HubMetadata, read_hub_metadata, with_audio_length
+from ensemble_runtime.tools.metadata import ModelMetadata, read_metadata, with_audio_length
 from ensemble_runtime.tools.sibling_files import SiblingFiles
 
 NORMAL = {"image_mean": [0.5, 0.5, 0.5], "image_std": [0.5, 0.5, 0.5]}
 
 
-def parse_metadata(folder: Path, **files: Any) -> HubMetadata:
+def parse_metadata(folder: Path, **files: Any) -> ModelMetadata:
     """Write metadata files next to a model and parse them."""
     for name, content in files.items():
         (folder / f"{name}.json").write_text(content if isinstance(content, str) else json.dumps(content))
-    return read_hub_metadata(SiblingFiles((folder / "model.onnx").as_uri(), folder / "cache"))
+    return read_metadata(SiblingFiles((folder / "model.onnx").as_uri(), folder / "cache"))
 
 
 @pytest.mark.parametrize(
