@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from ensemble_runtime.util.registry import PluginError, Registry
 
-Hook = Literal["importer", "reference", "layout", "evaluator"]
+Hook = Literal["importer", "reference", "layout", "evaluator", "signature"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,6 +28,8 @@ class Integration:
     """A `FileLayout`, which groups the files of `--data` into items."""
     evaluator: str | None = None
     """A function from a `Manifest` and `EvaluateOptions` to an `EvaluatorResult`, which replaces `evaluate`."""
+    signature: str | None = None
+    """Internal: a function that infers the inputs and the transforms for the model files that the library exports."""
 
 
 INTEGRATIONS: Registry[Integration] = Registry("ensembles.integrations")

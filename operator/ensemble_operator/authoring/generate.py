@@ -33,7 +33,7 @@ from ensemble_operator.authoring.tasks import parse_task
 from ensemble_operator.authoring.uris import file_uri
 from ensemble_operator.choices import Normalization
 from ensemble_operator.data.files import TextFormat, read_typed_rows
-from ensemble_operator.integrations.ultralytics import signature as yolo
+from ensemble_operator.integration_registry import load_hook
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.local.models import fetch_digests
 from ensemble_operator.messages import format_names, note, progress
@@ -245,11 +245,9 @@ def _infer_manifest(
 
     graphs: tuple[ImageGraph, ...] = ()
     truncations: list[Truncation] = []
-    wants_photos = not text and not shapes
-    if wants_photos and images is None and yolo.are_classifiers(models):
-        images = ImageOptions(-1, None)
-    if wants_photos and yolo.can_letterbox(models, hints, images.normalize if images else None):
-        signature = yolo.infer_letterbox_signature(models, hints)
+    has_ultralytics_export = any(model.ultralytics for model in models)
+    if has_ultralytics_export and not text and not shapes:
+        signature, graphs = load_hook("signature", "Ultralytics")(models, hints, images)
     elif images:
         signature, graphs = infer_image_signature(models, images.size, images.normalize, hints)
     elif text:
@@ -260,9 +258,7 @@ def _infer_manifest(
     decisions = signature.decisions
     decisions.notes[:0] = imports.decisions.notes
     decisions.guesses += [*imports.decisions.guesses, *source_guesses]
-    if not shapes:
-        yolo.report_missing_letterbox(models, signature)
-    _report_file_findings(files, models, hints, decisions, has_image_input=images is not None)
+    _report_file_findings(files, models, hints, decisions, has_image_input=bool(images or graphs))
 
     members = _build_members(files, models, signature, graphs, truncations, folder)
     name = name or derive_ensemble_name(list(map(_naming_path, files)))

@@ -6,6 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from ensemble_operator.authoring.evidence import Hints, InspectedModel
+from ensemble_operator.authoring.generate import ImageOptions
+from ensemble_operator.authoring.preprocessing.image_graph import ImageGraph
+from ensemble_operator.authoring.preprocessing.images import infer_image_signature
 from ensemble_operator.authoring.signature import EnsembleSignature, infer_precision, infer_signature
 from ensemble_operator.authoring.tasks import parse_task_options
 from ensemble_operator.authoring.tensors import EnsembleTensor
@@ -29,12 +32,24 @@ class _Canvas:
     """If set, the photo is padded only up to a multiple of it."""
 
 
-def are_classifiers(models: Sequence[InspectedModel]) -> bool:
-    """Return whether all models are Ultralytics classifiers of RGB images."""
-    return all(_has_task(model, "classify") for model in models)
+def infer_photo_signature(
+    models: Sequence[InspectedModel], hints: Hints, images: ImageOptions | None
+) -> tuple[EnsembleSignature, tuple[ImageGraph, ...]]:
+    """Return the signature and the preprocessing graphs for models of which Ultralytics has exported some."""
+    if _can_letterbox(models, hints, images.normalize if images else None):
+        return _infer_letterbox_signature(models, hints), ()
+    if images is None and all(_has_task(model, "classify") for model in models):
+        images = ImageOptions(-1, None)
+    graphs: tuple[ImageGraph, ...] = ()
+    if images is None:
+        signature = infer_signature(models, hints)
+    else:
+        signature, graphs = infer_image_signature(models, images.size, images.normalize, hints)
+    _report_missing_letterbox(models, signature)
+    return signature, graphs
 
 
-def can_letterbox(models: Sequence[InspectedModel], hints: Hints, normalize: Normalization | None) -> bool:
+def _can_letterbox(models: Sequence[InspectedModel], hints: Hints, normalize: Normalization | None) -> bool:
     """Return whether all models are Ultralytics detectors of RGB images, and no option contradicts that."""
     options = parse_task_options(hints.tasks)
     has_other_task = bool(options.tasks) and options.detection is None
@@ -49,8 +64,8 @@ def _has_task(model: InspectedModel, task: str) -> bool:
     return [(tensor.shape or ())[1:] for tensor in model.inputs] == [(_CHANNELS, *export.size)]
 
 
-def infer_letterbox_signature(models: Sequence[InspectedModel], hints: Hints) -> EnsembleSignature:
-    """Infer the signature of detectors for which `can_letterbox` holds. Each image size gets an input of its own.
+def _infer_letterbox_signature(models: Sequence[InspectedModel], hints: Hints) -> EnsembleSignature:
+    """Infer the signature of detectors for which `_can_letterbox` holds. Each image size gets an input of its own.
 
     Raises:
         EnsembleError: A head is unsupported, or the classes of the models cannot be aligned.
@@ -87,12 +102,11 @@ def infer_letterbox_signature(models: Sequence[InspectedModel], hints: Hints) ->
     return signature
 
 
-def report_missing_letterbox(models: Sequence[InspectedModel], signature: EnsembleSignature) -> None:
+def _report_missing_letterbox(models: Sequence[InspectedModel], signature: EnsembleSignature) -> None:
     """Warn of Ultralytics detectors that do not get their photos letterboxed, as in an ensemble with other models."""
     has_boxes = any(output.fields.get("kind") is OutputKind.DETECTION for output in signature.outputs)
-    is_letterboxed = any(transform["type"] == "Letterbox" for transform in signature.transforms)
     files = [model.file for model in models if model.ultralytics is not None]
-    if files and has_boxes and not is_letterboxed:
+    if files and has_boxes:
         signature.decisions.add(
             f"{format_names(files)}: Ultralytics letterboxes photos, but `init` does so only if all models are its "
             "RGB detectors with pixels from 0 to 1; add a Letterbox transform, or letterbox in the client and confirm "
