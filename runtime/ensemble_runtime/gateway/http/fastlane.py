@@ -9,10 +9,7 @@ requests stay in order.
 from __future__ import annotations
 
 import asyncio
-import ctypes
-import platform
 import random
-from asyncio import AbstractEventLoop, Transport
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
@@ -33,15 +30,6 @@ from ensemble_runtime.gateway.http.headers import (
 from ensemble_runtime.gateway.request import InferenceCall
 from ensemble_runtime.gateway.response import Response, error_response
 from ensemble_runtime.gateway.service import InferenceService
-
-_MAX_BATCH = 64
-"""Responses per system call."""
-_SLOT_BYTES = 2_048
-"""Larger responses are written individually."""
-
-# Syscall numbers of io_setup, io_submit and io_getevents, on x86-64 and in the generic table.
-_SETUP, _SUBMIT, _EVENTS = (206, 209, 208) if platform.machine() == "x86_64" else (0, 2, 4)
-_WRITE = 1
 
 SCRATCH_BYTES = 262_144
 FIRST_READ_BYTES = 8_192
@@ -94,7 +82,6 @@ class FastLaneServer:
         connections: The open connections.
         rejected: Lingering over-limit connections, oldest first.
         scratch: The shared read buffer, which is consumed before the next read.
-        writes: Batches the responses of one event loop iteration.
         tick: A clock in seconds, advanced by `sweep`.
         idle_seconds: The current idle timeout.
         closing: Once set, each response closes its connection.
@@ -121,7 +108,6 @@ class FastLaneServer:
         self.scratch = bytearray(SCRATCH_BYTES)
         self.scratch_view = memoryview(self.scratch)
         self.first_view = self.scratch_view[:FIRST_READ_BYTES]
-        self.writes = BatchedWriter(asyncio.get_running_loop())
         self.tick = 0
         self.idle_seconds = limits.IDLE_SECONDS
         self.closing = closing
@@ -164,7 +150,6 @@ class FastLaneServer:
         """Close idle connections, give the others `seconds` to finish their request, and abort the rest."""
         self.draining = True
         self.closing.set()
-        self.writes.flush()
         for connection in (*self.connections, *self.rejected):
             connection.drain()
         if self.connections:
@@ -185,7 +170,6 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         "_direct",
         "_eof",
         "_expires",
-        "_fd",
         "_headers",
         "_lane",
         "_paused",
@@ -220,7 +204,6 @@ class FastLaneConnection(asyncio.BufferedProtocol):
     def take_over(self, transport: asyncio.Transport, expires: float, data: bytes) -> None:
         """Take an idle connection back from aiohttp. `data` is the start of its next request."""
         self._transport = transport
-        self._fd = self._lane.writes.get_fd(transport)
         self._expires = expires
         self._state = _HEADERS
         self._lane.connections.add(self)
@@ -235,7 +218,6 @@ class FastLaneConnection(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Register the connection, or reject it if the server is full."""
         self._transport = cast(asyncio.Transport, transport)
-        self._fd = self._lane.writes.get_fd(self._transport)
         if self._lane.is_full():
             self._lane.add_rejected(self)
             self._reject(unavailable("too many connections"))
@@ -275,7 +257,6 @@ class FastLaneConnection(asyncio.BufferedProtocol):
 
     def eof_received(self) -> bool:
         """Return True to keep a half-closed connection open for a pending response."""
-        self._lane.writes.flush()
         if self._state not in (_INFERENCE, _WRITING) or not tcp.supports_half_close(self._transport):
             return False
         self._eof = True
@@ -375,7 +356,6 @@ class FastLaneConnection(asyncio.BufferedProtocol):
     def _await_input(self, unprocessed: memoryview) -> None:
         """Keep the bytes that cannot be processed yet, or close the connection if no more will arrive."""
         if self._eof and self._is_reading():  # every complete request has its response
-            self._lane.writes.flush()
             self._transport.close()
             return
         if unprocessed:
@@ -426,7 +406,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         """Send a last response while the client may still be sending, and linger before closing."""
         self._state = _LINGERING
         self._since = self._lane.tick
-        self._lane.writes.write(self._transport, None, response.serialize(keep_alive=False))
+        self._transport.write(response.serialize(keep_alive=False))
         if self._transport.can_write_eof():  # TLS has no half-close
             self._transport.write_eof()
 
@@ -456,10 +436,9 @@ class FastLaneConnection(asyncio.BufferedProtocol):
             return
         keep_alive = self._headers.keep_alive and not self._lane.closing.is_set() and monotonic() < self._expires
         if response.is_large:
-            self._lane.writes.flush()
             transport.writelines(response.to_buffers(keep_alive))
         else:
-            self._lane.writes.write(transport, self._fd if keep_alive else None, response.serialize(keep_alive))
+            transport.write(response.serialize(keep_alive))
         self._since = self._lane.tick
         self._state = _WRITING
         if not keep_alive:
@@ -495,7 +474,6 @@ class FastLaneConnection(asyncio.BufferedProtocol):
 
     def _fall_back(self, data: bytes) -> None:
         lane, transport = self._lane, self._transport
-        lane.writes.flush()
         lane.remove(self)
         protocol = lane.create_fallback(self._expires)
         # uvloop chooses between buffered and plain reading when reading starts.
@@ -511,109 +489,3 @@ class FastLaneConnection(asyncio.BufferedProtocol):
     def _reject(self, error: RequestError) -> None:
         self._lane.service.counters.record_rejection("http", error)
         self._send_final(error_response(error))
-
-
-class _Iocb(ctypes.Structure):
-    """The kernel's `struct iocb`."""
-
-    _fields_ = (
-        ("slot", ctypes.c_uint64),
-        ("key", ctypes.c_uint64),
-        ("operation", ctypes.c_uint16),
-        ("priority", ctypes.c_int16),
-        ("fd", ctypes.c_uint32),
-        ("data", ctypes.c_uint64),
-        ("length", ctypes.c_uint64),
-        ("reserved", ctypes.c_uint64 * 3),
-    )
-
-
-_IOCB_BYTES = ctypes.sizeof(_Iocb)
-_EVENT_WORDS = 4
-"""64-bit words of the kernel's `struct io_event`: slot, request, result and secondary result."""
-
-
-class BatchedWriter:
-    """Collects at most one write per connection and submits them at the end of the event loop iteration.
-
-    A batch completes the requests of many connections at once. Separate writes would each wake a client, and a client
-    on the same machine could preempt the gateway between them. On non-blocking sockets, Linux AIO completes before
-    `io_submit` returns.
-    """
-
-    def __init__(self, loop: AbstractEventLoop) -> None:
-        self._loop = loop
-        self._syscall = ctypes.PyDLL(None).syscall
-        self._syscall.restype = ctypes.c_long
-        self._context = ctypes.c_ulong(0)
-        # io_setup fails if seccomp forbids it or the machine's AIO contexts are exhausted.
-        self._is_available = self._syscall(_SETUP, _MAX_BATCH, ctypes.byref(self._context)) == 0
-        buffer, requests, results = (
-            bytearray(_MAX_BATCH * _SLOT_BYTES),
-            bytearray(_MAX_BATCH * _IOCB_BYTES),
-            bytearray(_MAX_BATCH * _EVENT_WORDS * 8),
-        )
-        self._requests = (_Iocb * _MAX_BATCH).from_buffer(requests)
-        for slot, request in enumerate(self._requests):
-            request.operation, request.slot, request.data = _WRITE, slot, _address(buffer) + slot * _SLOT_BYTES
-        self._pointers = (ctypes.c_void_p * _MAX_BATCH)(
-            *range(_address(requests), _address(requests) + len(requests), _IOCB_BYTES)
-        )
-        self._results_at = ctypes.c_void_p(_address(results))
-        self._buffer, self._results = memoryview(buffer), memoryview(results).cast("q")
-        # Strided views are several times faster than ctypes field access.
-        self._fds = memoryview(requests).cast("I")[_Iocb.fd.offset // 4 :: _IOCB_BYTES // 4]
-        self._lengths = memoryview(requests).cast("Q")[_Iocb.length.offset // 8 :: _IOCB_BYTES // 8]
-        self._pending: dict[Transport, bytes] = {}
-
-    def get_fd(self, transport: Transport) -> int | None:
-        """Return the descriptor to pass to `write`, or None if writes must go through the transport."""
-        if not self._is_available or transport.get_extra_info("sslcontext") is not None:
-            return None
-        connection = transport.get_extra_info("socket")
-        return None if connection is None else int(connection.fileno())
-
-    def write(self, transport: Transport, fd: int | None, data: bytes) -> None:
-        """Write to a connection, at the latest before any connection is read again.
-
-        Args:
-            transport: The connection's transport.
-            fd: The result of `get_fd`. None writes immediately.
-            data: A complete response.
-        """
-        if transport in self._pending or len(self._pending) == _MAX_BATCH:
-            self.flush()
-        pending, size = self._pending, len(data)
-        if fd is None or size > _SLOT_BYTES:
-            transport.write(data)
-            return
-        slot = len(pending)
-        if not slot:
-            self._loop.call_soon(self.flush)
-        start = slot * _SLOT_BYTES
-        self._buffer[start : start + size] = data
-        self._fds[slot], self._lengths[slot] = fd, size
-        pending[transport] = data
-
-    def flush(self) -> None:
-        """Submit the pending writes. Call this before closing a connection or passing it to aiohttp."""
-        pending, self._pending = self._pending, {}
-        # A write must not overtake buffered data, and a closed descriptor may have been reused.
-        is_writable = [not (transport.is_closing() or transport.get_write_buffer_size()) for transport in pending]
-        sent = self._submit(len(pending)) if all(is_writable) and len(pending) > 1 else {}
-        for slot, (transport, data) in enumerate(pending.items()):
-            if (count := sent.get(slot, 0)) < len(data) and not transport.is_closing():
-                transport.write(data[max(count, 0) :])  # the transport also reports errors
-
-    def _submit(self, count: int) -> dict[int, int]:
-        """Submit the first `count` slots, and return the bytes written or a negative errno for each."""
-        submitted = self._syscall(_SUBMIT, self._context, count, self._pointers)
-        if submitted <= 0:
-            return {}
-        done = self._syscall(_EVENTS, self._context, submitted, submitted, self._results_at, None)
-        results = self._results[: _EVENT_WORDS * done].tolist()
-        return dict(zip(results[::_EVENT_WORDS], results[2::_EVENT_WORDS], strict=True))
-
-
-def _address(buffer: bytearray) -> int:
-    return ctypes.addressof(ctypes.c_char.from_buffer(buffer))
