@@ -213,6 +213,8 @@ async def _kill(scene: Scene, server: int, seconds: float) -> None:
     while monotonic() < until:
         await asyncio.sleep(PAUSE)
         roles = await _roles(scene.base, server)
+        # A new fork server imports a second copy of the libraries, which would count as a leak.
+        roles = {pid: role for pid, role in roles.items() if role != "forge"}
         fewest = min(killed[role] for role in roles.values())
         pids = [pid for pid, role in roles.items() if killed[role] == fewest]
         pid = int(random.choice(pids))
@@ -228,7 +230,7 @@ async def _roles(base: str, server: int) -> dict[int, str]:
         named = re.findall(r'ensemble_process_resident_bytes{pid="(\d+)",role="([^"@]+)(@?)', await response.text())
     several = {int(pid): "cell" if of_device else role for pid, role, of_device in named}
     roles = {pid: "gateway" if role.startswith("gateway") else role for pid, role in several.items()}
-    return {process.pid: roles.get(process.pid, "spare fork server") for process in _processes(server)[1:]}
+    return {process.pid: roles[process.pid] for process in _processes(server)[1:] if process.pid in roles}
 
 
 def _processes(server: int) -> list[psutil.Process]:

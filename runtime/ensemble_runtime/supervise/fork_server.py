@@ -3,8 +3,7 @@
 The children share its pages and start in milliseconds. It serves only devices without CUDA, which does not survive a
 fork, and never runs a model itself.
 
-One child is a spare fork server that takes over if this one dies: a new one would import the libraries again and share
-no pages with the running prediction processes.
+If it dies, the supervisor starts another, whose children share no library pages with the earlier ones.
 """
 
 from __future__ import annotations
@@ -20,8 +19,6 @@ from ensemble_runtime.util.optional_dependencies import preload
 
 READY = b"ready"
 """The message that the fork server sends once it can fork."""
-SPARE = "spare"
-"""Role of the process that waits to become the fork server."""
 
 
 def run_fork_server(
@@ -44,37 +41,9 @@ def run_fork_server(
     gc.collect()
     gc.freeze()  # the collector would otherwise write into pages that all children share
     channel.send(READY)
-    return _serve(channel, parent, run_worker)
-
-
-def _serve(channel: socket.socket, parent: int, run_worker: Callable[[str], int]) -> int:
-    """Handle fork requests until the channel closes."""
-    while True:
-        message, descriptors, *_ = socket.recv_fds(channel, 64, 1)
-        if descriptors:
-            own = socket.socket(fileno=descriptors[0])
-            _fork_twice(channel, SPARE, parent, partial(_serve, own, parent, run_worker))
-            own.close()
-        elif message:
-            _fork_twice(channel, message.decode(), parent, partial(run_worker, message.decode()))
-        else:
-            return 0
-
-
-def request_spare(channel: socket.socket) -> socket.socket:
-    """Make a fork server fork its spare; return the channel to the spare.
-
-    Raises:
-        OSError: the fork server has died.
-    """
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with theirs:
-        try:
-            socket.send_fds(channel, [SPARE.encode()], [theirs.fileno()])
-        except OSError:
-            ours.close()
-            raise
-    return ours
+    while role := channel.recv(64).decode():
+        _fork_twice(channel, role, parent, partial(run_worker, role))
+    return 0
 
 
 def _fork_twice(channel: socket.socket, role: str, parent: int, main: Callable[[], int]) -> None:

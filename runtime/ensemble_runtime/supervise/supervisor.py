@@ -33,7 +33,6 @@ from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.transform_table import format_transform_role
 from ensemble_runtime.storage.cache import FetchedModel, fetch, fetch_member
 from ensemble_runtime.supervise import fork_server, recovery
-from ensemble_runtime.supervise.fork_server import SPARE
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.supervise.processes import (
     COMBINER,
@@ -159,10 +158,9 @@ class Supervisor:
         self._transform_workers = {format_transform_role(worker): worker for worker in range(arena.transforms.count)}
         roles = [COMBINER, *self._gateways, *map(str, processes), *self._transform_workers]
         if any(map(self._from_fork_server, processes)):
-            roles = [FORK_SERVER, *roles, SPARE]
+            roles = [FORK_SERVER, *roles]
         self._records = {role: ProcessRecord() for role in roles}
         self._channel: socket.socket | None = None
-        self._spare_channel: socket.socket | None = None
         self._fork_server_ready = False
         self._unannounced = UnannouncedExits()
         self._unserved = False
@@ -268,7 +266,7 @@ class Supervisor:
     def _needs_fork_server(self, role: str) -> bool:
         if role in self._transform_workers:  # they share its libraries, if there is one
             return FORK_SERVER in self._records
-        return role == SPARE or (role.isdigit() and self._from_fork_server(int(role)))
+        return role.isdigit() and self._from_fork_server(int(role))
 
     def _start_due_processes(self) -> None:
         if self._stopping:
@@ -294,13 +292,8 @@ class Supervisor:
         """Ask the fork server for a process. If it is dead or its channel is full, the request is repeated later."""
         if not self._fork_server_ready or not self._channel or record.fork_requested:
             return
-        if role == SPARE and not self._started:  # it would delay the startup
-            return
         with contextlib.suppress(OSError):
-            if role == SPARE:
-                self._spare_channel = fork_server.request_spare(self._channel)
-            else:
-                self._channel.send(role.encode(), socket.MSG_DONTWAIT)
+            self._channel.send(role.encode(), socket.MSG_DONTWAIT)
             record.fork_requested = True
 
     def _register(self, role: str, pid: int) -> None:
@@ -309,7 +302,7 @@ class Supervisor:
             self.arena.pids[int(role)] = pid
         elif role in self._transform_workers:
             self.arena.transforms.pids[self._transform_workers[role]] = pid
-        elif role not in (COMBINER, SPARE):  # the combiner writes its pid itself when it is ready
+        elif role != COMBINER:  # the combiner writes its pid itself when it is ready
             self.arena.service_pids[self.arena.services.index(role)] = pid
 
     def _fork(self, role: str) -> int:
@@ -434,7 +427,7 @@ class Supervisor:
             is_expected = self._stopping or self._has_dead_gateway(role)
             worker = self._transform_workers[role]
             record_transform_exit(self.arena, worker, self._records[role], status, is_expected=is_expected)
-        elif role != SPARE:
+        else:
             self.arena.service_pids[self.arena.services.index(role)] = 0
         if role == COMBINER:
             self.arena.combiner_busy_since[0] = 0
@@ -481,14 +474,6 @@ class Supervisor:
         self._unannounced.clear()
         for record in self._records.values():
             record.fork_requested = False
-        spare = self._records[SPARE]
-        if spare.pid:
-            self._channel, self._fork_server_ready = self._spare_channel, True
-            self._register(FORK_SERVER, spare.pid)
-            spare.pid, spare.due = 0, 0.0
-        elif self._spare_channel:  # an unregistered spare exits when its channel closes
-            self._spare_channel.close()
-        self._spare_channel = None
 
     # -- supervision --------------------------------------------------------------------------------------------------
 

@@ -109,11 +109,6 @@ class Server:
         """All its living processes: they share its session."""
         return [process for process in psutil.process_iter() if self._owns(process)]
 
-    def children(self) -> set[int]:
-        """Return the pids of its direct and adopted children, without the intermediate processes of double forks."""
-        found = psutil.process_iter(["status", "ppid"])
-        return {p.pid for p in found if p.info["ppid"] == self.process.pid and p.info["status"] != "zombie"}
-
     def _owns(self, process: psutil.Process) -> bool:
         try:
             return os.getsid(process.pid) == self.process.pid and process.status() != psutil.STATUS_ZOMBIE

@@ -112,15 +112,13 @@ def test_killed_gateway_restarts_on_same_ports(serve: Serve, config: dict[str, A
         server.until(lambda: not _refused(host, ports["grpcPort"]))
 
 
-def test_spare_fork_server_takes_over_and_shares_memory(serve: Serve, config: dict[str, Any]) -> None:
-    """The spare was forked from the first fork server, so neither it nor its children import the libraries again."""
+def test_killed_fork_server_is_replaced_and_forks_workers(serve: Serve, config: dict[str, Any]) -> None:
     server = serve(config)
     for _ in range(2):
-        server.until(lambda: len(server.children()) == 6)
-        before, forge = server.children(), server.pid("forge")
+        forge = server.pid("forge")
         _kill(forge)
         server.until(lambda forge=forge: server.pid("forge") not in (None, forge))
-        assert server.pid("forge") in before
+        assert server.infer(np.ones((1, 4), "f4")).shape == (1, 3)
     cell = server.pid("m0@cpu")
     _kill(cell)
     server.until(lambda: server.pid("m0@cpu") not in (None, cell) and server.ready()[0])
@@ -130,7 +128,7 @@ def test_spare_fork_server_takes_over_and_shares_memory(serve: Serve, config: di
 def test_sigkill_of_supervisor_leaves_no_process(serve: Serve, config: dict[str, Any]) -> None:
     server = serve(config)
     host, port = server.address().split(":")
-    server.until(lambda: len(server.processes()) == 7)  # supervisor, gateway, combiner, forge and its spare, two cells
+    server.until(lambda: len(server.processes()) == 6)  # supervisor, gateway, combiner, fork server, two cells
     server.process.send_signal(signal.SIGKILL)
     server.assert_gone()
     # A process is a zombie already when its last threads still hold its sockets.
