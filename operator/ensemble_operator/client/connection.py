@@ -9,97 +9,13 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Coroutine, Iterable
-from dataclasses import dataclass
-from http import HTTPStatus
 from typing import cast
 from urllib.parse import urlsplit
 
-import httptools
-
-from ensemble_operator.client.server import HEADER_LENGTH
 from ensemble_operator.errors import ServerRefusedError, ServerUnreachableError
+from ensemble_runtime.util.http_response import RawResponse, ResponseReader
 
 _MAX_HEADER_BYTES = 65_536
-_HEADER_LENGTH_KEY = HEADER_LENGTH.lower().encode()
-
-
-@dataclass(frozen=True, slots=True)
-class RawResponse:
-    """An undecoded HTTP response."""
-
-    status: int
-    body: bytes
-    header_length: int | None
-    """Size of the JSON header before the binary tensors; None if the whole body is JSON."""
-    retry_after: float | None
-    """Seconds."""
-
-
-class _ResponseReader:
-    """Collects one response from the callbacks of httptools, which also decodes a chunked body."""
-
-    def __init__(self) -> None:
-        self._parser = httptools.HttpResponseParser(self)
-        self._headers: dict[bytes, bytes] = {}
-        self._chunks: list[bytes] = []
-        self._bytes_before_body = 0
-        self._status = 0
-        self.is_complete = False
-        self.can_reuse_connection = False
-
-    def feed(self, data: bytes) -> None:
-        """Parse the next bytes, or raise `ValueError`."""
-        try:
-            self._parser.feed_data(data)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
-            raise ValueError(str(error)) from error
-        if self._status < HTTPStatus.OK:
-            self._bytes_before_body += len(data)
-            if self._bytes_before_body > _MAX_HEADER_BYTES:
-                raise ValueError(f"its headers exceed {_MAX_HEADER_BYTES:,} bytes")
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        self._headers[name.lower()] = value
-
-    def on_headers_complete(self) -> None:
-        self._status = self._parser.get_status_code()
-        self.can_reuse_connection = self._parser.should_keep_alive()
-
-    def on_body(self, chunk: bytes) -> None:
-        self._chunks.append(chunk)
-
-    def on_message_complete(self) -> None:
-        if self._status >= HTTPStatus.OK:
-            self.is_complete = True
-        else:  # an interim response, such as 100 Continue
-            self._headers.clear()
-
-    @property
-    def ends_with_connection(self) -> bool:
-        """Whether the body has neither a length nor chunks, as from an HTTP/1.0 proxy."""
-        is_framed = b"content-length" in self._headers or b"transfer-encoding" in self._headers
-        return self._status >= HTTPStatus.OK and not is_framed
-
-    def to_response(self) -> RawResponse:
-        """Return the complete response, or raise `ValueError`."""
-        header_length = self._headers.get(_HEADER_LENGTH_KEY)
-        body = b"".join(self._chunks)
-        self._chunks.clear()  # the parser refers to this object, so only the garbage collector frees it
-        return RawResponse(
-            self._status,
-            body,
-            None if header_length is None else int(header_length),
-            _parse_retry_after(self._headers.get(b"retry-after")),
-        )
-
-
-def _parse_retry_after(value: bytes | None) -> float | None:
-    if value is None:
-        return None
-    try:
-        return float(value)
-    except ValueError:
-        return None  # a proxy may send a date; the caller's own backoff then applies
 
 
 class _HttpProtocol(asyncio.Protocol):
@@ -107,11 +23,11 @@ class _HttpProtocol(asyncio.Protocol):
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport
-        self._reader: _ResponseReader
+        self._reader: ResponseReader
         self._waiter: asyncio.Future[RawResponse] | None = None
 
     def send(self, request: bytes) -> asyncio.Future[RawResponse]:
-        self._reader = _ResponseReader()
+        self._reader = ResponseReader(_MAX_HEADER_BYTES)
         self._waiter = asyncio.get_running_loop().create_future()
         self.transport.write(request)
         return self._waiter

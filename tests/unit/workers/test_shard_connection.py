@@ -88,6 +88,13 @@ def test_invalid_response_is_a_lost_connection(said: bytes) -> None:
             link.receive()
 
 
+def test_endless_headers_exceed_the_limit() -> None:
+    with peer(b"HTTP/1.1 200 OK\r\nx: " + b"x" * 20_000) as (link, _):
+        link.send(b"{}", [])
+        with pytest.raises(ConnectionLostError, match="headers exceed 16,384"):
+            link.receive()
+
+
 def test_missing_server_is_reported() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]

@@ -20,6 +20,7 @@ from ensemble_runtime.config.sharding import shard_summed_members
 from ensemble_runtime.shm.arena import Arena, batch_input_shapes, read_variable_rows, write_variable_rows
 from ensemble_runtime.shm.codes import DISAGREE, INDIVIDUAL, PROPAGATES_TRACE, ROW_COUNT, SLOT
 from ensemble_runtime.shm.rings import Entries, entry_rows, group_by_input_shape
+from ensemble_runtime.util.http_response import ResponseReader
 from ensemble_runtime.workers.remote.wire import PartialSumSpec, ShardCodec, ShardResponse
 
 CONNECT_SECONDS = 1.0
@@ -39,7 +40,7 @@ class ConnectionLostError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class HttpResponse:
-    """A shard's HTTP response. Its views are valid until the next response is received."""
+    """A shard's HTTP response."""
 
     status: int
     json: memoryview
@@ -80,7 +81,7 @@ class ShardConnection:
             f"POST {target} HTTP/1.1\r\nHost: {address.netloc}\r\nContent-Type: application/octet-stream\r\n"
             "Authorization: "
         ).encode() + authorization
-        self._buffer = bytearray(65_536)
+        self._buffer = memoryview(bytearray(65_536))
         self.received = 0
         """Size of the last response in bytes."""
 
@@ -124,38 +125,23 @@ class ShardConnection:
         Raises:
             ConnectionLostError: The connection ended early, or the response is not HTTP.
         """
-        filled = self._fill(0, 1)
-        while (end := self._buffer.find(_HEADER_END, 0, filled)) < 0:
-            if filled > _MAX_HEADER_BYTES:
-                raise ConnectionLostError("the response headers are too long")
-            filled = self._fill(filled, filled + 1)
-        start = end + len(_HEADER_END)
+        reader = ResponseReader(_MAX_HEADER_BYTES)
+        self.received = 0
         try:
-            status, fields = _parse_headers(bytes(self._buffer[:end]))
-            length = int(fields.get(b"content-length", b"0"))
-            json_bytes = int(fields.get(b"inference-header-content-length", length))
-        except ValueError as error:
-            raise ConnectionLostError("the response is not valid HTTP") from error
-        self.received = self._fill(filled, start + length)
-        body = memoryview(self._buffer)[start : start + length]
-        return HttpResponse(status, body[:json_bytes], body[json_bytes:])
-
-    def _fill(self, filled: int, wanted: int) -> int:
-        """Read until the buffer holds at least `wanted` bytes; return the number that it holds."""
-        if len(self._buffer) < wanted:
-            grown = bytearray(max(wanted, 2 * len(self._buffer)))
-            grown[:filled] = self._buffer[:filled]
-            self._buffer = grown  # views of the old buffer may still be in use
-        view = memoryview(self._buffer)
-        try:
-            while filled < wanted:
-                count = self._socket.recv_into(view[filled:])
+            while not reader.is_complete:
+                count = self._socket.recv_into(self._buffer)
                 if not count:
                     raise ConnectionLostError("the connection was closed")
-                filled += count
+                self.received += count
+                reader.feed(self._buffer[:count])
+            response = reader.to_response()
         except OSError as error:
             raise ConnectionLostError(error.strerror or str(error)) from error
-        return filled
+        except ValueError as error:
+            raise ConnectionLostError(f"the response is not valid HTTP: {error}") from error
+        body = memoryview(response.body)
+        json_bytes = len(body) if response.header_length is None else response.header_length
+        return HttpResponse(response.status, body[:json_bytes], body[json_bytes:])
 
 
 def _unsent_parts(parts: list[memoryview], sent: int) -> list[memoryview]:
@@ -165,15 +151,6 @@ def _unsent_parts(parts: list[memoryview], sent: int) -> list[memoryview]:
             return [part[sent:], *parts[i + 1 :]]
         sent -= len(part)
     return []
-
-
-def _parse_headers(head: bytes) -> tuple[int, dict[bytes, bytes]]:
-    first, *lines = head.split(b"\r\n")
-    version, status, *_ = first.split(b" ", 2)
-    if not version.startswith(b"HTTP/1."):
-        raise ValueError("no HTTP")
-    fields = (line.partition(b":") for line in lines)
-    return int(status), {name.strip().lower(): value.strip() for name, _, value in fields}
 
 
 class RowAccess:
