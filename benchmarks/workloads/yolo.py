@@ -34,8 +34,6 @@ OURS = "ensemblectl up, over HTTP"
 CONNECTIONS = 8
 START_SECONDS = 600
 WARM_UP_SECONDS = 1
-MAX_SECONDS = 8
-"""A server that is idle for 30 s starts to profile its members, which would slow the baselines down."""
 
 
 def start_ultralytics(command: str) -> subprocess.Popen[str]:
@@ -95,8 +93,6 @@ def measure_server(request: Target, seconds: float) -> float:
 
 
 def benchmark(effort: Effort) -> Report:
-    if effort.seconds > MAX_SECONDS:
-        raise RuntimeError(f"--seconds: got {effort.seconds:g}, expected at most {MAX_SECONDS}; add --rounds instead")
     prepare_members()
     expected = np.load(FOLDER / "expected.npy")
     port = free_port()

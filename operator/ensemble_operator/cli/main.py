@@ -457,9 +457,9 @@ def up(
     Validates the manifest, fetches the models, plans, and starts the runtime. Prints example requests once the server
     is ready. Uses the plan that `plan --measure` cached, if there is one.
 
-    Members without a cached profile are measured briefly, which gives a provisional plan. Full profiles for the next
-    start are measured while a server on CPUs is idle, or by `ensemblectl profile`. Members on CPUs that have not been
-    autotuned serve on their reference models first.
+    Members without a cached profile are measured briefly, which gives a provisional plan. `ensemblectl profile`
+    measures full profiles for the next start. Members on CPUs that have not been autotuned serve on their reference
+    models first.
 
     [bold]Examples[/]
 

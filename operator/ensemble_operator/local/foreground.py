@@ -13,7 +13,6 @@ from ensemble_operator.errors import ServerRefusedError, ServerUnreachableError
 from ensemble_operator.local.measured_plans import load_measured_plan
 from ensemble_operator.local.models import fetch_missing, members_to_load
 from ensemble_operator.local.planning import PlanningInput, find_best_plans, prepare_planning
-from ensemble_operator.local.refinement import can_refine, refine_when_idle
 from ensemble_operator.local.serving import (
     RuntimeProcess,
     Terminated,
@@ -81,29 +80,26 @@ def serve_manifest(
         with RuntimeProcess(deployment.config, process=process) as runtime:
             runtime.wait_until_ready(on_loading=partial(timer.end, Stage.RUNTIME))
             timer.end(Stage.LOADING)
-            refines = deployment.is_provisional and can_refine(prepared, plan)
             note(timer.describe())
-            _report_pending_work(runtime, is_provisional=deployment.is_provisional, refines=refines)
+            _report_pending_work(runtime, is_provisional=deployment.is_provisional)
             on_ready(replace(deployment, startup_seconds=timer.seconds), runtime.url)
-            with refine_when_idle(prepared, runtime.group) if refines else nullcontext():
-                if watcher is not None:
-                    watcher.run(runtime)
-                runtime.wait()
+            if watcher is not None:
+                watcher.run(runtime)
+            runtime.wait()
 
 
-def _report_pending_work(runtime: RuntimeProcess, *, is_provisional: bool, refines: bool) -> None:
+def _report_pending_work(runtime: RuntimeProcess, *, is_provisional: bool) -> None:
     """Report what the start has left for later: autotuning, and full profiles."""
     with suppress(ServerUnreachableError, ServerRefusedError):  # it may require an API key
         untuned = runtime.read_statistics().get("update", {}).get("tuning")
         if untuned:
             note(f"autotuning {format_names(untuned)} in the background; the reference models serve until then")
     if is_provisional:
-        later = ", or leave the server idle" if refines else ""
-        note(f"the plan is provisional; to refine it for the next start, run `ensemblectl profile`{later}")
+        note("the plan is provisional; to refine it for the next start, run `ensemblectl profile`")
 
 
 def _plan_deployment(prepared: PlanningInput, listen: Listen) -> Deployment:
     measured = load_measured_plan(prepared)
     plan = measured.plan if measured else find_best_plans(prepared.problem)[0]
     rate = measured.rate if measured else None
-    return Deployment(plan, rate, local_runtime_config(prepared, plan, listen), bool(prepared.provisional))
+    return Deployment(plan, rate, local_runtime_config(prepared, plan, listen), prepared.is_provisional)

@@ -45,7 +45,7 @@ from ensemble_operator.messages import format_number, note, progress
 from ensemble_operator.planner import Plan, Problem, Progress
 from ensemble_operator.planner.solve import candidates, make_plan
 from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model
-from ensemble_operator.profiles.table import InterferenceKey, ProfileRequest, ProfileTable, parse_model_profiles
+from ensemble_operator.profiles.table import InterferenceKey, ProfileTable, parse_model_profiles
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.errors import EnsembleError
 
@@ -110,11 +110,8 @@ class PlanningInput:
     profiles: ProfileTable
     row_bytes: int
     """Maximum row size according to the manifest, before the members' length limits are applied."""
-    profiler: Profiler
-    provisional: tuple[ProfileRequest, ...] = ()
-    """The profiles for which quick ones stand in."""
-    local_cores: int | None = None
-    """With transforms: the cores of this machine."""
+    is_provisional: bool = False
+    """Whether quick profiles stand in for full ones."""
 
     @property
     def problem(self) -> Problem:
@@ -263,7 +260,7 @@ def _profile_devices(
     if unknown and sample is None:
         note("the inputs were synthetic; trees and text need `ensemblectl profile --data` for an accurate prediction")
     profiles = estimates.merge(cached).merge(measured).merge(stated)
-    return PlanningInput(ensemble, digests, devices, profiles, row_bytes, profiler, provisional)
+    return PlanningInput(ensemble, digests, devices, profiles, row_bytes, is_provisional=bool(provisional))
 
 
 def with_interference(prepared: PlanningInput) -> PlanningInput:

@@ -177,7 +177,7 @@ class Profiler:
                 raise
             note(f"{error}; planning without this profile")
 
-    def measure(self, want: ProfileRequest, *, quick: bool = False, background: bool = False) -> Iterator[Profile]:
+    def measure(self, want: ProfileRequest, *, quick: bool) -> Iterator[Profile]:
         """Yield single-point profiles as they are measured; a later point replaces one of the same batch size.
 
         Raises:
@@ -186,11 +186,11 @@ class Profiler:
         if all(device.type != want.device_type for device in self.devices):
             yield from self._measure_partitioned(self._find_member(want), want)
             return
-        for record in self._run_profiling([want], quick=quick, background=background):
+        for record in self._run_profiling([want], quick=quick):
             if "seconds" in record:
                 yield _parse_profile(want, record)
 
-    def _run_profiling(self, group: _Group, *, quick: bool, background: bool = False) -> Iterator[dict[str, Any]]:
+    def _run_profiling(self, group: _Group, *, quick: bool) -> Iterator[dict[str, Any]]:
         """Yield the runtime's records for requests that differ only in their member."""
         want = group[0]
         spec, member = self.spec, self._find_member(want)
@@ -205,7 +205,6 @@ class Profiler:
             "known": [dump_known_point(point) for point in want.known],
             "peers": [dump_config(to_runtime_device(other)) for other in peers],
             "quick": quick,
-            "background": background,
             "turns": math.ceil(len(spec.members) / len(self.devices)),
         }
         with tempfile.TemporaryFile() as file:  # it has no name, so the user's rows cannot be left behind

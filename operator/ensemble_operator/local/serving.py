@@ -100,11 +100,6 @@ class RuntimeProcess:
         with suppress(BrokenPipeError), self._process.stdin:  # it exited early; the exit code gives the cause
             self._process.stdin.write(config.model_dump_json(by_alias=True).encode())
 
-    @property
-    def group(self) -> int:
-        """The process group of the runtime and its children."""
-        return self._process.pid
-
     def __enter__(self) -> Self:
         """Return the running process."""
         return self

@@ -126,7 +126,7 @@ class ProfileRequest(Schema):
     quick: bool = Field(False, description="Whether to take one short sample of each size, and only of fast sizes.")
     data: Path | None = Field(None, description="A file with the rows to profile on; see `batches.read_sample`.")
     turns: int = Field(1, ge=1, description="The number of members that are expected to share a CPU set.")
-    background: bool = Field(False, description="Whether to run at the lowest priority.")
+    background: bool = Field(False, description="Ignored; earlier releases send it.")
     known: tuple[KnownSize, ...] = Field(
         (), description="Existing points of one member and device, for which only fusion is profiled."
     )
@@ -168,9 +168,7 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
             raise ManifestError(
                 f"devices[{device.name}]: cannot profile a simulated device, whose latency is configured"
             )
-    if request.background:
-        os.nice(19)
-    if request.background or request.quick:  # the caller's thread may exit without ending this process
+    if request.quick:  # the caller's thread may exit without ending this process
         die_with_parent(os.getppid())
     _preload_boosters(request.members)
     known = {point.batch_size: point.model_dump(by_alias=True) for point in request.known}

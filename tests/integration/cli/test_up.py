@@ -31,7 +31,6 @@ from onnx import TensorProto, helper
 from typer.testing import CliRunner
 
 from ensemble_operator.cli.main import app
-from ensemble_operator.local import refinement
 from ensemble_operator.local import serving as local_serving
 from ensemble_operator.local.planning import prepare_planning
 from ensemble_operator.planner import given_plan
@@ -440,27 +439,6 @@ def test_plan_is_provisional_until_full_profiles_exist(up: Up, tmp_path: Path) -
             served.process.terminate()
             found.append((json.loads(served.process.communicate()[0])["provisional"], "profiled" in served.stderr))
     assert found == [(True, True), (True, False), (False, True), (False, False)]
-
-
-@pytest.mark.extended
-def test_full_profile_is_stored_only_while_the_server_is_idle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(refinement, "IDLE_SECONDS", 0.1)
-    manifest = write_real_manifest(tmp_path)
-    prepared = prepare_planning(manifest, [], quick=True)
-    (want,) = prepared.provisional
-    server = subprocess.Popen([sys.executable, "-c", "while True: pass"], process_group=0)
-    try:
-        activity = refinement._Activity(server.pid)
-        assert not refinement._profile_undisturbed(prepared, want, activity, threading.Event())
-        assert not prepared.profiler.store.load([want.key]).profiles
-        server.send_signal(signal.SIGSTOP)
-        with refinement.refine_when_idle(prepared, server.pid) as thread:
-            thread.join(100)
-    finally:
-        server.kill()
-        server.wait()
-    assert not prepare_planning(manifest, [], quick=True).provisional
 
 
 @pytest.mark.extended
