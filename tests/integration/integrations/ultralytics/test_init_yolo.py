@@ -64,7 +64,7 @@ def test_detector_that_is_not_letterboxed_is_reported(tmp_path: Path, metadata: 
 
 def test_only_tests_import_ultralytics() -> None:
     """Its license is the AGPL."""
-    root = Path(__file__).parents[3]
+    root = Path(__file__).parents[4]
     folders = ("operator", "runtime", "benchmarks", "examples", "tools")
     sources = [file for folder in folders for file in (root / folder).rglob("*.py")]
     statement = re.compile(r"^\s*(from|import) ultralytics\b", re.MULTILINE)
