@@ -19,12 +19,14 @@ from benchmarks.harness.load import infer, throughput
 from benchmarks.harness.models import CLASSES_OUTPUT, IMAGE_INPUT, convolutional, member
 from benchmarks.harness.serving import runtime
 from ensemble_operator.inventory.device import Device as PlannedDevice
-from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.planner import PlanMember, Problem
 from ensemble_operator.planner.model.instance import build_instance
 from ensemble_operator.planner.model.score import score_matrix
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
+from ensemble_operator.runtime_client import run_runtime_command
+from ensemble_runtime.commands.profiling import PairsRequest, ProfileRequest
+from ensemble_runtime.commands.table import INTERFERENCE, PROFILE
 from ensemble_runtime.config import Cell, Device, DeviceKind, Hosting, Member, RuntimeConfig, Schema, Serving
 
 WIDTHS = (8, 12, 18, 26, 36)
@@ -162,7 +164,7 @@ def _costs(
     side_by_side = plain | {"device": _json(device), "batchSizes": sizes, "pairs": pairs}
     factors = {
         (device.type, r["member"], r["otherMember"]): r["factor"]
-        for r in run_runtime_command("interference", document=side_by_side)
+        for r in run_runtime_command(INTERFERENCE, PairsRequest.model_validate(side_by_side))
     }
     progress(f"factors from {min(factors.values()):.3f} to {max(factors.values()):.3f}")
     return {n: Profile(n, device.type, "FP32", tuple(found.values())) for n, found in points.items()}, factors
@@ -172,7 +174,7 @@ def _points(request: Mapping[str, object]) -> dict[str, dict[int, Point]]:
     """Return the profiler's measurements by member and batch size; the last one of each size is used."""
     points: dict[str, dict[int, Point]] = {}
     name = ""
-    for record in run_runtime_command("profile", document=request):
+    for record in run_runtime_command(PROFILE, ProfileRequest.model_validate(request)):
         if "seconds" in record:
             point = Point(record["batchSize"], record["seconds"], record["memoryBytes"])
             points.setdefault(name, {})[point.batch_size] = point

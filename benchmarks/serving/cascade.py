@@ -23,10 +23,11 @@ from benchmarks.harness.load import Target, infer, wrk
 from benchmarks.harness.paced import latencies
 from benchmarks.harness.serving import runtime
 from benchmarks.serving.cascade_members import SIDE, Labels, Rows, convolutional, dense, digits, train
+from ensemble_runtime.commands.evaluation import EvaluatedMember
 from ensemble_runtime.config import Cascade, Combination, Datatype, Hosting, Rule, RuntimeConfig, SameAnswer, TensorSpec
 from ensemble_runtime.config.combination import default_stages
 from ensemble_runtime.evaluation.cascade_search import CalibratedCascade, CascadeSearch, loss_p_value
-from ensemble_runtime.evaluation.evaluator import EvaluatedMember
+from ensemble_runtime.evaluation.evaluator import split_member_cost
 from ensemble_runtime.evaluation.selection import MemberOutputs
 
 INPUT = TensorSpec(name="x", datatype=Datatype.FP32, shape=(SIDE * SIDE,))
@@ -109,7 +110,7 @@ class Ensemble:
 
     def found(self, agreement: float) -> CalibratedCascade:
         """Tune a cascade as `ensemblectl evaluate --labels` would."""
-        costs = [cost.cost for cost in self.costs.values()]
+        costs = [split_member_cost(cost) for cost in self.costs.values()]
         found = CascadeSearch(self.members, costs, self.labels).find(agreement, keep_accuracy=True)
         assert found is not None  # there are enough rows
         return found

@@ -18,7 +18,8 @@ from ensemble_runtime.combine.rules.base import (
     normalise_shares,
 )
 from ensemble_runtime.combine.rules.conformance import check_rule
-from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, OutputKind, Precision, TensorSpec
+from ensemble_runtime.commands.base import Command
+from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, OutputKind, Precision, Schema, TensorSpec
 from ensemble_runtime.config.formats import FormatInfo
 from ensemble_runtime.config.model_description import Signature, TensorSignature
 from ensemble_runtime.config.rules import RuleTraits
@@ -51,6 +52,9 @@ __all__ = [  # noqa: RUF022  # grouped by extension point
     "OutputKind",
     "Precision",
     "TensorSpec",
+    # Subcommands
+    "Command",
+    "Schema",
     # Model formats
     "FormatInfo",
     "Model",

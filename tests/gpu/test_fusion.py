@@ -10,10 +10,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from ensemble_runtime.commands.profiling import ProfileRequest
 from ensemble_runtime.config import Device
 from ensemble_runtime.engines.cuda import fused as module
 from ensemble_runtime.engines.cuda.fused import ConcurrentExecutor
-from ensemble_runtime.profiling.profiler import ProfileRequest, profile
+from ensemble_runtime.profiling.profiler import profile
 from support.gpu.member_checks import FORMATS, LARGE, SMALL, GpuGroup, check_group
 
 

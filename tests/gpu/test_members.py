@@ -16,6 +16,7 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.backends.onnx.model import OnnxModel
+from ensemble_runtime.commands.profiling import ProfileRequest
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -30,7 +31,7 @@ from ensemble_runtime.devices import nvidia
 from ensemble_runtime.devices.discovery import discover
 from ensemble_runtime.errors import DeviceUnavailableError, OutOfMemoryError
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.profiling.profiler import ProfileRequest, profile
+from ensemble_runtime.profiling.profiler import profile
 
 
 def test_gpu_is_discovered(gpu: Device) -> None:

@@ -26,6 +26,8 @@ import yaml
 from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
+from ensemble_runtime.config import MOVED_MODULES
+
 ROOT = Path(__file__).parents[2]
 MODULES = (
     "ensemble_runtime.config",
@@ -58,7 +60,7 @@ def surface() -> Iterator[Line]:
     yield from _package()
     yield from _entry_points()
     yield from _base_classes()
-    for name in MODULES:
+    for name in (*MODULES, *MOVED_MODULES):
         yield from _module(importlib.import_module(name))
     yield from _exports(importlib.import_module(PLANNER))
     yield from _exports(importlib.import_module(PLUGINS))
@@ -121,10 +123,9 @@ def _documents() -> Iterator[Line]:
     from ensemble_operator.api.crd import crds
     from ensemble_operator.local.measured_plans import _StoredPlans
     from ensemble_operator.profiles.store import _StoredProfile
+    from ensemble_runtime.commands.model_files import FetchRequest
+    from ensemble_runtime.commands.profiling import PairsRequest, PartitionRequest, ProfileRequest
     from ensemble_runtime.config import RuntimeConfig
-    from ensemble_runtime.partition.report import PartitionRequest
-    from ensemble_runtime.profiling.interference import PairsRequest
-    from ensemble_runtime.profiling.profiler import FetchRequest, ProfileRequest
 
     for crd in crds().values():
         kind, version = crd["spec"]["names"]["kind"], crd["spec"]["versions"][0]
@@ -340,13 +341,14 @@ def _format_method(base: type, name: str) -> str:
 
 def _module(module: ModuleType) -> Iterator[Line]:
     yield "module", module.__name__, {}
+    definer = MOVED_MODULES.get(module.__name__, module.__name__)
     for name, thing in sorted(vars(module).items()):
         if name.startswith("_") or inspect.ismodule(thing):
             continue
         home = getattr(thing, "__module__", None)
         if isinstance(home, str) and not home.startswith("ensemble_"):
             continue  # third-party imports are not part of the surface
-        if home and home != module.__name__ and module.__name__ != "ensemble_runtime.config":
+        if home and home != definer and module.__name__ != "ensemble_runtime.config":
             # Only `config` promises its re-exports. Elsewhere, an import just shows that a name has moved.
             yield "import", f"{module.__name__}.{name}", _signature(thing)
             continue

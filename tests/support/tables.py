@@ -23,9 +23,8 @@ from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.backends.base import Model, default_cpu_device
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.combine.outputs import combine_outputs
+from ensemble_runtime.commands.table import UNPACK
 from ensemble_runtime.config import Engines
-from ensemble_runtime.config.model_description import DescriptionRequest
-from ensemble_runtime.config.unpacking import UnpackRequest
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.members.postprocess import read_outputs
 from ensemble_runtime.tables.columns import map_columns, text_columns_for
@@ -96,11 +95,10 @@ class ServedTable:
 def init_table(*arguments: object) -> ServedTable:
     """Run `ensemblectl init` in the working directory, without its verification and without a subprocess."""
 
-    def run_here(command: str, document: Any) -> list[Any]:
-        if command == "unpack":
-            return [unpack_ensemble(UnpackRequest.model_validate(document)).model_dump(mode="json")]
-        records = describe(DescriptionRequest.model_validate(document), Path(".cache").absolute())
-        return [record.model_dump(mode="json") for record in records]
+    def run_here(command: Any, request: Any) -> list[Any]:
+        if command is UNPACK:
+            return [unpack_ensemble(request)]
+        return list(describe(request, Path(".cache").absolute()))
 
     with (
         mock.patch.object(init_command, "run_runtime_command", run_here),

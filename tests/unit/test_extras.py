@@ -13,8 +13,9 @@ import onnxruntime
 import pytest
 from onnx import TensorProto, helper
 
-from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.backends.onnx import session
+from ensemble_runtime.commands.table import DEVICES
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.optional_dependencies import EXTRAS
@@ -89,8 +90,8 @@ def test_graph_with_custom_operators_names_a_remedy_that_works(
 def test_local_file_does_not_shadow_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "pydantic.py").write_text("raise AssertionError('not this one')")
     monkeypatch.chdir(tmp_path)
-    ((first, *_),) = run_runtime_command("devices")
-    assert first["name"]
+    ((first, *_),) = run_runtime_command(DEVICES, None)
+    assert first.name
 
 
 def test_every_package_of_these_extras_is_known() -> None:

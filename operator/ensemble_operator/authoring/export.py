@@ -6,8 +6,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from ensemble_operator.authoring.generate import derive_member_names
-from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.messages import note, progress
+from ensemble_operator.runtime_client import run_runtime_command
+from ensemble_runtime.commands.base import parse_request
+from ensemble_runtime.commands.model_files import ExportRequest
+from ensemble_runtime.commands.table import EXPORT
 from ensemble_runtime.errors import ManifestError, ModelUnavailableError
 from ensemble_runtime.model_files import CHECKPOINT_SUFFIXES, HUB_CONFIGS, HUB_WEIGHTS
 
@@ -26,9 +29,8 @@ def export_models(arguments: Sequence[str], to: Path, options: Mapping[str, obje
         task = bar.add_task("exporting", total=len(sources), detail="")
         for source, folder in zip(sources, folders, strict=True):
             bar.update(task, detail=source)
-            (written,) = run_runtime_command(
-                "export", document={"repository": source, "folder": str(folder), **options}
-            )
+            request = parse_request(ExportRequest, {"repository": source, "folder": str(folder), **options})
+            (written,) = run_runtime_command(EXPORT, request)
             for line in written["notes"]:
                 note(f"{source}: {line}")
             note(f"wrote {written['file']} with the output {written['output']}")

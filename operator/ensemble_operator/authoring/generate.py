@@ -34,14 +34,13 @@ from ensemble_operator.authoring.uris import file_uri
 from ensemble_operator.choices import Normalization
 from ensemble_operator.data.files import TextFormat, read_typed_rows
 from ensemble_operator.integration_registry import load_hook
-from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.local.models import fetch_digests
 from ensemble_operator.messages import format_names, note, progress
+from ensemble_operator.runtime_client import run_runtime_command
+from ensemble_runtime.commands.table import DESCRIBE, RESOLVE
 from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource, Truncation
 from ensemble_runtime.config.model_description import (
-    DescribedModel,
     DescriptionRequest,
-    ResolvedModel,
     SampleColumn,
     TokenizerInfo,
 )
@@ -65,14 +64,14 @@ def resolve_sources(files: Sequence[ModelFile]) -> tuple[list[ModelFile], list[s
         EnsembleError: A source is unreadable or invalid, or one that an argument names has no usable model.
     """
     sources = [file.source for file in files if file.source]
-    records = dict(zip(sources, run_runtime_command("resolve", "--", *sources) if sources else (), strict=True))
+    records = dict(zip(sources, run_runtime_command(RESOLVE, None, "--", *sources) if sources else (), strict=True))
     found: list[ModelFile] = []
     guesses: list[str] = []
     for file in files:
         if file.source is None:
             found.append(file)
             continue
-        for model in map(ResolvedModel.model_validate, records[file.source]):
+        for model in records[file.source]:
             for line in model.notes:
                 note(line)
             if model.guesses and not file.is_from_folder:
@@ -445,10 +444,8 @@ def _inspect_models(
     )
     with progress() as bar:
         task = bar.add_task("inspecting", total=len(files), detail="")
-        records = run_runtime_command("describe", document=request.model_dump(by_alias=True))
-        for file, record in zip(files, records, strict=True):
+        for file, described in zip(files, run_runtime_command(DESCRIBE, request), strict=True):
             bar.update(task, advance=1, detail=file.path.name)
-            described = DescribedModel.model_validate(record)
             if described.refused is not None and file.is_from_folder:
                 note(f"skipped {file.path} ({described.refused})")
                 continue

@@ -15,10 +15,11 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.client.files import FileValue, holds_files, name_file, read_file, to_object_array
 from ensemble_operator.client.inference import is_ragged
 from ensemble_operator.data.listing import DataFile
-from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_operator.messages import progress
-from ensemble_runtime.config.item_split import ItemBatch, SplitRequest, SplitRows
+from ensemble_operator.runtime_client import run_runtime_command
+from ensemble_runtime.commands.item_split import ItemBatch, SplitRequest
+from ensemble_runtime.commands.table import SPLIT
 from ensemble_runtime.util.filesystems import storage_errors
 
 Arrays = Mapping[str, NDArray[Any]]
@@ -67,8 +68,7 @@ def split_items(spec: EnsembleSpec, items: Arrays, *, max_bytes: int) -> ItemRow
             max_bytes=max_bytes,
             folder=Path(folder),
         )
-        records = run_runtime_command("split", document=request.model_dump(mode="json", by_alias=True))
-        written = [SplitRows.model_validate(record) for record in records]
+        written = list(run_runtime_command(SPLIT, request))
         inputs = {name: _read_rows([rows.arrays[name] for rows in written]) for name in written[0].arrays}
     return ItemRows(inputs, np.array([item for rows in written for item in rows.items], np.intp))
 

@@ -30,7 +30,6 @@ from ensemble_operator.data.readers.formats import import_pyarrow
 from ensemble_operator.evaluation.items import explain_missing_subsets, predict_items
 from ensemble_operator.evaluation.manifest_updates import write_cascade, write_weights
 from ensemble_operator.evaluation.stored_outputs import recall_outputs
-from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 from ensemble_operator.local.measured_plans import load_measured_plan
 from ensemble_operator.local.models import dump_config, fetch_digests, fetch_missing, members_to_load
 from ensemble_operator.local.planning import PlanningInput, find_best_plans, prepare_planning
@@ -41,7 +40,11 @@ from ensemble_operator.planner import Plan
 from ensemble_operator.reports.evaluation import (
     parse_metric,
 )
+from ensemble_operator.runtime_client import RuntimeCommandError, run_runtime_command
 from ensemble_operator.scoring.prediction import predict_with_progress
+from ensemble_runtime.commands.base import parse_request
+from ensemble_runtime.commands.evaluation import EvaluationRequest
+from ensemble_runtime.commands.table import EVALUATE
 from ensemble_runtime.config import Cascade, OutputKind, SameAnswer, TensorSpec
 from ensemble_runtime.config.combination import check_cascade
 from ensemble_runtime.config.outputs import combined_spec
@@ -367,7 +370,7 @@ def _evaluate(
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "arrays.npz"
         write_npz(file, arrays)
-        (report,) = run_runtime_command("evaluate", document=request | {"arrays": str(file)})
+        (report,) = run_runtime_command(EVALUATE, parse_request(EvaluationRequest, request | {"arrays": file}))
     if "cascade" in report and (error := _cascade_error(spec, Cascade(same_answer=SameAnswer.ALWAYS))):
         report["cascade"]["refused"] = error
     return {"output": output.name, **({"kind": output.kind.value} if output.kind else {}), **report}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -20,9 +20,11 @@ from ensemble_operator.evaluation.optimized_manifest import write_optimization
 from ensemble_operator.evaluation.search_scope import Scope, find_scope
 from ensemble_operator.evaluation.stored_outputs import mark_optimized
 from ensemble_operator.evaluation.trials import MAX_ROW_BYTES, build_config, prepare_request, run_command
-from ensemble_operator.local.models import dump_config
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.messages import note
+from ensemble_runtime.commands.base import parse_request
+from ensemble_runtime.commands.evaluation import OptimizationRequest
+from ensemble_runtime.commands.table import OPTIMIZE
 from ensemble_runtime.config import Member
 from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.config.transforms.spec import keeps_outputs
@@ -77,14 +79,15 @@ def optimize_ensemble(file: Path, options: OptimizeOptions) -> Optimization:
     replaces_cascade = scope is not None and SearchPart.CASCADE in scope.searched
     config = build_config(_remove_cascade(ensemble) if replaces_cascade else ensemble)
     with tempfile.TemporaryDirectory() as name:
-        request = prepare_request(config, held_out.arrays, Path(name))
-        request |= {"agreement": options.agreement, "tolerance": options.tolerance, "maxRows": options.max_rows}
+        fields = dict(prepare_request(config, held_out.arrays, Path(name)))
+        fields |= {"agreement": options.agreement, "tolerance": options.tolerance, "maxRows": options.max_rows}
         if scope is not None:
-            request["scope"] = scope.to_request()
+            fields["scope"] = scope.to_request()
+        request = parse_request(OptimizationRequest, fields)
         if options.labels is not None:
-            request["labelled"] = dump_config(held_out.output)
+            request = request.model_copy(update={"labelled": held_out.output})
             np.save(Path(name) / "truth.npy", _read_targets(ensemble.spec, held_out, request), allow_pickle=False)
-        report = run_command("optimize", request)
+        report = run_command(OPTIMIZE, request)
     mark_optimized(ensemble.metadata.name, options.data)
     if scope is not None:
         report |= {"searched": [part.value for part in scope.searched], "notSearched": scope.skipped}
@@ -139,10 +142,10 @@ def _choose_independent_rows(rows: ItemRows) -> ItemRows:
     return ItemRows({name: values[kept] for name, values in rows.inputs.items()}, rows.items[kept])
 
 
-def _read_targets(spec: EnsembleSpec, held_out: HeldOutSet, request: Mapping[str, Any]) -> Any:
+def _read_targets(spec: EnsembleSpec, held_out: HeldOutSet, request: OptimizationRequest) -> Any:
     """Return the labels as targets. Boxes and variable shapes need the coordinates and the shape of real results."""
     if held_out.is_converted and not isinstance(held_out.labels, BoxLabels):
         return held_out.labels
-    run_command("optimize", {**request, "preview": True})
-    preview = np.load(Path(request["folder"]) / "preview.npy")
-    return held_out.targets(spec, np.broadcast_to(np.fmax.reduce(preview), (request["rows"], *preview.shape[1:])))
+    run_command(OPTIMIZE, request.model_copy(update={"preview": True}))
+    preview = np.load(request.folder / "preview.npy")
+    return held_out.targets(spec, np.broadcast_to(np.fmax.reduce(preview), (request.rows, *preview.shape[1:])))

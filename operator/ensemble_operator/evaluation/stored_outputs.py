@@ -18,6 +18,7 @@ from ensemble_operator.data.labels import HeldOutSet
 from ensemble_operator.evaluation.trials import MAX_ROW_BYTES, build_config, prepare_request, run_command
 from ensemble_operator.messages import note
 from ensemble_operator.profiles.store import get_default_root
+from ensemble_runtime.commands.table import RECALL
 from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.errors import EnsembleError
 
@@ -65,7 +66,7 @@ def recall_outputs(ensemble: InferenceEnsemble, data: Path, held_out: HeldOutSet
 
 def _run_recall(ensemble: InferenceEnsemble, arrays: Mapping[str, Any]) -> StoredOutputs | None:
     with tempfile.TemporaryDirectory() as name:
-        report = run_command("recall", prepare_request(build_config(ensemble), arrays, Path(name)))
+        report = run_command(RECALL, prepare_request(build_config(ensemble), arrays, Path(name)))
         if not report:
             return None
         note("using the outputs and times that `optimize` has stored for these rows")

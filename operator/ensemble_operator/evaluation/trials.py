@@ -13,11 +13,13 @@ from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.client.inference import is_ragged
 from ensemble_operator.client.unknown_categories import describe_unknown_categories, flatten_counts
 from ensemble_operator.inventory.local import discover_local_devices
-from ensemble_operator.inventory.runtime_command import run_runtime_command
-from ensemble_operator.local.models import dump_config, fetch_missing, restrict_to_working_gpus
+from ensemble_operator.local.models import fetch_missing, restrict_to_working_gpus
 from ensemble_operator.local.planning import resolve_digests
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
 from ensemble_operator.messages import note_if_no_tty, progress, warn
+from ensemble_operator.runtime_client import run_runtime_command
+from ensemble_runtime.commands.base import Command, Report, Request
+from ensemble_runtime.commands.evaluation import RecallRequest
 from ensemble_runtime.config import Cell, DeviceKind, RuntimeConfig, TensorSpec
 from ensemble_runtime.errors import DataError, DeviceUnavailableError
 
@@ -25,8 +27,8 @@ MAX_ROW_BYTES = 2**30
 """The limit on the rows that are made of items."""
 
 
-def prepare_request(config: RuntimeConfig, arrays: Mapping[str, Any], folder: Path) -> dict[str, Any]:
-    """Fetch the models, write the rows into a folder, and return the fields of a request that name them.
+def prepare_request(config: RuntimeConfig, arrays: Mapping[str, Any], folder: Path) -> RecallRequest:
+    """Fetch the models, write the rows into a folder, and return a request that names them.
 
     Raises:
         EnsembleError: A model is missing, a text is too long for the server, or the disk is full.
@@ -34,7 +36,7 @@ def prepare_request(config: RuntimeConfig, arrays: Mapping[str, Any], folder: Pa
     fetch_missing(config.members)
     for index, spec in enumerate(config.inputs):
         _save_input(folder, index, spec, arrays[spec.name])
-    return {"config": dump_config(config), "folder": str(folder), "rows": len(next(iter(arrays.values())))}
+    return RecallRequest(config=config, folder=folder, rows=len(next(iter(arrays.values()))))
 
 
 def build_config(ensemble: InferenceEnsemble) -> RuntimeConfig:
@@ -89,13 +91,13 @@ def _save_input(folder: Path, index: int, spec: TensorSpec, array: Any) -> None:
         raise DataError(f"cannot write the rows to {folder}: {error}; set TMPDIR to a larger disk") from error
 
 
-def run_command(command: str, request: Mapping[str, Any]) -> dict[str, Any]:
+def run_command(command: Command[Request, Report], request: Request) -> Report:
     """Run a command of the runtime with a progress bar, and return its report."""
     report: dict[str, Any] = {}
     started = time.monotonic()
     with progress() as bar:
         task = bar.add_task("starting", total=1, detail="")
-        for record in run_runtime_command(command, document=request):
+        for record in run_runtime_command(command, request):
             if "activity" not in record:
                 report = record
             elif not record["done"]:

@@ -5,15 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
-from pydantic import TypeAdapter
-
 from ensemble_operator.api.ensemble import SimulatedDevices
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.runtime_command import run_runtime_command
-from ensemble_runtime import config
+from ensemble_operator.runtime_client import run_runtime_command
+from ensemble_runtime.commands.table import DEVICES
 from ensemble_runtime.config import DeviceKind
-
-_DEVICES = TypeAdapter(tuple[config.Device, ...])
 
 
 def discover_local_devices(
@@ -27,11 +23,8 @@ def discover_local_devices(
     Raises:
         RuntimeCommandError: Device discovery failed.
     """
-    (found,) = run_runtime_command("devices", "--cores-per-device", str(cores_per_device), tell=tell)
-    return tuple(
-        Device(d.name, node, d.kind, d.type, d.memory_bytes, d.cores, d.uuid, source="local")
-        for d in _DEVICES.validate_python(found)
-    )
+    (found,) = run_runtime_command(DEVICES, None, "--cores-per-device", str(cores_per_device), tell=tell)
+    return tuple(Device(d.name, node, d.kind, d.type, d.memory_bytes, d.cores, d.uuid, source="local") for d in found)
 
 
 def merge_cpu_devices(devices: Sequence[Device], size: int) -> tuple[Device, ...]:

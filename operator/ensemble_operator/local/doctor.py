@@ -8,14 +8,16 @@ from pathlib import Path
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.local import discover_local_devices
-from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 from ensemble_operator.local.models import apply_length_limits, build_request, restrict_to_working_gpus
 from ensemble_operator.local.planning import resolve_digests
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.manifests.planning_problem import select_usable_devices
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_operator.messages import progress
+from ensemble_operator.runtime_client import RuntimeCommandError, run_runtime_command
 from ensemble_runtime import config
+from ensemble_runtime.commands.profiling import EngineCheckRequest
+from ensemble_runtime.commands.table import DOCTOR, ENGINES
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.gpu_support import Finding, explain_unsupported_system
 from ensemble_runtime.config.sizes import shared_memory_bound
@@ -46,7 +48,7 @@ def _run_checks(spec: EnsembleSpec | None) -> Iterator[Finding]:
         yield Finding("platform", "error", *unsupported.split("; ", 1))
         return
     needed = spec and _estimate_shared_bytes(spec)
-    yield from (Finding(**record) for record in run_runtime_command("doctor", "--shared-bytes", str(needed or 0)))
+    yield from run_runtime_command(DOCTOR, None, "--shared-bytes", str(needed or 0))
     if spec is None:
         return
     try:
@@ -89,18 +91,19 @@ def _check_engines(spec: EnsembleSpec, digests: dict[str, str], device: Device) 
         return
     limit = _GPU_BATCH_SIZE if device.kind is DeviceKind.GPU else _CPU_BATCH_SIZE
     started: list[str] = []
-    request = build_request(spec, members, digests, device) | {
-        "batchSize": min(limit, *(max(member.batch_sizes) for member in members)),
-        "skip": started,
-    }
+    fields = dict(build_request(spec, members, digests, device))
+    batch_size = min(limit, *(max(member.batch_sizes) for member in members))
     while True:
         running = None
+        request = EngineCheckRequest(**fields, batch_size=batch_size, skip=tuple(started))
         try:
-            for record in run_runtime_command("engines", document=request):
-                if running := record.get("started"):
-                    started.append(running)
+            for record in run_runtime_command(ENGINES, request):
+                if isinstance(record, Finding):
+                    running = None
+                    yield record
                 else:
-                    yield Finding(**record)
+                    running = record["started"]
+                    started.append(running)
             return
         except RuntimeCommandError as error:
             if running is None:

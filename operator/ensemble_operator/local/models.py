@@ -17,11 +17,14 @@ from urllib.parse import unquote
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 from ensemble_operator.manifests.replica import STACKING
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
 from ensemble_operator.messages import format_names, note, progress, warn
 from ensemble_operator.profiles.store import get_default_root, replace_file
+from ensemble_operator.runtime_client import RuntimeCommandError, run_runtime_command
+from ensemble_runtime.commands.model_files import FetchedFile, FetchRequest
+from ensemble_runtime.commands.profiling import CheckRequest, DeviceRequest
+from ensemble_runtime.commands.table import CHECK, FETCH, LENGTHS, PROBE
 from ensemble_runtime.config import DeviceKind, Member, Rule, Schema, TensorSpec
 from ensemble_runtime.config.base import format_path
 from ensemble_runtime.config.gpu_support import FRAMEWORKS, list_frameworks
@@ -45,25 +48,23 @@ def fetch_digests(members: Sequence[Member], *options: str) -> dict[str, str]:
     Raises:
         RuntimeCommandError: A model cannot be fetched.
     """
-    return {name: record["sha256"] for name, record in fetch_models(members, *options).items()}
+    return {name: record.sha256 for name, record in fetch_models(members, *options).items()}
 
 
-def fetch_models(members: Sequence[Member], *options: str) -> dict[str, dict[str, Any]]:
+def fetch_models(members: Sequence[Member], *options: str) -> dict[str, FetchedFile]:
     """Like `fetch_digests`, but return the whole record of each model."""
     if not members:
         return {}
-    plain = set(Member.model_fields)  # omit the planner-only fields
-    request = {"members": [m.model_dump(mode="json", by_alias=True, include=plain) for m in members]}
-    records: dict[str, dict[str, Any]] = {}
+    records: dict[str, FetchedFile] = {}
     with progress() as bar:
         task = bar.add_task("fetching", total=None, detail=", ".join(member.name for member in members))
-        for record in run_runtime_command("fetch", *options, document=request):
-            if "sha256" in record:
-                records[record["member"]] = record
+        for record in run_runtime_command(FETCH, FetchRequest(members=tuple(members)), *options):
+            if isinstance(record, FetchedFile):
+                records[record.member] = record
             else:
-                done, total = record["bytes"], record["ofBytes"]
+                done, total = record.bytes, record.of_bytes
                 size = f"{done / _MB:,.0f}" + (f" of {total / _MB:,.0f}" if total else "")
-                bar.update(task, completed=done, total=total, detail=f"{record['member']}: {size} MB")
+                bar.update(task, completed=done, total=total, detail=f"{record.member}: {size} MB")
     return records
 
 
@@ -136,10 +137,10 @@ def restrict_to_working_gpus(spec: EnsembleSpec, devices: Sequence[Device]) -> t
 def _explain_unusable_gpu(framework: str, uuid: str) -> str | None:
     """Return the cause and the remedy if a framework cannot compute on a GPU."""
     try:
-        (record,) = run_runtime_command("probe", framework, uuid)
+        (finding,) = run_runtime_command(PROBE, None, framework, uuid)
     except RuntimeCommandError as error:
         return f"{FRAMEWORKS[framework]} fails on the GPU: {error}; run `ensemblectl doctor`"
-    return None if record["status"] == "ok" else "{check} fails: {detail}; {remedy}".format(**record)
+    return None if finding.status == "ok" else f"{finding.check} fails: {finding.detail}; {finding.remedy}"
 
 
 def members_to_load(ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan) -> list[Member]:
@@ -168,8 +169,8 @@ def apply_length_limits(spec: EnsembleSpec, digests: Mapping[str, str], devices:
     for device in devices:
         unknown = [m for m in spec.members if device.kind in m.device_kinds and _read_lengths(files[m.name]) is None]
         if unknown:
-            for record in run_runtime_command("lengths", document=build_request(spec, unknown, digests, device)):
-                lengths = {name: record[name] for name in ("maxLength", "outputs")}
+            for record in run_runtime_command(LENGTHS, build_request(spec, unknown, digests, device)):
+                lengths = {"maxLength": record["maxLength"], "outputs": record["outputs"]}
                 _write_cache(files[record["member"]], json.dumps(lengths))
         if all(_read_lengths(file) is not None for file in files.values()):
             break
@@ -230,10 +231,14 @@ def dump_tensors(spec: EnsembleSpec) -> dict[str, Any]:
 
 def build_request(
     spec: EnsembleSpec, members: Iterable[MemberSpec], digests: Mapping[str, str], device: Device
-) -> dict[str, Any]:
+) -> DeviceRequest:
     """Return the input of a runtime command that runs members on a device."""
-    dumped = [dump_config(to_runtime_member(member, digests[member.name])) for member in members]
-    return {"members": dumped, **dump_tensors(spec), "device": dump_config(to_runtime_device(device))}
+    return DeviceRequest(
+        members=tuple(to_runtime_member(member, digests[member.name]) for member in members),
+        inputs=spec.inputs,
+        outputs=spec.combination.to_member_outputs(spec.outputs),
+        device=to_runtime_device(device),
+    )
 
 
 def check_members(
@@ -262,8 +267,8 @@ def check_members(
     with progress(quiet=not unknown) as bar:
         task = bar.add_task("checking", total=len(unknown), detail="")
         for (device, size), members in groups.items():
-            request = build_request(spec, members, digests, device) | {"batchSize": size}
-            for record in run_runtime_command("check", document=request):
+            request = CheckRequest(**dict(build_request(spec, members, digests, device)), batch_size=size)
+            for record in run_runtime_command(CHECK, request):
                 bar.update(task, advance=1, detail=record["member"])
                 if record["checked"]:
                     _write_cache(markers[record["member"]])
@@ -277,17 +282,16 @@ def _check_stacking(spec: EnsembleSpec, devices: Sequence[Device]) -> None:
     if source is None or device is None or any(output.shape == (2,) for output in spec.outputs):
         return  # the server detects whether a binary stacking model takes one column per member, or two
     features = spec.combination.stacked_input(spec.outputs, sum(not member.shadow for member in spec.members))
-    request = {
-        "members": [dump_config(Member(name=STACKING, model=source))],
-        "inputs": [dump_config(features)],
-        "outputs": [dump_config(tensor) for tensor in spec.outputs],
-        "device": dump_config(to_runtime_device(device)),
-    }
+    member = Member(name=STACKING, model=source)
+    request = CheckRequest(
+        members=(member,), inputs=(features,), outputs=spec.outputs, device=to_runtime_device(device)
+    )
     local = Path(unquote(source.uri.removeprefix("file://")))
     status = local.stat() if source.sha256 is None and local.is_file() else None
     stamp = status and (status.st_mtime_ns, status.st_size)
-    marker = _cache_path("checked", request["members"], request["inputs"], request["outputs"], stamp)
-    if not marker.exists() and all(record["checked"] for record in run_runtime_command("check", document=request)):
+    fields = dump_config(request)
+    marker = _cache_path("checked", fields["members"], fields["inputs"], fields["outputs"], stamp)
+    if not marker.exists() and all(record["checked"] for record in run_runtime_command(CHECK, request)):
         _write_cache(marker)
 
 

@@ -9,9 +9,12 @@ from typing import Any
 
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.local import discover_local_devices
-from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.manifests.runtime_config import to_runtime_device
 from ensemble_operator.messages import note_if_no_tty, progress
+from ensemble_operator.runtime_client import run_runtime_command
+from ensemble_runtime.commands.base import parse_request
+from ensemble_runtime.commands.profiling import PartitionRequest
+from ensemble_runtime.commands.table import PARTITION
 from ensemble_runtime.config import DeviceKind, Member, ModelFormat, ModelSource, Partition
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError, ModelUnavailableError
 
@@ -43,17 +46,17 @@ def partition_model(
     first = _find_device(available, devices[0]) if simulated is None else _SIMULATED_GPU
     second = _find_device(available, devices[1], taken=first.name if simulated is None else None)
     request = {
-        "member": Member(name="model", model=source, partition=partition).model_dump(mode="json", by_alias=True),
+        "member": Member(name="model", model=source, partition=partition),
         "batchSizes": [rows],
         "shapes": shapes,
-        "devices": [to_runtime_device(device).model_dump(mode="json", by_alias=True) for device in (first, second)],
+        "devices": [to_runtime_device(device) for device in (first, second)],
         "simulated": None if simulated is None else _parse_simulated_costs(simulated),
     }
     note_if_no_tty("measuring operators, then searching for a schedule")
     report: dict[str, Any] = {}
     with progress() as bar:
         task = bar.add_task("partitioning", total=None, detail="measuring operators")
-        for record in run_runtime_command("partition", document=request):
+        for record in run_runtime_command(PARTITION, parse_request(PartitionRequest, request)):
             if "measured" not in record:
                 report = record
                 continue

@@ -20,7 +20,6 @@ from ensemble_operator.data.item_sample import read_item_sample
 from ensemble_operator.data.sample import Sample, SampleFile, read_sample
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.local import build_simulated_devices, discover_local_devices, merge_cpu_devices
-from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.local.models import (
     apply_length_limits,
     build_request,
@@ -46,6 +45,9 @@ from ensemble_operator.planner import Plan, Problem, Progress
 from ensemble_operator.planner.solve import candidates, make_plan
 from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model
 from ensemble_operator.profiles.table import InterferenceKey, ProfileTable, parse_model_profiles
+from ensemble_operator.runtime_client import run_runtime_command
+from ensemble_runtime.commands.profiling import PairsRequest
+from ensemble_runtime.commands.table import INTERFERENCE
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.errors import EnsembleError
 
@@ -73,9 +75,8 @@ def measure_interference(
         task = bar.add_task("profiling pairs", total=len(wanted), detail="", visible=bool(wanted))
         for device, pair, sizes in wanted:
             bar.update(task, detail=f"{' and '.join(pair)} on {device.type}")
-            request = build_request(spec, [members[name] for name in pair], digests, device)
-            request |= {"batchSizes": sizes, "pairs": [pair]}
-            for record in run_runtime_command("interference", document=request):
+            fields = dict(build_request(spec, [members[name] for name in pair], digests, device))
+            for record in run_runtime_command(INTERFERENCE, PairsRequest(**fields, batch_sizes=sizes, pairs=(pair,))):
                 one, other = record["digest"], record["other"]
                 factors[device.type, one, other] = factor = min(20.0, max(0.05, record["factor"]))
                 if profile := profiles.get(one, device.type, members[pair[0]].precision.value):

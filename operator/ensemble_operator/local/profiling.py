@@ -19,8 +19,7 @@ from urllib.parse import unquote, urlsplit
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.data.sample import Sample
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
-from ensemble_operator.local.models import dump_config, dump_tensors
+from ensemble_operator.local.models import dump_tensors
 from ensemble_operator.manifests.fusion import can_be_fused
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
 from ensemble_operator.messages import note, note_if_no_tty, progress
@@ -28,6 +27,10 @@ from ensemble_operator.planner.variants.partitioning import find_pair
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.store import ProfileStore
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable, build_table, dump_known_point, parse_point
+from ensemble_operator.runtime_client import RuntimeCommandError, run_runtime_command
+from ensemble_runtime.commands.base import parse_request
+from ensemble_runtime.commands.profiling import PartitionRequest
+from ensemble_runtime.commands.table import PARTITION, PROFILE
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 
@@ -197,13 +200,13 @@ class Profiler:
         device = next(device for device in self.devices if device.type == want.device_type)
         peers = [other for other in self.devices if other.cores and other.node == device.node and not quick]
         request = {
-            "members": [dump_config(to_runtime_member(self._find_member(each), each.digest)) for each in group],
+            "members": [to_runtime_member(self._find_member(each), each.digest) for each in group],
             **dump_tensors(spec),
-            "devices": [dump_config(to_runtime_device(device))],
+            "devices": [to_runtime_device(device)],
             "batchSizes": [*want.batch_sizes, *(point.batch_size for point in want.known)],
             "folds": bool(want.known) or can_be_fused(spec, member, device.kind),
             "known": [dump_known_point(point) for point in want.known],
-            "peers": [dump_config(to_runtime_device(other)) for other in peers],
+            "peers": [to_runtime_device(other) for other in peers],
             "quick": quick,
             "turns": math.ceil(len(spec.members) / len(self.devices)),
         }
@@ -212,18 +215,19 @@ class Profiler:
                 file.write(self.sample.content)
                 file.flush()
                 request["data"] = f"/proc/{os.getpid()}/fd/{file.fileno()}"
-            yield from run_runtime_command("profile", document=request)
+            yield from run_runtime_command(PROFILE, parse_request(PROFILE.request, request))
 
     def _measure_partitioned(self, member: MemberSpec, want: ProfileRequest) -> Iterator[Profile]:
         """Yield single-point profiles of a member that is partitioned across two devices."""
-        request = {
-            "member": dump_config(to_runtime_member(member, want.digest)),
-            "inputs": [dump_config(tensor) for tensor in self.spec.inputs],
-            "devices": [dump_config(to_runtime_device(device)) for device in find_pair(self.devices, want.device_type)],
-            "batchSizes": want.batch_sizes,
-            "chart": False,
-        }
-        for record in run_runtime_command("partition", document=request):
+        first, second = map(to_runtime_device, find_pair(self.devices, want.device_type))
+        request = PartitionRequest(
+            member=to_runtime_member(member, want.digest),
+            inputs=self.spec.inputs,
+            devices=(first, second),
+            batch_sizes=want.batch_sizes,
+            chart=False,
+        )
+        for record in run_runtime_command(PARTITION, request):
             yield Profile(want.digest, want.device_type, want.precision, (parse_point(record),), want.partition)
 
     def _find_member(self, want: ProfileRequest) -> MemberSpec:

@@ -7,7 +7,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -27,6 +26,8 @@ from ensemble_operator.manifests.gateway_capacity import count_required_gateways
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.messages import format_number, note, progress
 from ensemble_operator.planner import Plan
+from ensemble_operator.runtime_client import build_command_line
+from ensemble_runtime.commands.table import SERVE
 from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, core_count
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.config.sizes import shared_memory_bound
@@ -48,7 +49,7 @@ def _spawn_runtime(
     log_level: str = "WARNING", updates: Path | None = None, *, postpones_tuning: bool = False, log: int = 2
 ) -> subprocess.Popen[bytes]:
     """Start a runtime that imports its modules, and then reads its configuration from stdin."""
-    command = [sys.executable, "-P", "-m", "ensemble_runtime", "--log-level", log_level, "serve", "/dev/stdin"]
+    command = build_command_line(SERVE, log_level=log_level)
     return subprocess.Popen(
         command if updates is None else [*command, "--updates", str(updates)],
         stdin=subprocess.PIPE,

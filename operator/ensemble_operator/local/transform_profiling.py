@@ -7,7 +7,6 @@ import tempfile
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.data.sample import Sample
-from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.manifests.transforms import (
     build_profile_request,
     find_transform_profile,
@@ -18,6 +17,10 @@ from ensemble_operator.messages import note, progress
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.store import ProfileStore
 from ensemble_operator.profiles.table import ProfileTable, build_table, parse_point, parse_transform_facts
+from ensemble_operator.runtime_client import run_runtime_command
+from ensemble_runtime.commands.base import parse_request
+from ensemble_runtime.commands.table import PROFILE_TRANSFORMS
+from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
 
 
 def load_transform_profile(
@@ -55,7 +58,7 @@ def _measure_transforms(spec: EnsembleSpec, sample: Sample | None) -> Profile:
             file.write(sample.content)
             file.flush()
             request["data"] = f"/proc/{os.getpid()}/fd/{file.fileno()}"
-        records = list(run_runtime_command("profile-transforms", document=request))
+        records = list(run_runtime_command(PROFILE_TRANSFORMS, parse_request(TransformProfileRequest, request)))
     digest, device_type, precision, _ = get_transform_key(spec)
     points = tuple(map(parse_point, records))
     return Profile(digest, device_type, precision, points, transform=parse_transform_facts(records[0]["transform"]))

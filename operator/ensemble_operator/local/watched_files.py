@@ -75,8 +75,8 @@ class WatchedFiles:
         records = fetch_models(members)
         for member in members:
             record = records[member.name]
-            stamps: dict[Path, Stamp] = {Path(path): tuple(stamp) for path, stamp in record["files"].items()}
-            self._hashed[member.model] = _HashedSource(record["sha256"], stamps)
+            stamps: dict[Path, Stamp] = {Path(path): stamp for path, stamp in record.files.items()}
+            self._hashed[member.model] = _HashedSource(record.sha256, stamps)
 
     def _list_known_files(self, sources: Iterable[ModelSource]) -> list[Path]:
         paths: list[Path] = []

@@ -13,11 +13,10 @@ To read the code, start at `solve`, which calls these packages:
 
 from __future__ import annotations
 
-import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from ensemble_operator.planner._aliases import ALIASES, AliasImporter
+from ensemble_operator.planner._aliases import ALIASES, install_released_modules
 from ensemble_operator.planner.model.plan import Plan
 from ensemble_operator.planner.model.problem import Fold, OpenStages, PlanMember, Problem
 from ensemble_operator.planner.model.transforms import TransformPlan, TransformStage
@@ -74,4 +73,4 @@ def __getattr__(name: str) -> object:
     raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
 
 
-sys.meta_path.append(AliasImporter())
+install_released_modules()

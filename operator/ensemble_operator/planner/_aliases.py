@@ -9,12 +9,11 @@ from __future__ import annotations
 import inspect
 import pkgutil
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import cache, partial, wraps
-from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
-from types import ModuleType
 from typing import Any, TypeVar
+
+from ensemble_runtime.util.module_aliases import AliasImporter
 
 _PLANNER = "ensemble_operator.planner"
 _Class = TypeVar("_Class", bound=type)
@@ -306,20 +305,14 @@ class _AttributeAlias:
         return self._resolve().__get__(instance, owner)
 
 
-class AliasImporter(MetaPathFinder, Loader):
-    """Creates the released modules that no longer have a file. It belongs at the end of `sys.meta_path`."""
+def install_released_modules() -> None:
+    """Make the released modules that no longer have a file importable."""
+    sys.meta_path.append(AliasImporter({f"{_PLANNER}.{module}" for module in ALIASES}, _load_released_names))
 
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        package, _, module = fullname.rpartition(".")
-        is_released = package == _PLANNER and module in ALIASES
-        return ModuleSpec(fullname, self) if is_released else None
 
-    def exec_module(self, module: ModuleType) -> None:
-        released = ALIASES[module.__name__.removeprefix(f"{_PLANNER}.")]
-        names = [name for name in released if "." not in name]
-        vars(module).update({name: resolve_alias(module.__name__, name) for name in names})
+def _load_released_names(module: str) -> dict[str, Any]:
+    released = ALIASES[module.removeprefix(f"{_PLANNER}.")]
+    return {name: resolve_alias(module, name) for name in released if "." not in name}
 
 
 def _import_target(path: str) -> Any:

@@ -10,8 +10,8 @@ from rich.console import Group, RenderableType
 
 from ensemble_operator.messages import format_names
 from ensemble_operator.reports.terminal import titled_table
+from ensemble_runtime.commands.library_check import MemberCheck
 from ensemble_runtime.compare.comparison import Comparison
-from ensemble_runtime.config.library_check import MemberCheck
 
 _COLUMNS = ("member", "reference", "result", "largest difference", "rows that differ", "changed class")
 

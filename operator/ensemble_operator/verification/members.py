@@ -11,15 +11,16 @@ from pathlib import Path
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.client.server import ServedModel
-from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_operator.messages import note_if_no_tty, progress
+from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_operator.scoring.prediction import predict_with_progress
 from ensemble_operator.scoring.server import OfflineServer, to_offline_manifest
 from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, select_rows
+from ensemble_runtime.commands.library_check import DataFile, LibraryCheckRequest, MemberCheck
+from ensemble_runtime.commands.table import VERIFY
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.library_check import DataFile, LibraryCheckRequest, MemberCheck
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.util.npz import write_npz
@@ -135,8 +136,8 @@ def _run_libraries(request: LibraryCheckRequest, members: Sequence[Member]) -> l
     checks = []
     with progress() as bar:
         task = bar.add_task("verifying", total=len(members), detail="")
-        for record in run_runtime_command("verify", document=request.model_dump(mode="json", by_alias=True)):
-            checks.append(MemberCheck.model_validate(record))
+        for check in run_runtime_command(VERIFY, request):
+            checks.append(check)
             bar.update(task, advance=1, detail=checks[-1].member)
     return checks
 

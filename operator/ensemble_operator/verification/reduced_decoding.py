@@ -15,8 +15,8 @@ from ensemble_operator.verification.item_results import compare_servers
 from ensemble_operator.verification.members import start_server
 from ensemble_operator.verification.rows import RowSource, SelectedRows, select_rows, take_rows
 from ensemble_operator.verification.transforms import update_spec
+from ensemble_runtime.commands.library_check import MemberCheck
 from ensemble_runtime.config import Precision
-from ensemble_runtime.config.library_check import MemberCheck
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.config.transforms.photo import PhotoOptions, set_reduced_decoding
 from ensemble_runtime.config.transforms.spec import derive_signatures

@@ -9,7 +9,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.client.server import ServedModel
 from ensemble_operator.integration_registry import find_hook
 from ensemble_operator.verification.rows import RowSource, SelectedRows
-from ensemble_runtime.config.library_check import MemberCheck
+from ensemble_runtime.commands.library_check import MemberCheck
 from ensemble_runtime.config.tolerances import Tolerance
 
 ENSEMBLE = "(ensemble)"

@@ -20,8 +20,8 @@ from ensemble_operator.verification.members import check_members, serve_rows, st
 from ensemble_operator.verification.rows import RowSource
 from ensemble_operator.verification.samples import record_samples
 from ensemble_operator.verification.served_items import ServedItems
+from ensemble_runtime.commands.library_check import MemberCheck
 from ensemble_runtime.compare.samples import Samples
-from ensemble_runtime.config.library_check import MemberCheck
 from ensemble_runtime.util.npz import write_npz
 
 _MAX_ROW_BYTES = 2**27

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import ast
 import contextlib
-import os
 import re
 import shutil
 import sys
@@ -16,7 +15,6 @@ import traceback
 import zipfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -312,7 +310,6 @@ def _create_instance(path: Path, class_name: str, device: Device, precision: str
 
 def instantiate_class(path: Path, class_name: str, create: Callable[[Any, Path], Any]) -> Any:
     """Run a user's source file or archive, and return what `create` makes of the class and the extracted folder."""
-    _reserve_stdout()
     with tempfile.TemporaryDirectory(prefix="ensembles-") as name:
         folder, file = Path(name), path
         if zipfile.is_zipfile(path):
@@ -368,12 +365,3 @@ def _is_from_folder(name: str, folder: Path) -> bool:
     spec = getattr(sys.modules[name], "__spec__", None)
     places = [spec.origin, *(spec.submodule_search_locations or ())] if spec else []
     return any(str(place).startswith(str(folder)) for place in places)
-
-
-@cache
-def _reserve_stdout() -> None:
-    """Send the output of native libraries and subprocesses to stderr, because commands print JSON to stdout."""
-    if (stdout := sys.__stdout__) is not None and stdout is sys.stdout:
-        stdout.flush()
-        sys.stdout = os.fdopen(os.dup(1), "w")
-        os.dup2(2, 1)

@@ -3,6 +3,9 @@
 This package imports neither numpy, torch nor aiohttp, so that the operator can use it.
 """
 
+import sys
+from importlib import import_module
+
 from ensemble_runtime.config.base import (
     MAX_DIMENSIONS,
     MAX_MEMBERS,
@@ -55,6 +58,7 @@ from ensemble_runtime.config.runtime_config import (
     core_count,
 )
 from ensemble_runtime.config.serving import ApiKeys, Quorum, Serving, Tls, Tracing
+from ensemble_runtime.util import module_aliases
 
 __all__ = [
     "IN_FLIGHT",
@@ -114,3 +118,13 @@ class_faults = check_classes
 fold_faults = check_fused_groups
 spelled = format_path
 without_rules = check_inputs
+
+# Released module path -> the module that has its names now.
+MOVED_MODULES = {
+    f"{__name__}.autogluon": "ensemble_runtime.integrations.autogluon.commands",
+    f"{__name__}.item_split": "ensemble_runtime.commands.item_split",
+    f"{__name__}.library_check": "ensemble_runtime.commands.library_check",
+    f"{__name__}.nnunet": "ensemble_runtime.integrations.nnunet.schema",
+    f"{__name__}.unpacking": "ensemble_runtime.commands.unpacking",
+}
+sys.meta_path.append(module_aliases.AliasImporter(MOVED_MODULES, lambda name: vars(import_module(MOVED_MODULES[name]))))

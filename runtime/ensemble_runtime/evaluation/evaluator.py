@@ -5,16 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from pathlib import Path
 from typing import Any
 
 import numpy as np
-from pydantic import Field
 
 from ensemble_runtime.combine.class_scores import ClassScores
 from ensemble_runtime.combine.links import apply_link
 from ensemble_runtime.combine.outputs import combine_outputs
-from ensemble_runtime.config import Combination, OutputKind, Predictions, Schema, TensorSpec
+from ensemble_runtime.commands.evaluation import EvaluatedMember, EvaluationRequest
+from ensemble_runtime.config import OutputKind, Predictions
 from ensemble_runtime.config.combination import can_cascade, default_stages
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import DataError, ManifestError
@@ -41,41 +40,11 @@ _AGREEMENTS = (0.999, 0.995, 0.99, 0.98, 0.95)
 """The target agreements for which the report lists a cascade."""
 
 
-class EvaluatedMember(Schema):
-    """A member with its weight and cost."""
-
-    name: str
-    weight: float = Field(1.0, ge=0)
-    seconds: float = Field(ge=0, description="Device time per row.")
-    batch_seconds: float = Field(0.0, ge=0, description="Time of a batch of one row, or 0 if unknown.")
-    batch_size: int = Field(1, ge=1, description="Rows of a full batch.")
-
-    @property
-    def cost(self) -> MemberCost:
-        """The cost, split into a part per row and a part per batch."""
-        fixed = (self.batch_seconds - self.seconds) / (1 - 1 / self.batch_size) if self.batch_size > 1 else 0.0
-        fixed = min(max(fixed, 0.0), self.seconds * self.batch_size)
-        return MemberCost(self.seconds - fixed / self.batch_size, fixed, self.batch_size)
-
-
-class EvaluationRequest(Schema):
-    """The input of an evaluation.
-
-    `arrays` is an .npz file with `members` (members, rows, *shape), `answers` (rows, *shape) as served, and
-    optionally `truth`; see `make_task`. A separate variance is in `memberVariances` and `variances`.
-    """
-
-    output: TensorSpec
-    dependents: tuple[TensorSpec, ...] = Field((), description="The outputs whose `of` names the evaluated one.")
-    combination: Combination = Field(description="The output's own combination; see `Combination.of`.")
-    metric: str | None = Field(None, description="The metric to rank by and to optimise, instead of the kind's own.")
-    reweighted: bool = Field(False, description="The weights differ from the served ones, so `answers` is recomputed.")
-    members: tuple[EvaluatedMember, ...] = Field(min_length=1)
-    arrays: Path
-    are_items: bool = Field(False, description="The rows are the results of transforms, which merged combined rows.")
-    subsets_skipped: str | None = Field(None, description="A reason why the rule does not apply to these results.")
-    agreement: float | None = Field(None, gt=0.5, lt=1, description="Target agreement of the cascade to find.")
-    eased: float | None = Field(None, gt=0.5, lt=1, description="Lower target agreement for use under load.")
+def split_member_cost(member: EvaluatedMember) -> MemberCost:
+    """Split a member's cost into a part per row and a part per batch."""
+    fixed = (member.batch_seconds - member.seconds) / (1 - 1 / member.batch_size) if member.batch_size > 1 else 0.0
+    fixed = min(max(fixed, 0.0), member.seconds * member.batch_size)
+    return MemberCost(member.seconds - fixed / member.batch_size, fixed, member.batch_size)
 
 
 def evaluate(request: EvaluationRequest) -> dict[str, Any]:
@@ -101,7 +70,7 @@ class _Evaluation:
         self._subsets_skipped = request.subsets_skipped
         self._costs = [member.seconds for member in request.members]
         self._targets = None if request.agreement is None else (request.agreement, request.eased)
-        self._member_costs = [member.cost for member in request.members]
+        self._member_costs = [split_member_cost(member) for member in request.members]
         self._rule, self._truth = request.combination, arrays.get("truth")
         self._members = MemberOutputs(arrays["members"], tuple(m.weight for m in request.members), self._rule)
         self._outputs = [request.output, *(x for x in request.dependents if x.kind is OutputKind.VARIANCE)][:2]

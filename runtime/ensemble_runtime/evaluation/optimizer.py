@@ -12,9 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from pydantic import Field
 
-from ensemble_runtime.config import RuntimeConfig, Schema, TensorSpec
+from ensemble_runtime.commands.evaluation import OptimizationRequest, SearchScope
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.evaluation.agreement import CONFIDENCE, Agreement, Outputs, find_finite_rows, select_measure
 from ensemble_runtime.evaluation.configurations import Configuration, Option, Simulator
@@ -27,28 +26,6 @@ from ensemble_runtime.evaluation.variants import Variant, VariantRunner, measure
 _TEST_SECONDS = 240
 """Unless the user sets a row limit, the test uses the rows that take this long, or a few times the minimum."""
 _TIE_BREAK = 1e-4
-
-
-class SearchScope(Schema):
-    """The settings that a joint search may change. Everything else stays as the manifest has it."""
-
-    precisions: bool
-    min_members: int = Field(ge=1)
-    cascade: bool = Field(description="If true, the ensemble must support a cascade, and have none.")
-
-
-class OptimizationRequest(Schema):
-    """The input of `optimize`."""
-
-    config: RuntimeConfig = Field(description="Its cells name the devices that may run each member.")
-    folder: Path = Field(description="The rows, as `run_trials` reads them, and `truth.npy` with `labelled`.")
-    rows: int = Field(ge=1)
-    agreement: float = Field(gt=0.5, lt=1)
-    tolerance: float = Field(gt=0, lt=1)
-    max_rows: int | None = Field(None, ge=1)
-    labelled: TensorSpec | None = Field(None, description="The output that the labels belong to.")
-    preview: bool = Field(False, description="Only write the FP32 result of `labelled` for some rows to `preview.npy`.")
-    scope: SearchScope | None = Field(None, description="Without it, only precisions change, and FP32 keeps a cascade.")
 
 
 def optimize(request: OptimizationRequest, cache: Path, emit: Callable[[object], None]) -> dict[str, Any]:

@@ -7,23 +7,14 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from pydantic import Field
 
-from ensemble_runtime.config import RuntimeConfig, Schema
+from ensemble_runtime.commands.evaluation import RecallRequest
 from ensemble_runtime.evaluation.agreement import OfflineCombiner
 from ensemble_runtime.evaluation.variants import VariantRunner
 from ensemble_runtime.util.npz import write_npz
 
 _MAX_MISSING_SHARE = 0.5
 """If a member lacks more rows, a server with its larger batches is the faster way to run them."""
-
-
-class RecallRequest(Schema):
-    """The input of `recall_outputs`."""
-
-    config: RuntimeConfig = Field(description="Its cells name the devices that may run each member. It has no cascade.")
-    folder: Path = Field(description="The rows, as `run_trials` reads them.")
-    rows: int = Field(ge=1)
 
 
 def recall_outputs(request: RecallRequest, cache: Path, emit: Callable[[object], None]) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import resource
 import signal
 import socket
 import ssl
@@ -21,8 +22,10 @@ import uvloop
 from aiohttp import web
 
 from ensemble_runtime.config import RuntimeConfig, Serving
+from ensemble_runtime.devices import discovery
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import Pipeline
+from ensemble_runtime.errors import ModelEvictedError, ModelNotCachedError
 from ensemble_runtime.gateway import limits
 from ensemble_runtime.gateway.auth import ApiKeyStore, ServerCertificate, read_keys
 from ensemble_runtime.gateway.http.aiohttp_connection import AiohttpConnection
@@ -38,6 +41,7 @@ from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.gateway_tables import GatewayTables
 from ensemble_runtime.storage.upload import check_destination
+from ensemble_runtime.supervise import supervisor
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
@@ -236,6 +240,23 @@ async def _sweep_periodically(ports: list[HttpPort], record_heartbeat: Callable[
         refresh_date_header()
         for port in ports:
             port.sweep()
+
+
+def serve_config(config: RuntimeConfig, cache: Path, fetched: bool, updates: Path | None, **_: object) -> int:
+    """Serve until stopped, and return the exit code."""
+    # Containers start with a soft limit of 1,024 descriptors, too few for many members or clients.
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    validate_serving_files(config.serving)
+    config = config.model_copy(
+        update={"devices": discovery.resolve_slots(config.devices, discovery.required_memory(config))}
+    )
+    try:
+        return supervisor.run(config, cache, serve_until_stopped, updates)
+    except ModelNotCachedError as error:
+        if not fetched:
+            raise
+        raise ModelEvictedError(f"evicted from the cache after it was fetched: {error}") from error
 
 
 def validate_serving_files(serving: Serving) -> None:

@@ -12,19 +12,16 @@ from typing import Any
 
 import numpy as np
 import onnx
-from pydantic import Field
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.backends.onnx.graph import read_graph_with_weights
+from ensemble_runtime.commands.profiling import PartitionRequest
 from ensemble_runtime.config import (
-    BatchSize,
     Datatype,
     Device,
     DeviceKind,
-    Member,
     Partition,
     PartitionObjective,
-    Schema,
     TensorSpec,
 )
 from ensemble_runtime.config.formats import format_info
@@ -57,22 +54,6 @@ MAX_BARS = 2000
 """Maximum operators in a chart. The placement lists all of them."""
 
 
-class PartitionRequest(Schema):
-    """A request to partition a model over two devices, at several batch sizes."""
-
-    member: Member
-    batch_sizes: tuple[BatchSize, ...] = Field((1,), min_length=1)
-    inputs: tuple[TensorSpec, ...] = Field(
-        (), description="The model's inputs in order; variable ones at their maximum size."
-    )
-    shapes: dict[str, tuple[int, ...]] = Field(
-        {}, description="Shapes, including the batch axis, of inputs with dynamic dimensions."
-    )
-    devices: tuple[Device, Device] = Field(description="The memory-constrained device comes first.")
-    simulated: SimulatedGpu | None = Field(None, description="Simulated costs that replace the first device.")
-    chart: bool = Field(True, description="Whether to report the full schedule, or only what a profile needs.")
-
-
 def report_partitions(
     request: PartitionRequest, cache: Path, on_progress: Callable[[int, int], None] = lambda *_: None
 ) -> Iterator[dict[str, Any]]:
@@ -103,7 +84,8 @@ def report_partitions(
         before = _free_bytes(gpu)
     if request.devices[1].kind is not DeviceKind.CPU:
         raise ManifestError(f"{request.devices[1].name}: the second device must be a CPU set")
-    costs = CostModel(request.devices, request.simulated)
+    simulated = SimulatedGpu(**dict(request.simulated)) if request.simulated else None
+    costs = CostModel(request.devices, simulated)
     if gpu is not None:  # this process now has a CUDA context, as a worker will
         costs.budget = min(costs.budget, _free_bytes(gpu))
     for rows in request.batch_sizes:

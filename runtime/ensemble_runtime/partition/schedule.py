@@ -10,9 +10,8 @@ from heapq import heapify, heappop, heappush
 
 import numpy as np
 import numpy.typing as npt
-from pydantic import Field
 
-from ensemble_runtime.config import Schema
+from ensemble_runtime.commands.profiling import SimulatedCosts
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.partition.graph import Graph
 
@@ -354,14 +353,8 @@ def workspace_bytes(graph: Graph, name: str) -> int:
     return rows * hidden * _GATES[node.op_type] * np.dtype(data.datatype).itemsize
 
 
-class SimulatedGpu(Schema):
-    """The cost model of a simulated GPU: its speedup over the measured CPU, and its transfer cost."""
-
-    speedup: float = Field(8.0, gt=0, description="The speedup of operators that `speedups` does not list.")
-    speedups: dict[str, float] = Field({}, description="By operator type, e.g. LSTM: a GPU gains little on few rows.")
-    launch_us: float = Field(8.0, ge=0, description="Added to each operator.")
-    latency_us: float = Field(15.0, ge=0, description="Applies to a copy in either direction.")
-    gib_per_second: float = Field(12.0, gt=0, description="Applies to a copy in either direction.")
+class SimulatedGpu(SimulatedCosts):
+    """The cost model of a simulated GPU."""
 
     def seconds(self, graph: Graph, measured: Seconds) -> Seconds:
         """Derive operator times from the CPU's. Operators that are free on the CPU stay free."""

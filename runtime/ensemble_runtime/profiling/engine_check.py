@@ -10,10 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from pydantic import Field
-
 from ensemble_runtime.backends.checks import summarize_error, warm_up
 from ensemble_runtime.backends.registry import architecture_hash
+from ensemble_runtime.commands.profiling import EngineCheckRequest
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding, get_framework
 from ensemble_runtime.config.member import Engines
@@ -22,16 +21,9 @@ from ensemble_runtime.engines.autotune import UNVERIFIED
 from ensemble_runtime.engines.registry import ENGINES
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.profiling.profiler import CheckRequest
 from ensemble_runtime.storage.cache import FetchedModel, fetch_member, verified_path, verified_prepare_path
 
 _MAX_GROUP_SIZE = 4
-
-
-class EngineCheckRequest(CheckRequest):
-    """The members whose engines to check."""
-
-    skip: tuple[str, ...] = Field((), description="The checks that an earlier process has started.")
 
 
 class _Trial(logging.Handler):

@@ -17,9 +17,8 @@ from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any
 
-from pydantic import Field
-
-from ensemble_runtime.config import BatchSize, Device, DeviceKind, Member, Name, Schema, TensorSpec
+from ensemble_runtime.commands.profiling import Interference, PairsRequest
+from ensemble_runtime.config import Device, DeviceKind, Member
 from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelInvalidError
@@ -31,17 +30,6 @@ ROUNDS = 3
 RUN_SECONDS = 0.4
 """The duration of each of a round's three runs: one member, the other, and both."""
 TIMEOUT_SECONDS = 600.0
-
-
-class PairsRequest(Schema):
-    """The pairs to measure on one device, and their batch sizes."""
-
-    members: tuple[Member, ...] = Field(min_length=2)
-    inputs: tuple[TensorSpec, ...] = Field(min_length=1)
-    outputs: tuple[TensorSpec, ...] = Field(min_length=1)
-    device: Device
-    batch_sizes: dict[Name, BatchSize]
-    pairs: tuple[tuple[Name, Name], ...] = Field(min_length=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +55,7 @@ class _PairProcess:
         return float(message)
 
 
-def measure_interference(request: PairsRequest, cache: Path) -> Iterator[dict[str, Any]]:
+def measure_interference(request: PairsRequest, cache: Path) -> Iterator[Interference]:
     """Measure each pair.
 
     Yields:

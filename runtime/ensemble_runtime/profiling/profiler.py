@@ -24,13 +24,11 @@ import os
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Self
-
-from pydantic import ConfigDict, Field, model_validator
-from pydantic.alias_generators import to_camel
+from typing import Any
 
 from ensemble_runtime.backends.registry import ARCHITECTURE_DIGITS, architecture_hash
-from ensemble_runtime.config import BatchSize, Device, DeviceKind, Member, Schema, TensorSpec
+from ensemble_runtime.commands.profiling import CheckRequest, CheckResult, ProfileRequest
+from ensemble_runtime.config import Device, DeviceKind, Member
 from ensemble_runtime.config.batch_sizes import find_largest_useful_size
 from ensemble_runtime.config.fusion import can_gain_from_fusion
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError
@@ -92,54 +90,6 @@ def measure_fusion_cost(
         yield from missing.values()
     finally:
         process.end()
-
-
-class FetchRequest(Schema):
-    """The members whose models to fetch. A complete profile request is accepted too."""
-
-    model_config = ConfigDict(alias_generator=to_camel, populate_by_name=True, extra="ignore", frozen=True)
-
-    members: tuple[Member, ...] = Field(min_length=1)
-
-
-class KnownSize(Schema):
-    """An earlier measurement of a batch size."""
-
-    batch_size: BatchSize
-    seconds: float = Field(gt=0)
-    memory_bytes: int = Field(ge=0)
-    further_seconds: float = Field(0, ge=0)
-    upload_seconds: float = Field(0, ge=0)
-    download_seconds: float = Field(0, ge=0)
-    context_bytes: int = Field(0, ge=0)
-
-
-class ProfileRequest(Schema):
-    """A request to measure every member on every device at every batch size."""
-
-    members: tuple[Member, ...] = Field(min_length=1)
-    inputs: tuple[TensorSpec, ...] = Field(min_length=1)
-    outputs: tuple[TensorSpec, ...] = Field(min_length=1)
-    devices: tuple[Device, ...] = Field(min_length=1, description="One device of each type.")
-    batch_sizes: tuple[BatchSize, ...] = Field(min_length=1)
-    folds: bool = Field(False, description="Whether to profile the members as fused groups too.")
-    quick: bool = Field(False, description="Whether to take one short sample of each size, and only of fast sizes.")
-    data: Path | None = Field(None, description="A file with the rows to profile on; see `batches.read_sample`.")
-    turns: int = Field(1, ge=1, description="The number of members that are expected to share a CPU set.")
-    background: bool = Field(False, description="Ignored; earlier releases send it.")
-    known: tuple[KnownSize, ...] = Field(
-        (), description="Existing points of one member and device, for which only fusion is profiled."
-    )
-
-    @model_validator(mode="after")
-    def _check_known(self) -> Self:
-        if self.known and len(self.members) * len(self.devices) > 1:
-            raise ValueError("known: expected one member and one device")
-        return self
-
-    peers: tuple[Device, ...] = Field(
-        (), description="CPU sets that also serve; they are kept busy while another one is profiled."
-    )
 
 
 def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
@@ -331,17 +281,7 @@ def _resample(process: ProfilingProcess, peers: BackgroundLoad, found: list[dict
     ]
 
 
-class CheckRequest(Schema):
-    """The members to check against the manifest, and the device to check them on."""
-
-    members: tuple[Member, ...] = Field(min_length=1)
-    inputs: tuple[TensorSpec, ...] = Field(min_length=1)
-    outputs: tuple[TensorSpec, ...] = Field(min_length=1)
-    device: Device
-    batch_size: BatchSize = Field(1, description="The largest batch size that all of them accept.")
-
-
-def check(request: CheckRequest, cache: Path) -> Iterator[dict[str, Any]]:
+def check(request: CheckRequest, cache: Path) -> Iterator[CheckResult]:
     """Load each member as its cell would and run it on synthetic inputs, without timing it.
 
     Yields:

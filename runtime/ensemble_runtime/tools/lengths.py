@@ -5,14 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
-from pydantic import Field
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import is_out_of_memory, random_rows, summarize_error
-from ensemble_runtime.config import Device, Member, Schema, TensorSpec
+from ensemble_runtime.commands.profiling import DeviceRequest, MemberLengths
+from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.members.validation import find_max_length
@@ -21,16 +20,7 @@ from ensemble_runtime.storage.cache import fetch_member, is_available_locally, v
 logger = logging.getLogger(__name__)
 
 
-class LengthsRequest(Schema):
-    """The members to measure, and the manifest's inputs and outputs."""
-
-    members: tuple[Member, ...] = Field(min_length=1)
-    inputs: tuple[TensorSpec, ...] = Field(min_length=1)
-    outputs: tuple[TensorSpec, ...] = Field(min_length=1)
-    device: Device
-
-
-def measure_lengths(request: LengthsRequest, cache: Path) -> Iterator[dict[str, Any]]:
+def measure_lengths(request: DeviceRequest, cache: Path) -> Iterator[MemberLengths]:
     """Measure each member whose files are available locally; nothing is downloaded.
 
     Yields:

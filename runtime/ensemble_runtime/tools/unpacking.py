@@ -12,8 +12,8 @@ from typing import Any
 from ensemble_runtime.backends.trees.backend import format_class
 from ensemble_runtime.backends.trees.modules import import_from
 from ensemble_runtime.backends.trees.sklearn import is_zip, load_estimator
+from ensemble_runtime.commands.unpacking import UnpackedEnsemble, UnpackRequest
 from ensemble_runtime.config import MAX_MEMBERS, Rule
-from ensemble_runtime.config.unpacking import UnpackedEnsemble, UnpackRequest
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 
 NamedModels = Sequence[tuple[str, Any]]

@@ -3,39 +3,34 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Iterator, Sequence
-from contextlib import redirect_stdout
 from pathlib import Path
 
 import numpy as np
 
-from ensemble_runtime.config.item_split import ItemBatch, SplitRequest, SplitRows
+from ensemble_runtime.commands.item_split import ItemBatch, SplitRequest, SplitRows
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, take_row
 from ensemble_runtime.transforms.chain import Chain, count_rows
 from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
 
 
-def write_rows(request: SplitRequest, cache: Path) -> list[SplitRows]:
+def write_rows(request: SplitRequest, cache: Path) -> Iterator[SplitRows]:
     """Write the rows of the first items, in their order.
 
     Raises:
         EnsembleError: A transform cannot be loaded or fails, or an item is invalid.
     """
-    written: list[SplitRows] = []
     total_bytes = 0
-    with redirect_stdout(sys.stderr):  # stdout carries the result, and a user's transform may print
-        chain = load_chain(request, fetch_transform_files(request, cache))
-        for rows, items in _split_batches(chain, request):
-            paths = {name: request.folder / f"rows-{len(written)}-{i}.npy" for i, name in enumerate(rows)}
-            for name, values in rows.items():
-                np.save(paths[name], values, allow_pickle=False)
-                total_bytes += values.nbytes
-            written.append(SplitRows(arrays=paths, items=tuple(items)))
-            if total_bytes >= request.max_bytes:
-                break
-    return written
+    chain = load_chain(request, fetch_transform_files(request, cache))
+    for index, (rows, items) in enumerate(_split_batches(chain, request)):
+        paths = {name: request.folder / f"rows-{index}-{i}.npy" for i, name in enumerate(rows)}
+        for name, values in rows.items():
+            np.save(paths[name], values, allow_pickle=False)
+            total_bytes += values.nbytes
+        yield SplitRows(arrays=paths, items=tuple(items))
+        if total_bytes >= request.max_bytes:
+            break
 
 
 def _split_batches(chain: Chain, request: SplitRequest) -> Iterator[tuple[Tensors, Sequence[int]]]:

@@ -14,11 +14,11 @@ import numpy as np
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.backends.registry import read_signature
+from ensemble_runtime.commands.library_check import LibraryCheckRequest, MemberCheck
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.differences import ValuePair, summarize_differences
 from ensemble_runtime.config import Member, ModelFormat, OutputKind, TensorSpec
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.library_check import LibraryCheckRequest, MemberCheck
 from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.tools.hooks import load_hooks

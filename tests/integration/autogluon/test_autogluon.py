@@ -162,7 +162,7 @@ def test_fast_path_that_differs_from_autogluon_is_not_used(tmp_path: Path) -> No
     workspace = Workspace(tmp_path, provide_predictor("holdout"))
     program = """
 import json, sys
-from ensemble_runtime.config.autogluon import PredictorImportRequest
+from ensemble_runtime.integrations.autogluon.commands import PredictorImportRequest
 from ensemble_runtime.integrations.autogluon.conversion import fast_paths
 from ensemble_runtime.integrations.autogluon.conversion import predictor
 

@@ -22,11 +22,11 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.authoring import generate as init_command
 from ensemble_operator.cli.main import app
-from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.manifests.runtime_config import to_runtime_member
+from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.backends.base import default_cpu_device
 from ensemble_runtime.combine.outputs import combine_outputs
-from ensemble_runtime.config.model_description import DescriptionRequest
+from ensemble_runtime.commands.table import DESCRIBE
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.tools.describe import describe
@@ -67,13 +67,10 @@ Init = Callable[..., Generated]
 def init(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Init:
     """Run `init` in `tmp_path`. The models are described in this process, which saves importing torch for each call."""
 
-    def describe_here(command: str, *arguments: str, document: Any = None) -> Any:
-        if command != "describe":
-            return run_runtime_command(command, *arguments)
-        return [
-            x.model_dump(mode="json")
-            for x in describe(DescriptionRequest.model_validate(document), tmp_path / ".cache")
-        ]
+    def describe_here(command: Any, request: Any, *arguments: str) -> Any:
+        if command is not DESCRIBE:
+            return run_runtime_command(command, request, *arguments)
+        return list(describe(request, tmp_path / ".cache"))
 
     def run(*arguments: str) -> Generated:
         result = CliRunner().invoke(app, ["init", *arguments], catch_exceptions=False)

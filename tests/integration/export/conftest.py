@@ -19,7 +19,7 @@ from ensemble_operator.cli.main import app
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.backends.base import default_cpu_device
 from ensemble_runtime.combine.outputs import combine_outputs
-from ensemble_runtime.config.model_description import DescriptionRequest
+from ensemble_runtime.commands.table import EXPORT
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.tools import export as exporter
 from ensemble_runtime.tools.describe import describe
@@ -27,11 +27,10 @@ from ensemble_runtime.tools.describe import describe
 
 @pytest.fixture(autouse=True)
 def _in_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def run(command: str, document: Any) -> Any:
-        if command == "export":
-            return [exporter.export(exporter.ExportRequest.model_validate(document))]
-        request = DescriptionRequest.model_validate(document)
-        return [x.model_dump(mode="json") for x in describe(request, tmp_path / ".cache")]
+    def run(command: Any, request: Any) -> Any:
+        if command is EXPORT:
+            return [exporter.export(request)]
+        return list(describe(request, tmp_path / ".cache"))
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(export_command, "run_runtime_command", run)

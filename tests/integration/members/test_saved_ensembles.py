@@ -26,7 +26,7 @@ from ensemble_operator.authoring.importers.scikit_learn import is_saved_ensemble
 from ensemble_operator.cli.main import app
 from ensemble_operator.inference import Ensemble
 from ensemble_operator.profiles.store import get_default_root
-from ensemble_runtime.config.unpacking import UnpackRequest
+from ensemble_runtime.commands.unpacking import UnpackRequest
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tools.unpacking import unpack_ensemble
 from support.fixed_profiles import add_fixed_profiles
@@ -42,8 +42,8 @@ TARGETS = {"two": np.where(SCORE > 0, "yes", "no"), "three": np.digitize(SCORE, 
 
 @pytest.fixture(autouse=True)
 def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    def unpack_here(command: str, document: Any) -> list[Any]:
-        return [unpack_ensemble(UnpackRequest.model_validate(document)).model_dump(mode="json")]
+    def unpack_here(command: Any, request: UnpackRequest) -> list[Any]:
+        return [unpack_ensemble(request)]
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))

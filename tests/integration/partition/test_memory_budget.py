@@ -18,6 +18,7 @@ import onnx
 import pytest
 
 from ensemble_runtime.backends.onnx.model import OnnxModel
+from ensemble_runtime.commands.profiling import PartitionRequest
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -36,7 +37,7 @@ from ensemble_runtime.partition.graph import parse_graph
 from ensemble_runtime.partition.measure import measure_operators
 from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
 from ensemble_runtime.partition.planning import MAX_REPLANS, Candidate, GraphVariant
-from ensemble_runtime.partition.report import PartitionRequest, report_partitions
+from ensemble_runtime.partition.report import report_partitions
 from ensemble_runtime.partition.schedule import Schedule
 from support.gpu.fake_gpu import DEVICE, AbsentGpu
 

@@ -17,6 +17,7 @@ import onnx
 import psutil
 import pytest
 
+from ensemble_runtime.commands.profiling import PartitionRequest
 from ensemble_runtime.config import (
     Device,
     Member,
@@ -32,7 +33,7 @@ from ensemble_runtime.partition import report as report
 from ensemble_runtime.partition.execute.executor import PROCESS_BYTES
 from ensemble_runtime.partition.graph import parse_graph
 from ensemble_runtime.partition.peak_memory import PartitionedCell, PeakMemory, measure_peak_memory
-from ensemble_runtime.partition.report import PartitionRequest, report_partitions
+from ensemble_runtime.partition.report import report_partitions
 from ensemble_runtime.profiling.processes import GpuMemoryMeter
 
 MIB = 2**20

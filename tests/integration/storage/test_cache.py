@@ -322,8 +322,8 @@ def test_folder_uri_error_suggests_a_file(cache, files, message):
 def command(cache, *options, members, progress_seconds=1.0):
     """Run `python -m ensemble_runtime fetch` with the given progress interval, and return its records."""
     code = (
-        "import sys, ensemble_runtime.__main__ as command\n"
-        f"command.PROGRESS_SECONDS = {progress_seconds}\n"
+        "import sys, ensemble_runtime.__main__ as command, ensemble_runtime.handlers as handlers\n"
+        f"handlers.PROGRESS_SECONDS = {progress_seconds}\n"
         "sys.exit(command.main(sys.argv[1:]))"
     )
     request = {"members": [{"name": name, "model": model.model_dump(mode="json")} for name, model in members.items()]}

@@ -16,8 +16,8 @@ from ensemble_operator.authoring.generate import generate_manifest
 from ensemble_operator.authoring.importers import registry
 from ensemble_operator.integrations.nnunet import importer as nnunet
 from ensemble_operator.manifest_editor import set_transform
-from ensemble_runtime.config.nnunet import MODEL_FILE, NnUNetModel, read_model
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
+from ensemble_runtime.integrations.nnunet.schema import MODEL_FILE, NnUNetModel, read_model
 
 RESAMPLER = "resample_data_or_seg_to_shape"
 FULLRES = {
@@ -47,13 +47,14 @@ def exports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[dict[str, A
     """The requests that `init` sends to the exporter, for the folder `result`."""
     requests = []
 
-    def export(*_: str, document: dict[str, Any]) -> Iterator[object]:
+    def export(command: Any, request: Any) -> Iterator[object]:
+        document = request.model_dump(mode="json", by_alias=True)
         requests.append(document)
         destination = Path(document["destination"])
         (destination / MODEL_FILE).write_text(MODEL.model_dump_json())
         for fold in document["folds"]:
             (destination / f"fold-{fold}.onnx").write_text(fold)
-        yield {"patchSize": [16, 16, 16], "heads": 2, "mirrorAxes": [0, 1, 2]}
+        yield command.result(patch_size=(16, 16, 16), heads=2, mirror_axes=(0, 1, 2))
 
     monkeypatch.setattr(nnunet, "run_runtime_command", export)
     monkeypatch.setattr(registry, "find_spec", lambda name: name)

@@ -9,13 +9,13 @@ import pytest
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.runtime_command import RuntimeCommandError
 from ensemble_operator.local import planning, profiling
 from ensemble_operator.manifests.planning_problem import build_problem
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.store import ProfileStore
 from ensemble_operator.profiles.table import ProfileRequest, build_table
+from ensemble_operator.runtime_client import RuntimeCommandError
 from ensemble_runtime.config import DeviceKind, Partition, PartitionObjective
 from ensemble_runtime.errors import ModelInvalidError
 
@@ -35,8 +35,8 @@ def test_cpu_profiling_passes_peers_and_keeps_last_sample(
 ) -> None:
     requests: list[dict[str, Any]] = []
 
-    def records(command: str, *, document: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        requests.append(document)
+    def records(command: Any, request: Any) -> Iterator[dict[str, Any]]:
+        requests.append(request.model_dump(mode="json", by_alias=True))
         yield {"member": "big", "deviceType": "cpu-1", "batchSize": 1, "done": 0, "total": 2}
         yield from (result(1, 0.4), result(2, 0.5), result(1, 0.1), result(2, 0.2))
 
@@ -58,8 +58,8 @@ def test_partition_profile_uses_the_partitioned_member_of_a_shared_file(
 ) -> None:
     requests: list[dict[str, Any]] = []
 
-    def records(command: str, *, document: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        requests.append(document)
+    def records(command: Any, request: Any) -> Iterator[dict[str, Any]]:
+        requests.append(request.model_dump(mode="json", by_alias=True))
         yield result(1, 0.4) | {"secondBytes": 2}
 
     monkeypatch.setattr(profiling, "run_runtime_command", records)
@@ -80,9 +80,9 @@ def test_partition_profile_uses_the_partitioned_member_of_a_shared_file(
 def test_partition_failure_is_tolerated_but_invalid_model_raises(
     manifest: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def records(command: str, *, document: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    def records(command: Any, request: Any) -> Iterator[dict[str, Any]]:
         yield from ()
-        raise RuntimeCommandError(f"{command}: cannot be partitioned", ModelInvalidError.exit_code)
+        raise RuntimeCommandError(f"{command.name}: cannot be partitioned", ModelInvalidError.exit_code)
 
     monkeypatch.setattr(profiling, "run_runtime_command", records)
     spec = load_manifest(manifest.read_text(), folder="/").ensemble.spec
@@ -103,8 +103,8 @@ def test_interference_is_measured_at_median_batch_sizes(
 ) -> None:
     requests: list[dict[str, Any]] = []
 
-    def records(command: str, *, document: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        requests.append(document)
+    def records(command: Any, request: Any) -> Iterator[dict[str, Any]]:
+        requests.append(request.model_dump(mode="json", by_alias=True))
         yield {"digest": DIGEST, "other": "b" * 64, "factor": 0.9}
 
     monkeypatch.setattr(planning, "run_runtime_command", records)
@@ -135,9 +135,9 @@ def test_quick_profiles_use_all_cpu_devices_at_once(
 ) -> None:
     both, used = threading.Barrier(2, timeout=30), []
 
-    def records(command: str, *, document: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    def records(command: Any, request: Any) -> Iterator[dict[str, Any]]:
         both.wait()
-        used.append((document["devices"][0]["name"], document["quick"], document["peers"]))
+        used.append((request.devices[0].name, request.quick, list(request.peers)))
         yield result(1, 0.1)
 
     monkeypatch.setattr(profiling, "run_runtime_command", records)
@@ -157,8 +157,8 @@ def test_quick_profiles_share_a_process_until_it_fails(
     seconds = {"big": 0.2, "small": 0.1}
     started = []
 
-    def records(command: str, *, document: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        started.append([member["name"] for member in document["members"]])
+    def records(command: Any, request: Any) -> Iterator[dict[str, Any]]:
+        started.append([member.name for member in request.members])
         for position, name in enumerate(started[-1]):
             if fails and position == 1:
                 yield result(1, 9.0)

@@ -13,9 +13,10 @@ from hypothesis import strategies as st
 from sklearn import metrics as sk
 
 from ensemble_runtime.combine.outputs import combine_outputs
+from ensemble_runtime.commands.evaluation import EvaluationRequest
 from ensemble_runtime.config import Combination, Datatype, Predictions, Rule, TensorSpec
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.evaluation.evaluator import EvaluationRequest, evaluate
+from ensemble_runtime.evaluation.evaluator import evaluate
 from ensemble_runtime.evaluation.metrics import Metric, auc, calibration
 from ensemble_runtime.evaluation.selection import find_frontier
 

@@ -33,8 +33,8 @@ def test_latency_objective_chooses_the_size_of_cpu_sets(
 ) -> None:
     """Profiling a size that `seconds` lacks fails the test."""
 
-    def profile(command: str, *, document: dict[str, Any]) -> list[dict[str, Any]]:
-        return [{"batchSize": 1, "seconds": seconds[len(document["devices"][0]["cores"])], "memoryBytes": 1}]
+    def profile(command: Any, request: Any) -> list[dict[str, Any]]:
+        return [{"batchSize": 1, "seconds": seconds[len(request.devices[0].cores)], "memoryBytes": 1}]
 
     cores = tuple(Device(f"cpu{i}", "local", DeviceKind.CPU, "cpu-1", 2**30, (i,)) for i in range(6))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))

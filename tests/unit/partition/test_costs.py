@@ -5,12 +5,13 @@ from types import ModuleType
 
 import pytest
 
+from ensemble_runtime.commands.profiling import PartitionRequest
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, ModelSource, Partition, PartitionObjective
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.partition.graph import Graph, parse_graph
 from ensemble_runtime.partition.measure import measure_links, measure_operators
 from ensemble_runtime.partition.planning import CostModel, chunk_lengths, plan_partition
-from ensemble_runtime.partition.report import PartitionRequest, report_partitions
+from ensemble_runtime.partition.report import report_partitions
 from ensemble_runtime.partition.rewrite import select_splits, split_recurrent
 from ensemble_runtime.partition.schedule import Link, SimulatedGpu, build_problem, workspace_bytes
 from ensemble_runtime.partition.search import NoScheduleError

@@ -12,6 +12,7 @@ from types import ModuleType
 import onnx
 import pytest
 
+from ensemble_runtime.commands.profiling import PartitionRequest
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -39,7 +40,7 @@ from ensemble_runtime.partition.planning import (
     plan_partition,
     replan,
 )
-from ensemble_runtime.partition.report import PartitionRequest, report_partitions
+from ensemble_runtime.partition.report import report_partitions
 from ensemble_runtime.partition.schedule import SimulatedGpu
 from ensemble_runtime.partition.search import NoScheduleError, minimize_bytes, minimize_makespan
 

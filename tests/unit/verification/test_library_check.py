@@ -19,8 +19,8 @@ from sklearn.model_selection import FixedThresholdClassifier
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
 
+from ensemble_runtime.commands.library_check import DataFile, LibraryCheckRequest, MemberCheck
 from ensemble_runtime.config import Combination, Member, TensorSpec
-from ensemble_runtime.config.library_check import DataFile, LibraryCheckRequest, MemberCheck
 from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.verification.check import check_members

@@ -6,7 +6,7 @@ import pytest
 
 from ensemble_operator.integrations.nnunet.report import average_dice, find_lowest_dice
 from ensemble_operator.integrations.nnunet.verification import summarize_masks
-from ensemble_runtime.config.nnunet import MaskComparison
+from ensemble_runtime.integrations.nnunet.schema import MaskComparison
 
 
 def compare(differing: int = 0, *, has_equal_geometry: bool = True, **dice: float) -> MaskComparison:

@@ -16,10 +16,11 @@ from ensemble_operator.authoring.evidence import require_runnable
 from ensemble_operator.authoring.importers.base import ImportedMembers, Importer, ImportRequest
 from ensemble_operator.authoring.importers.unpacking import START_BYTES, read_start, unpack_file
 from ensemble_operator.authoring.uris import file_uri
-from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.runtime_client import run_runtime_command
+from ensemble_runtime.commands.table import DESCRIBE
+from ensemble_runtime.commands.unpacking import UnpackedEnsemble
 from ensemble_runtime.config import Rule
-from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest
-from ensemble_runtime.config.unpacking import UnpackedEnsemble
+from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.tables.columns import match_columns
 
 Spec = dict[str, Any]
@@ -100,8 +101,8 @@ def _set_votes(ensemble: UnpackedEnsemble, spec: Spec) -> None:
 def _describe_source(file: Path, request: ImportRequest) -> Spec:
     """Return the `model` of a member whose inputs are not the ensemble's, so that the rules of `init` cannot see it."""
     document = DescriptionRequest(files=(str(file),), allow_pickle=request.hints.allow_pickle)
-    (record,) = run_runtime_command("describe", document=document.model_dump(by_alias=True))
-    model = require_runnable(DescribedModel.model_validate(record))
+    (described,) = run_runtime_command(DESCRIBE, document)
+    model = require_runnable(described)
     source: Spec = {"uri": file_uri(file, request.manifest_folder), "format": model.signature.format}
     source["sha256"] = model.sha256
     if model.signature.is_pickled:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from ensemble_operator.authoring.importers.base import ImportRequest
-from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.runtime_client import run_runtime_command
+from ensemble_runtime.commands.table import UNPACK
+from ensemble_runtime.commands.unpacking import UnpackedEnsemble, UnpackRequest
 from ensemble_runtime.config.rules import DEFAULT_RULE
-from ensemble_runtime.config.unpacking import UnpackedEnsemble, UnpackRequest
 
 START_BYTES = 4096
 
@@ -35,5 +36,5 @@ def unpack_file(request: ImportRequest) -> UnpackedEnsemble:
         allow_pickle=request.hints.allow_pickle,
         only_folds=not request.is_only_argument or request.hints.rule != DEFAULT_RULE,
     )
-    (record,) = run_runtime_command("unpack", document=document.model_dump(mode="json", by_alias=True))
-    return UnpackedEnsemble.model_validate(record)
+    (ensemble,) = run_runtime_command(UNPACK, document)
+    return ensemble

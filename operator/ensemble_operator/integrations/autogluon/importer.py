@@ -9,10 +9,10 @@ from typing import Any
 
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.importers.base import ImportedEnsemble, Importer, ImportRequest
-from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.messages import format_names
+from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.config import Hosting, ModelFormat, Rule
-from ensemble_runtime.config.autogluon import PredictorImportRequest
+from ensemble_runtime.integrations.autogluon.commands import IMPORT_PREDICTOR, PredictorImportRequest
 
 _BATCH_SIZES = [1, 32, 256]
 """Fewer than the default, because each is profiled for each fold. Trees gain from large batches."""
@@ -30,7 +30,7 @@ def import_predictor(request: ImportRequest) -> ImportedEnsemble:
     document = PredictorImportRequest(
         predictor=request.path, folder=request.export_folder, model=hints.model, table=tuple(hints.table.values())
     )
-    (result,) = run_runtime_command("autogluon", "import", document=document.model_dump(mode="json", by_alias=True))
+    (result,) = run_runtime_command(IMPORT_PREDICTOR, document)
     _report(result, request.decisions)
     transform = {
         "type": "AutoGluon",

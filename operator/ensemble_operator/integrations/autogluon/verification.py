@@ -6,14 +6,14 @@ import tempfile
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.messages import note_if_no_tty
+from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_operator.verification.members import describe_data_file, request_outputs
 from ensemble_operator.verification.served_items import ENSEMBLE, ServedItems
-from ensemble_runtime.config.autogluon import PredictorCheckRequest
-from ensemble_runtime.config.library_check import MemberCheck
+from ensemble_runtime.commands.library_check import MemberCheck
 from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.config.transforms.autogluon import AutoGluonOptions
+from ensemble_runtime.integrations.autogluon.commands import CHECK_PREDICTOR, PredictorCheckRequest
 from ensemble_runtime.util.npz import write_npz
 
 
@@ -44,5 +44,5 @@ def check_predictor(served: ServedItems) -> MemberCheck:
         )
         arrays = {name: values.astype(str) if values.dtype == object else values for name, values in outputs.items()}
         write_npz(request.served, arrays)
-        (record,) = run_runtime_command("autogluon", "verify", document=request.model_dump(mode="json", by_alias=True))
-    return MemberCheck.model_validate(record)
+        (check,) = run_runtime_command(CHECK_PREDICTOR, request)
+    return check

@@ -33,10 +33,10 @@ from ensemble_operator.manifest_editor import set_transform, to_flow_yaml
 from ensemble_operator.manifest_file import edit_manifest
 from ensemble_operator.messages import note, note_if_no_tty
 from ensemble_operator.scoring.server import OfflineServer, to_offline_manifest
-from ensemble_runtime.config.nnunet import read_model
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.errors import DataError, ManifestError
+from ensemble_runtime.integrations.nnunet.schema import read_model
 
 _CASCADE = PatchCascadeOptions.type_name
 _WINDOWS = "SlidingWindows"

@@ -7,9 +7,14 @@ import re
 from pathlib import Path
 
 from ensemble_operator.authoring.importers.base import ImportedEnsemble, Importer, ImportRequest
-from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.messages import format_names, note_if_no_tty
-from ensemble_runtime.config.nnunet import (
+from ensemble_operator.runtime_client import run_runtime_command
+from ensemble_runtime.config.serving import MAX_DURATION_MS, MAX_TIMEOUT_MS
+from ensemble_runtime.config.sizes import MAX_ARENA_BYTES
+from ensemble_runtime.config.transforms.nnunet import DEFAULT_MAX_VOXELS, MAX_VOXELS, PLANS
+from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.integrations.nnunet.schema import (
+    EXPORT_FOLDS,
     LOGITS,
     MODEL_FILE,
     PATCH,
@@ -20,10 +25,6 @@ from ensemble_runtime.config.nnunet import (
     name_member,
     read_model,
 )
-from ensemble_runtime.config.serving import MAX_DURATION_MS, MAX_TIMEOUT_MS
-from ensemble_runtime.config.sizes import MAX_ARENA_BYTES
-from ensemble_runtime.config.transforms.nnunet import DEFAULT_MAX_VOXELS, MAX_VOXELS, PLANS
-from ensemble_runtime.errors import ModelInvalidError
 
 _FOLD = re.compile(r"fold_(0|[1-9]\d*|all)")
 _CHECKPOINT = "checkpoint_final.pth"
@@ -57,8 +58,7 @@ def _convert(request: ImportRequest) -> ImportedEnsemble:
         destination=request.export_folder,
     )
     note_if_no_tty(f"exporting the folds {format_names(folds)} to ONNX")
-    (record,) = run_runtime_command("nnunet", "export", document=export.model_dump(mode="json", by_alias=True))
-    exported = ExportedFolds.model_validate(record)
+    (exported,) = run_runtime_command(EXPORT_FOLDS, export)
     model = read_model(request.export_folder / MODEL_FILE)
     _report_decisions(request, model, exported)
 

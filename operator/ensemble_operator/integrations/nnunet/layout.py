@@ -9,8 +9,8 @@ from pathlib import Path
 from ensemble_operator.data.file_layout import FileLayout, Item
 from ensemble_operator.data.listing import DataFile
 from ensemble_operator.messages import format_names
-from ensemble_runtime.config.nnunet import FILE_ENDINGS
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.integrations.nnunet.schema import FILE_ENDINGS
 
 _FILE_NAME = re.compile(r"(?P<case>.+?)(_(?P<channel>\d{4}))?\.nii(\.gz)?", re.IGNORECASE | re.DOTALL)
 

@@ -13,13 +13,13 @@ from ensemble_operator.client.inference import InferenceResult, RequestSender
 from ensemble_operator.client.server import ServedModel
 from ensemble_operator.data.file_layout import Item
 from ensemble_operator.data.items import to_file_inputs
-from ensemble_operator.inventory.runtime_command import run_runtime_command
-from ensemble_operator.local.models import dump_config
+from ensemble_operator.local.models import fetch_models
+from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_operator.scoring.prediction import show_row_progress
 from ensemble_runtime.config import Member
-from ensemble_runtime.config.nnunet import MASK, MaskComparison, MaskComparisonRequest
 from ensemble_runtime.config.transforms.nnunet import PLANS, NnUNetOptions
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.integrations.nnunet.schema import COMPARE_MASKS, MASK, MaskComparison, MaskComparisonRequest
 
 
 @dataclass(frozen=True)
@@ -36,8 +36,7 @@ def fetch_plans(spec: EnsembleSpec) -> Path:
     """Return the local path of the NnUNet transform's file, after its digest has been checked."""
     assert spec.transforms is not None and spec.transforms[0].files is not None
     plans = Member(name=PLANS, model=spec.transforms[0].files[PLANS].source)
-    *_, record = run_runtime_command("fetch", document={"members": [dump_config(plans)]})
-    return Path(record["path"])
+    return fetch_models([plans])[PLANS].path
 
 
 def get_file_ending(spec: EnsembleSpec) -> str:
@@ -80,5 +79,5 @@ def compare_masks(
     """
     files = tuple((references[case], masks[case]) for references, masks in pairs for case in masks)
     request = MaskComparisonRequest(model=plans, pairs=files)
-    records = iter(list(run_runtime_command("nnunet", "compare", document=dump_config(request))))
-    return [{case: MaskComparison.model_validate(next(records)) for case in masks} for _, masks in pairs]
+    records = iter(list(run_runtime_command(COMPARE_MASKS, request)))
+    return [{case: next(records) for case in masks} for _, masks in pairs]

@@ -11,7 +11,7 @@ from rich.console import Group, RenderableType
 
 from ensemble_operator.messages import format_number
 from ensemble_operator.reports.terminal import titled_table
-from ensemble_runtime.config.nnunet import MaskComparison
+from ensemble_runtime.integrations.nnunet.schema import MaskComparison
 
 Comparisons = Mapping[str, MaskComparison]
 """By case."""

@@ -10,15 +10,20 @@ from pathlib import Path
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.data.file_layout import Item
 from ensemble_operator.integrations.nnunet.masks import compare_masks, fetch_plans, get_file_ending, write_masks
-from ensemble_operator.inventory.runtime_command import run_runtime_command
-from ensemble_operator.local.models import dump_config
 from ensemble_operator.messages import note_if_no_tty, progress
+from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_operator.verification.served_items import ENSEMBLE, ServedItems
+from ensemble_runtime.commands.library_check import MemberCheck
 from ensemble_runtime.compare.comparison import Comparison
-from ensemble_runtime.config.library_check import MemberCheck
-from ensemble_runtime.config.nnunet import MASK, MaskComparison, ReferenceRequest, name_member
 from ensemble_runtime.config.transforms.nnunet import NnUNetOptions
 from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.integrations.nnunet.schema import (
+    MASK,
+    PREDICT_MASKS,
+    MaskComparison,
+    ReferenceRequest,
+    name_member,
+)
 
 _VOXELS_PER_TOLERANCE = 0.1
 """The share of voxels that may differ, in units of the members' tolerance: 0.01% in FP32 on a CPU. It is not zero,
@@ -113,7 +118,7 @@ def _predict_references(request: ReferenceRequest) -> list[Path]:
     masks = []
     with progress() as bar:
         task = bar.add_task("nnUNetPredictor", total=len(request.cases), detail="")
-        for record in run_runtime_command("nnunet", "predict", document=dump_config(request)):
-            masks.append(Path(record["mask"]))
+        for record in run_runtime_command(PREDICT_MASKS, request):
+            masks.append(record.mask)
             bar.update(task, advance=1)
     return masks

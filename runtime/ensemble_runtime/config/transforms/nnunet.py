@@ -7,8 +7,8 @@ from typing import Literal
 from pydantic import Field
 
 from ensemble_runtime.config.base import Datatype
-from ensemble_runtime.config.nnunet import MASK, PROBABILITIES, UNCERTAINTY, name_image_inputs
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
+from ensemble_runtime.integrations.nnunet.schema import MASK, PROBABILITIES, UNCERTAINTY, name_image_inputs
 
 PLANS = "plans"
 """The role of the file that `config.nnunet.read_model` reads."""

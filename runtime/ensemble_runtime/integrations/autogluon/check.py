@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.commands.library_check import MemberCheck
 from ensemble_runtime.compare.differences import ValuePair, summarize_differences
-from ensemble_runtime.config.autogluon import PredictorCheckRequest
-from ensemble_runtime.config.library_check import MemberCheck
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.integrations.autogluon.commands import PredictorCheckRequest
 from ensemble_runtime.integrations.autogluon.loading import load_predictor
 from ensemble_runtime.integrations.autogluon.reference import predict_rows
 from ensemble_runtime.verification.libraries.base import Array, NoReferenceError

@@ -18,7 +18,8 @@ from nnunetv2.inference.predict_from_raw_data import nnUNetPredictor
 from nnunetv2.postprocessing.remove_connected_components import remove_all_but_largest_component_from_segmentation
 
 from ensemble_runtime.backends.checks import relative_difference, summarize_error
-from ensemble_runtime.config.nnunet import (
+from ensemble_runtime.errors import EnsembleError, ModelInvalidError
+from ensemble_runtime.integrations.nnunet.schema import (
     LOGITS,
     MODEL_FILE,
     PATCH,
@@ -27,7 +28,6 @@ from ensemble_runtime.config.nnunet import (
     NnUNetModel,
     name_member,
 )
-from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 
 _TOLERANCE = 1e-3
 

@@ -19,22 +19,23 @@ from nnunetv2.postprocessing.remove_connected_components import load_postprocess
 from nnunetv2.utilities.plans_handling.plans_handler import PlansManager
 
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.config.nnunet import (
-    MaskComparison,
-    MaskComparisonRequest,
-    NnUNetModel,
-    ReferenceRequest,
-    read_model,
-)
 from ensemble_runtime.config.transforms.nnunet import MAX_VOXELS
 from ensemble_runtime.errors import DataError, ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.integrations.nnunet.nifti import InvalidNiftiError, check_nifti, format_size
+from ensemble_runtime.integrations.nnunet.schema import (
+    MaskComparison,
+    MaskComparisonRequest,
+    NnUNetModel,
+    ReferenceMask,
+    ReferenceRequest,
+    read_model,
+)
 
 _AFFINE_TOLERANCE = 1e-3
 """In millimetres. A header stores its affine in FP32."""
 
 
-def predict_reference_masks(request: ReferenceRequest) -> Iterator[Path]:
+def predict_reference_masks(request: ReferenceRequest) -> Iterator[ReferenceMask]:
     """Write each case's mask from the original result folder, and yield its path. It loads that folder's pickles.
 
     Raises:
@@ -59,7 +60,7 @@ def predict_reference_masks(request: ReferenceRequest) -> Iterator[Path]:
             if request.use_postprocessing and model.postprocessing is not None:
                 functions, arguments = pickle.loads((folder / model.postprocessing).read_bytes())  # noqa: S301
                 load_postprocess_save(mask, mask, reader, functions, arguments)
-        yield Path(mask)
+        yield ReferenceMask(mask=Path(mask))
 
 
 def _load_predictor(request: ReferenceRequest, folder: Path, checkpoint: str) -> Any:

@@ -5,17 +5,15 @@ No code from a model file or a repository is run. Only `--arch MODULE:FUNCTION` 
 
 from __future__ import annotations
 
-import sys
 import tempfile
 import warnings
 from collections.abc import Callable
-from contextlib import redirect_stdout
 from pathlib import Path
-from typing import Any
 
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.commands.model_files import ExportedModel, ExportRequest
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.tools.export.job import ExportJob, ExportRequest
+from ensemble_runtime.tools.export.job import ExportJob
 from ensemble_runtime.tools.hooks import require_hook
 from ensemble_runtime.util.optional_dependencies import install_hint
 
@@ -25,11 +23,8 @@ ExportRepository = Callable[[ExportJob], None]
 """Exports a model that is a folder or a repository."""
 
 
-def export(request: ExportRequest) -> dict[str, Any]:
+def export(request: ExportRequest) -> ExportedModel:
     """Write ``model.onnx`` into a folder, with the metadata that `init` reads. A failed export writes nothing.
-
-    Returns:
-        The model file, the names of its outputs, and the decisions to report to the user.
 
     Raises:
         ModelUnavailableError: The source does not exist, or the folder is not empty or not writable.
@@ -38,7 +33,7 @@ def export(request: ExportRequest) -> dict[str, Any]:
     folder, source = Path(request.folder), request.repository
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise ModelUnavailableError(f"{folder}: the folder is not empty; empty it, or choose another with --to")
-    with redirect_stdout(sys.stderr), warnings.catch_warnings():  # exporters print progress
+    with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         try:
             folder.parent.mkdir(parents=True, exist_ok=True)

@@ -12,25 +12,13 @@ import onnxruntime
 import torch
 
 from ensemble_runtime.backends.checks import relative_difference
-from ensemble_runtime.config import Schema
+from ensemble_runtime.commands.model_files import ExportRequest
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 
 Tensors: TypeAlias = Mapping[str, torch.Tensor]
 _TOLERANCE = 1e-3
 _SIZES = ((2, 64), (3, 96))
 """Rows and variable lengths of the inputs for tracing, and of those for validation."""
-
-
-class ExportRequest(Schema):
-    """The model to export, the destination folder, and the options of `ensemblectl export`."""
-
-    repository: str
-    """``OWNER/NAME``, optionally with ``@REVISION``, or a local folder or file."""
-    folder: str
-    arch: str | None = None
-    prefix: str | None = None
-    base: str | None = None
-    shapes: dict[str, tuple[int, ...]] = {}  # noqa: RUF012
 
 
 class _Wrapper(torch.nn.Module):  # type: ignore[misc]

@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.commands.library_check import DataFile
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.config.library_check import DataFile
 from ensemble_runtime.util.npz import load_numpy_file
 from ensemble_runtime.verification.libraries.base import Array, NoReferenceError, Subject
 

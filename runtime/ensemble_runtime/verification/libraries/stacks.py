@@ -10,8 +10,8 @@ from dataclasses import replace
 
 import numpy as np
 
+from ensemble_runtime.commands.library_check import LibraryCheckRequest
 from ensemble_runtime.config import Member, Predictions, TensorSpec
-from ensemble_runtime.config.library_check import LibraryCheckRequest
 from ensemble_runtime.config.stacking import level_inputs, stacked_output
 from ensemble_runtime.verification.libraries.base import Array
 from ensemble_runtime.verification.libraries.rows import UserRows

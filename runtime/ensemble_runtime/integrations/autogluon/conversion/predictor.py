@@ -15,9 +15,9 @@ import pandas
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.checks import classify_errors, random_rows
 from ensemble_runtime.config import MAX_MEMBERS, TensorSpec
-from ensemble_runtime.config.autogluon import PredictorImportRequest
 from ensemble_runtime.config.model_description import SampleColumn
 from ensemble_runtime.errors import DataError, EnsembleError, ManifestError, ModelInvalidError
+from ensemble_runtime.integrations.autogluon.commands import PredictorImportRequest
 from ensemble_runtime.integrations.autogluon.conversion.columns import (
     build_inputs,
     describe_columns,

@@ -1,4 +1,4 @@
-"""Runs one-shot commands of the runtime as subprocesses.
+"""Runs the commands of the runtime as subprocesses, in a given interpreter.
 
 The control plane imports neither torch nor NVML. It runs `python -m ensemble_runtime` and reads JSON lines instead.
 """
@@ -11,8 +11,13 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from pathlib import Path
+from types import NoneType
 from typing import Any
 
+from pydantic import TypeAdapter
+
+from ensemble_runtime.commands.base import Command, Request, Result
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.process import crash_hint, describe_exit
 
@@ -27,32 +32,45 @@ class RuntimeCommandError(EnsembleError):
         self.exit_code = exit_code
 
 
+def build_command_line(
+    command: Command[Any, Any], *arguments: str, python: Path | None = None, log_level: str = "WARNING"
+) -> list[str]:
+    """Return the command line of a subcommand. It reads its request from stdin, so that no file is left behind."""
+    program = [str(python or sys.executable), "-P", "-m", "ensemble_runtime", "--log-level", log_level]
+    document = [] if command.request is NoneType else ["/dev/stdin"]
+    return [*program, *command.name.split(), *document, *arguments]
+
+
 def run_runtime_command(
-    *arguments: str, document: object = None, tell: Callable[[str], None] | None = None
-) -> Iterator[Any]:
-    """Run `python -m ensemble_runtime ARGUMENTS` and yield each parsed line of its output.
+    command: Command[Request, Result],
+    request: Request,
+    *arguments: str,
+    python: Path | None = None,
+    tell: Callable[[str], None] | None = None,
+) -> Iterator[Result]:
+    """Run a subcommand, and yield each of its results.
 
     The process is terminated when the iteration ends, even if it ends early.
 
     Args:
-        arguments: The command and its options.
-        document: The command's JSON input. It is passed through stdin, so that no file is left behind.
+        arguments: The command's options.
+        python: The interpreter; by default, this one.
         tell: Receives each warning of a command that succeeds.
 
     Raises:
         RuntimeCommandError: The command failed, with this message.
     """
-    command = [sys.executable, "-P", "-m", "ensemble_runtime", "--log-level", "WARNING", *arguments]
-    if document is not None:
-        command.append("/dev/stdin")
+    line = build_command_line(command, *arguments, python=python)
+    document = None if request is None else request.model_dump(mode="json", by_alias=True)
+    results: TypeAdapter[Result] = TypeAdapter(command.result)
     with tempfile.TemporaryFile("w+") as errors:  # a pipe would fill up while only stdout is read
-        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True)
+        process = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True)
         assert process.stdin is not None and process.stdout is not None
         try:
             with suppress(BrokenPipeError), process.stdin:  # it exited without reading, and its exit code says why
                 json.dump(document, process.stdin)
-            for line in process.stdout:
-                yield json.loads(line)
+            for record in process.stdout:
+                yield results.validate_python(json.loads(record))
             code = process.wait()
         finally:
             process.terminate()

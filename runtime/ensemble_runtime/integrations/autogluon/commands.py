@@ -1,4 +1,4 @@
-"""The inputs of `ensemble-runtime autogluon`. The user has allowed pickles."""
+"""The actions of `ensemble-runtime autogluon`. The user has allowed pickles."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from pathlib import Path
 
 from pydantic import Field
 
+from ensemble_runtime.commands.base import Command, Report
+from ensemble_runtime.commands.library_check import DataFile, MemberCheck
 from ensemble_runtime.config.base import Schema
-from ensemble_runtime.config.library_check import DataFile
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.model_description import SampleColumn
 from ensemble_runtime.config.tolerances import Tolerance
@@ -28,8 +29,20 @@ class PredictorCheckRequest(Schema):
     name: str = Field(description="The name of the check in the report.")
     predictor: Path
     model: str | None
-    inputs: tuple[TensorSpec, ...] = Field(description="The inputs of a request.")
+    inputs: tuple[TensorSpec, ...] = Field(description="The actions of a request.")
     data: DataFile
     served: Path = Field(description="An .npz file with the served outputs.")
     tolerance: Tolerance
     is_stacked: bool
+
+
+IMPORT_PREDICTOR = Command(
+    "autogluon import",
+    "import a predictor",
+    f"{__package__}.conversion.predictor:import_predictor",
+    PredictorImportRequest,
+    Report,
+)
+CHECK_PREDICTOR = Command(
+    "autogluon verify", "compare with it", f"{__package__}.check:check_predictor", PredictorCheckRequest, MemberCheck
+)

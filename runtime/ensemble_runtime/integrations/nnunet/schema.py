@@ -1,4 +1,4 @@
-"""The file that describes an exported nnU-Net model, and the requests of `ensemble-runtime nnunet`."""
+"""The file that describes an exported nnU-Net model, and the actions of `ensemble-runtime nnunet`."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 
 from pydantic import Field, ValidationError
 
+from ensemble_runtime.commands.base import Command
 from ensemble_runtime.config.base import Schema, format_path
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 
@@ -191,3 +192,20 @@ class MaskComparison(Schema):
     differing_voxels: int
     has_equal_geometry: bool
     dice: dict[str, float] = Field(description="By label or region. One that neither mask has is left out.")
+
+
+class ReferenceMask(Schema):
+    """The mask that nnU-Net has predicted for one case."""
+
+    mask: Path
+
+
+EXPORT_FOLDS = Command(
+    "nnunet export", "export folds", f"{__package__}.export:export_folds", FoldExportRequest, ExportedFolds
+)
+PREDICT_MASKS = Command(
+    "nnunet predict", "run nnU-Net", f"{__package__}.reference:predict_reference_masks", ReferenceRequest, ReferenceMask
+)
+COMPARE_MASKS = Command(
+    "nnunet compare", "compare masks", f"{__package__}.reference:compare_masks", MaskComparisonRequest, MaskComparison
+)

@@ -1,0 +1,142 @@
+"""The built-in subcommands. Integrations and plug-ins add theirs to the entry-point group `ensembles.commands`."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from types import NoneType
+from typing import Any
+
+from ensemble_runtime.commands import evaluation, profiling
+from ensemble_runtime.commands.base import CACHE, Command, Option, Report
+from ensemble_runtime.commands.item_split import SplitRequest, SplitRows
+from ensemble_runtime.commands.library_check import LibraryCheckRequest, MemberCheck
+from ensemble_runtime.commands.model_files import ExportedModel, ExportRequest, FetchedFile, FetchProgress, FetchRequest
+from ensemble_runtime.commands.unpacking import UnpackedEnsemble, UnpackRequest
+from ensemble_runtime.config import Device, RuntimeConfig
+from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding
+from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest, ResolvedModel
+from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
+from ensemble_runtime.config.updates import UPDATE_FILE_VARIABLE
+from ensemble_runtime.util.registry import Registry
+
+_PINS = Option(
+    "--pins",
+    type=Path,
+    metavar="PATH",
+    help="JSON file of digests by URI: fetch adds its downloads, and the others then use the cached files",
+)
+_TERMINATION_MESSAGE = Option(
+    "--termination-message",
+    type=Path,
+    metavar="PATH",
+    help="also write the failure reason or the profile records to this Kubernetes termination log",
+)
+_FETCHED = Option("--fetched", action="store_true", help="report a missing pinned model as evicted from the cache")
+_UPDATES = Option(
+    "--updates",
+    type=Path,
+    default=os.environ.get(UPDATE_FILE_VARIABLE) or None,
+    metavar="PATH",
+    help=f"watch this file for new settings and models (default: ${UPDATE_FILE_VARIABLE})",
+)
+_CACHE_MIB = Option("--cache-mib", type=int, metavar="N", help="evict least recently used models above this cache size")
+_MISSING = Option("--missing", action="store_true", help="skip local and cached files without verifying them")
+_SHARED_BYTES = Option("--shared-bytes", type=int, default=0, metavar="N", help="the shared memory that is needed")
+_CORES = Option("--cores-per-device", type=int, default=1, metavar="N", help="cores per CPU device (default 1)")
+_POD_OPTIONS = (CACHE, _PINS, _TERMINATION_MESSAGE)
+
+# Each entry has the name, the help and the handler on its first line, and the request and the result on its second.
+# fmt: off
+SERVE = Command(
+    "serve", "serve a runtime configuration until stopped", "ensemble_runtime.gateway.server:serve_config",
+    RuntimeConfig, NoneType, (CACHE, _FETCHED, _UPDATES, _TERMINATION_MESSAGE), forks=True,
+)
+FETCH: Command[FetchRequest, FetchedFile | FetchProgress] = Command(
+    "fetch", "download models", "ensemble_runtime.handlers:fetch_members",
+    FetchRequest, FetchedFile | FetchProgress, (CACHE, _CACHE_MIB, _MISSING, _PINS), emits=True,
+)
+UPLOAD = Command(
+    "upload", "keep moving prediction logs to an object store", "ensemble_runtime.storage.upload:upload_until_stopped",
+    NoneType, NoneType, (Option("spool", metavar="DIRECTORY", type=Path), Option("uri", metavar="URI")),
+)
+DESCRIBE = Command(
+    "describe", "describe the inputs and outputs of model files", "ensemble_runtime.handlers:describe_models",
+    DescriptionRequest, DescribedModel, (CACHE,),
+)
+RESOLVE = Command(
+    "resolve", "find the files of Triton, MLflow and OCI models", "ensemble_runtime.handlers:resolve_sources",
+    NoneType, list[ResolvedModel], (Option("sources", metavar="SOURCE", nargs="+"),),
+)
+UNPACK = Command(
+    "unpack", "write a saved ensemble's members to files", "ensemble_runtime.tools.unpacking:unpack_ensemble",
+    UnpackRequest, UnpackedEnsemble,
+)
+EXPORT = Command(
+    "export", "export a model to ONNX", "ensemble_runtime.tools.export:export",
+    ExportRequest, ExportedModel,
+)
+PROFILE = Command(
+    "profile", "profile members on devices", "ensemble_runtime.handlers:profile_members",
+    profiling.ProfileRequest, Report, _POD_OPTIONS, forks=True,
+)
+PROFILE_TRANSFORMS = Command(
+    "profile-transforms", "profile transforms", "ensemble_runtime.handlers:profile_chain",
+    TransformProfileRequest, Report, _POD_OPTIONS, forks=True,
+)
+CHECK = Command(
+    "check", "validate members against a manifest", "ensemble_runtime.handlers:check_members",
+    profiling.CheckRequest, profiling.CheckResult, (CACHE,), forks=True,
+)
+LENGTHS = Command(
+    "lengths", "find the maximum input length of members", "ensemble_runtime.handlers:find_lengths",
+    profiling.DeviceRequest, profiling.MemberLengths, (CACHE,), forks=True,
+)
+INTERFERENCE = Command(
+    "interference", "time pairs of members on a device", "ensemble_runtime.profiling.interference:measure_interference",
+    profiling.PairsRequest, profiling.Interference, (CACHE,), forks=True,
+)
+PARTITION = Command(
+    "partition", "partition a model over two devices", "ensemble_runtime.handlers:partition_member",
+    profiling.PartitionRequest, Report, _POD_OPTIONS, forks=True, emits=True,
+)
+EVALUATE = Command(
+    "evaluate", "evaluate members individually and combined", "ensemble_runtime.evaluation.evaluator:evaluate",
+    evaluation.EvaluationRequest, Report,
+)
+OPTIMIZE = Command(
+    "optimize", "find the cheapest configuration", "ensemble_runtime.evaluation.optimizer:optimize",
+    evaluation.OptimizationRequest, Report, (CACHE,), forks=True, emits=True,
+)
+RECALL = Command(
+    "recall", "write the outputs that `optimize` has stored", "ensemble_runtime.evaluation.recall:recall_outputs",
+    evaluation.RecallRequest, Report, (CACHE,), forks=True, emits=True,
+)
+VERIFY = Command(
+    "verify", "compare served outputs with the libraries'", "ensemble_runtime.verification.check:check_members",
+    LibraryCheckRequest, MemberCheck, (CACHE,),
+)
+SPLIT = Command(
+    "split", "write the rows that transforms make of items", "ensemble_runtime.transforms.sampling:write_rows",
+    SplitRequest, SplitRows, (CACHE,),
+)
+DOCTOR = Command(
+    "doctor", "check this machine", "ensemble_runtime.tools.doctor:check_machine",
+    NoneType, Finding, (_SHARED_BYTES,),
+)
+PROBE = Command(
+    "probe", "check that a framework can compute on a GPU", "ensemble_runtime.tools.doctor:probe_gpu",
+    NoneType, Finding, (Option("framework", choices=FRAMEWORKS), Option("uuid", metavar="UUID")),
+)
+ENGINES: Command[profiling.EngineCheckRequest, Finding | profiling.StartedCheck] = Command(
+    "engines", "compare each engine with the reference model", "ensemble_runtime.profiling.engine_check:check_engines",
+    profiling.EngineCheckRequest, Finding | profiling.StartedCheck, (CACHE,), forks=True,
+)
+DEVICES = Command(
+    "devices", "print this machine's devices", "ensemble_runtime.handlers:list_devices",
+    NoneType, list[Device], (_CORES,),
+)
+# fmt: on
+
+BUILT_IN_COMMANDS = {command.name: command for command in list(globals().values()) if isinstance(command, Command)}
+PLUGIN_COMMANDS: Registry[Command[Any, Any]] = Registry("ensembles.commands")
