@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import NoneType
-from typing import Any
+from typing import Any, cast
 
 from pydantic import TypeAdapter
 
@@ -62,7 +62,7 @@ def run_runtime_command(
     """
     line = build_command_line(command, *arguments, python=python)
     document = None if request is None else request.model_dump(mode="json", by_alias=True)
-    results: TypeAdapter[Result] = TypeAdapter(command.result)
+    results = TypeAdapter(cast("type[Result]", command.result))
     with tempfile.TemporaryFile("w+") as errors:  # a pipe would fill up while only stdout is read
         process = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True)
         assert process.stdin is not None and process.stdout is not None
