@@ -245,7 +245,7 @@ async def _sweep_periodically(ports: list[HttpPort], record_heartbeat: Callable[
 def serve_config(config: RuntimeConfig, cache: Path, fetched: bool, updates: Path | None, **_: object) -> int:
     """Serve until stopped, and return the exit code."""
     # Containers start with a soft limit of 1,024 descriptors, too few for many members or clients.
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     validate_serving_files(config.serving)
     config = config.model_copy(
