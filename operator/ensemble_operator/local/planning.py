@@ -113,6 +113,8 @@ class PlanningInput:
     """Maximum row size according to the manifest, before the members' length limits are applied."""
     is_provisional: bool = False
     """Whether quick profiles stand in for full ones."""
+    local_cores: int | None = None
+    """With transforms: the cores of this machine."""
 
     @property
     def problem(self) -> Problem:
