@@ -5,6 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from ensemble_operator.plugins import check_integration
 from ensemble_runtime.plugins import check_backend, check_engine, check_rule
 
 
@@ -26,3 +27,7 @@ def test_engine(model_file: Path) -> None:
 
 def test_rule() -> None:
     check_rule("Midrange")
+
+
+def test_integration() -> None:
+    check_integration("LinearBag", Path(__file__).with_name("example.bag"))

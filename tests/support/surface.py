@@ -64,6 +64,7 @@ def surface() -> Iterator[Line]:
         yield from _module(importlib.import_module(name))
     yield from _exports(importlib.import_module(PLANNER))
     yield from _exports(importlib.import_module(PLUGINS))
+    yield from _exports(importlib.import_module("ensemble_operator.plugins"))
 
 
 def import_promise(kind: str, name: str) -> dict[str, Any] | None:

@@ -30,6 +30,7 @@ from ensemble_runtime.config.base import format_path
 from ensemble_runtime.config.gpu_support import FRAMEWORKS, list_frameworks
 from ensemble_runtime.config.outputs import find_warnings
 from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 
 if TYPE_CHECKING:
@@ -66,6 +67,12 @@ def fetch_models(members: Sequence[Member], *options: str) -> dict[str, FetchedF
                 size = f"{done / _MB:,.0f}" + (f" of {total / _MB:,.0f}" if total else "")
                 bar.update(task, completed=done, total=total, detail=f"{record.member}: {size} MB")
     return records
+
+
+def fetch_transform_file(transform: TransformSpec, role: str) -> Path:
+    """Return the local path of one of a transform's files, after its digest has been checked."""
+    assert transform.files is not None
+    return fetch_models([Member(name=role, model=transform.files[role].source)])[role].path
 
 
 def fetch_missing(members: Iterable[Member]) -> None:

@@ -8,7 +8,11 @@ from dataclasses import dataclass
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.client.server import ServedModel
 from ensemble_operator.integration_registry import find_hook
-from ensemble_operator.verification.rows import RowSource, SelectedRows
+from ensemble_operator.messages import note
+from ensemble_operator.verification.expected import pair_with_expected
+from ensemble_operator.verification.item_results import compare_pair
+from ensemble_operator.verification.members import request_outputs
+from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows
 from ensemble_runtime.commands.library_check import MemberCheck
 from ensemble_runtime.config.tolerances import Tolerance
 
@@ -39,3 +43,12 @@ def find_reference(spec: EnsembleSpec) -> CheckEnsemble | None:
     """Return the check against the library that the ensemble was imported from, if there is one."""
     reference: CheckEnsemble | None = find_hook("reference", (transform.type for transform in spec.transforms or ()))
     return reference
+
+
+def compare_results(served: ServedItems, expected: Arrays, library: str) -> MemberCheck:
+    """Request the results of the items, and compare them with a library's, which has one array for each output."""
+    specs = served.server.outputs
+    pairs = pair_with_expected(expected, request_outputs(served.server, served.rows.inputs), specs, note)
+    rows = served.rows.indices
+    comparisons = [compare_pair(name, specs.get(name), pair, rows, served.tolerance) for name, pair in pairs.items()]
+    return MemberCheck(member=ENSEMBLE, library=library, comparisons=tuple(comparisons))

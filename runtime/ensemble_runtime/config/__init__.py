@@ -125,6 +125,8 @@ MOVED_MODULES = {
     f"{__name__}.item_split": "ensemble_runtime.commands.item_split",
     f"{__name__}.library_check": "ensemble_runtime.commands.library_check",
     f"{__name__}.nnunet": "ensemble_runtime.integrations.nnunet.schema",
+    f"{__name__}.transforms.autogluon": "ensemble_runtime.integrations.autogluon.options",
+    f"{__name__}.transforms.nnunet": "ensemble_runtime.integrations.nnunet.options",
     f"{__name__}.unpacking": "ensemble_runtime.commands.unpacking",
 }
 sys.meta_path.append(module_aliases.AliasImporter(MOVED_MODULES, lambda name: vars(import_module(MOVED_MODULES[name]))))

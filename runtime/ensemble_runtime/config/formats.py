@@ -138,16 +138,6 @@ _BUILT_IN: dict[str, FormatInfo] = {
         may_contain_pickle=True,
         imports_modules=True,
     ),
-    # No suffixes: a fold is of no use without the feature generator and the other folds.
-    ModelFormat.AUTOGLUON: FormatInfo(
-        extra="autogluon",
-        preload=(
-            *("ensemble_runtime.integrations.autogluon.encoders", "ensemble_runtime.integrations.autogluon.predictors"),
-            *("lightgbm", "xgboost", "catboost", "sklearn.tree", "ensemble_runtime.backends.onnx.model", "onnx"),
-        ),
-        may_contain_pickle=True,
-        is_tabular=True,
-    ),
     ModelFormat.TOKENIZER: FormatInfo(
         extra="tokenizers", preload=("ensemble_runtime.backends.tokenizer",), is_tokenizer=True, can_preprocess=True
     ),

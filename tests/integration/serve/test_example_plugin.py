@@ -1,4 +1,4 @@
-"""The package in examples/plugin adds a format, an engine and a rule without any change to this project."""
+"""The package in examples/plugin adds a format, an engine, a rule and an integration to an unchanged project."""
 
 from __future__ import annotations
 
@@ -66,10 +66,29 @@ def test_example_passes_its_conformance_checks(site: Path) -> None:
     subprocess.run([sys.executable, "-m", "pytest", "-q", "test_conformance.py"], cwd=source, check=True, timeout=120)
 
 
-def test_example_imports_only_the_stable_module() -> None:
+@pytest.mark.usefixtures("installed")
+def test_bag_is_imported_and_verified_by_the_integration(tmp_path: Path) -> None:
+    environment = os.environ | {"XDG_CACHE_HOME": str(tmp_path / "cache")}
+
+    def run(*arguments: object) -> subprocess.CompletedProcess[str]:
+        command = [Path(sys.executable).with_name("ensemblectl"), *arguments]
+        return subprocess.run(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True, timeout=200)
+
+    manifest = tmp_path / "ensemble.yaml"
+    manifest.write_text(run("init", EXAMPLE / "example.bag").stdout)
+    np.save(tmp_path / "rows.npy", np.random.default_rng(0).random((8, 2), "f4"))
+
+    report = json.loads(run("verify", manifest, "--data", "rows.npy", "-o", "json").stdout)
+    assert (report["result"], report["transforms"][0]["library"]) == ("match", "LinearBag")
+
+    manifest.write_text(manifest.read_text().replace("rule: Mean", "rule: Median"))
+    assert run("verify", manifest, "--data", "rows.npy").returncode == 79
+
+
+def test_example_imports_only_the_stable_modules() -> None:
     for file in EXAMPLE.glob("*.py"):
         imported = re.findall(r"^\s*(?:from|import) (ensemble_\S+)", file.read_text(), re.MULTILINE)
-        assert imported == ["ensemble_runtime.plugins"]
+        assert imported and set(imported) <= {"ensemble_runtime.plugins", "ensemble_operator.plugins"}
 
 
 def test_stable_module_imports_no_heavy_library() -> None:

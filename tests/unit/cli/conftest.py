@@ -1,26 +1,18 @@
-"""Fixtures: a manifest for simulated devices, a CLI runner, and a fake inference server."""
+"""Fixtures: a manifest for simulated devices, and a fake inference server."""
 
 from __future__ import annotations
 
 import json
 import socket
-import subprocess
-import sys
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import redirect_stderr, redirect_stdout
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from io import StringIO
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-
-from ensemble_operator.cli.main import main
-
-Run = Callable[..., subprocess.CompletedProcess[str]]
 
 MANIFEST = """\
 apiVersion: ensembles.dev/v1alpha1
@@ -57,26 +49,6 @@ def manifest(tmp_path: Path) -> Path:
     path = tmp_path / "pair.yaml"
     path.write_text(MANIFEST)
     return path
-
-
-@pytest.fixture
-def ensemblectl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
-    """Run `ensemblectl` with an empty cache, in this process to save the start-up time."""
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setenv("COLUMNS", "200")
-
-    def run(*arguments: object) -> subprocess.CompletedProcess[str]:
-        monkeypatch.setattr(sys, "argv", ["ensemblectl", *map(str, arguments)])
-        monkeypatch.setattr(sys, "excepthook", sys.excepthook)  # typer replaces it
-        with (
-            redirect_stdout(StringIO()) as stdout,
-            redirect_stderr(StringIO()) as stderr,
-            pytest.raises(SystemExit) as exited,
-        ):
-            main()
-        return subprocess.CompletedProcess(sys.argv, exited.value.code, stdout.getvalue(), stderr.getvalue())
-
-    return run
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from ensemble_operator.verification.members import describe_data_file, request_o
 from ensemble_operator.verification.served_items import ENSEMBLE, ServedItems
 from ensemble_runtime.commands.library_check import MemberCheck
 from ensemble_runtime.config.stacking import is_stacked
-from ensemble_runtime.config.transforms.autogluon import AutoGluonOptions
 from ensemble_runtime.integrations.autogluon.commands import CHECK_PREDICTOR, PredictorCheckRequest
+from ensemble_runtime.integrations.autogluon.options import AutoGluonOptions
 from ensemble_runtime.util.npz import write_npz
 
 

@@ -11,8 +11,8 @@ from ensemble_operator.messages import format_names, note_if_no_tty
 from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.config.serving import MAX_DURATION_MS, MAX_TIMEOUT_MS
 from ensemble_runtime.config.sizes import MAX_ARENA_BYTES
-from ensemble_runtime.config.transforms.nnunet import DEFAULT_MAX_VOXELS, MAX_VOXELS, PLANS
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.integrations.nnunet.options import DEFAULT_MAX_VOXELS, MAX_VOXELS, PLANS
 from ensemble_runtime.integrations.nnunet.schema import (
     EXPORT_FOLDS,
     LOGITS,

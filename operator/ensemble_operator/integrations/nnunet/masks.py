@@ -13,12 +13,11 @@ from ensemble_operator.client.inference import InferenceResult, RequestSender
 from ensemble_operator.client.server import ServedModel
 from ensemble_operator.data.file_layout import Item
 from ensemble_operator.data.items import to_file_inputs
-from ensemble_operator.local.models import fetch_models
+from ensemble_operator.local.models import fetch_transform_file
 from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_operator.scoring.prediction import show_row_progress
-from ensemble_runtime.config import Member
-from ensemble_runtime.config.transforms.nnunet import PLANS, NnUNetOptions
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.integrations.nnunet.options import PLANS, NnUNetOptions
 from ensemble_runtime.integrations.nnunet.schema import COMPARE_MASKS, MASK, MaskComparison, MaskComparisonRequest
 
 
@@ -34,9 +33,8 @@ class Masks:
 
 def fetch_plans(spec: EnsembleSpec) -> Path:
     """Return the local path of the NnUNet transform's file, after its digest has been checked."""
-    assert spec.transforms is not None and spec.transforms[0].files is not None
-    plans = Member(name=PLANS, model=spec.transforms[0].files[PLANS].source)
-    return fetch_models([plans])[PLANS].path
+    assert spec.transforms is not None
+    return fetch_transform_file(spec.transforms[0], PLANS)
 
 
 def get_file_ending(spec: EnsembleSpec) -> str:

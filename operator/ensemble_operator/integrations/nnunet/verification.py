@@ -15,8 +15,8 @@ from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_operator.verification.served_items import ENSEMBLE, ServedItems
 from ensemble_runtime.commands.library_check import MemberCheck
 from ensemble_runtime.compare.comparison import Comparison
-from ensemble_runtime.config.transforms.nnunet import NnUNetOptions
 from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.integrations.nnunet.options import NnUNetOptions
 from ensemble_runtime.integrations.nnunet.schema import (
     MASK,
     PREDICT_MASKS,

@@ -11,7 +11,7 @@ from ensemble_runtime.config.transforms.base import TransformOptions
 from ensemble_runtime.util.registry import PluginError, Registry
 
 TRANSFORMS: Registry[type[TransformOptions]] = Registry("ensembles.transforms")
-"""The options classes of plug-ins."""
+"""The options classes of integrations and plug-ins."""
 
 
 @cache

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.config.transforms.autogluon import AutoGluonOptions
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.autogluon.features import FeatureGenerator
 from ensemble_runtime.integrations.autogluon.files import read_content
+from ensemble_runtime.integrations.autogluon.options import AutoGluonOptions
 from ensemble_runtime.transforms.base import BatchTransform, InvalidItemError, Tensors, TransformContext
 
 

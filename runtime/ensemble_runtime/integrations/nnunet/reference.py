@@ -19,9 +19,9 @@ from nnunetv2.postprocessing.remove_connected_components import load_postprocess
 from nnunetv2.utilities.plans_handling.plans_handler import PlansManager
 
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.config.transforms.nnunet import MAX_VOXELS
 from ensemble_runtime.errors import DataError, ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.integrations.nnunet.nifti import InvalidNiftiError, check_nifti, format_size
+from ensemble_runtime.integrations.nnunet.options import MAX_VOXELS
 from ensemble_runtime.integrations.nnunet.schema import (
     MaskComparison,
     MaskComparisonRequest,

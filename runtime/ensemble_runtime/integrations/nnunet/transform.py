@@ -20,7 +20,6 @@ from nnunetv2.preprocessing.resampling.default_resampling import compute_new_sha
 from nnunetv2.utilities.plans_handling.plans_handler import PlansManager
 from scipy.special import entr
 
-from ensemble_runtime.config.transforms.nnunet import PLANS, NnUNetOptions
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.nnunet.nifti import (
     InvalidNiftiError,
@@ -29,6 +28,7 @@ from ensemble_runtime.integrations.nnunet.nifti import (
     has_finite_voxels,
     is_compressed,
 )
+from ensemble_runtime.integrations.nnunet.options import PLANS, NnUNetOptions
 from ensemble_runtime.integrations.nnunet.schema import MASK, PROBABILITIES, UNCERTAINTY, read_model
 from ensemble_runtime.transforms.base import (
     Array,

@@ -11,7 +11,7 @@ from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, Tra
 from ensemble_runtime.integrations.nnunet.schema import MASK, PROBABILITIES, UNCERTAINTY, name_image_inputs
 
 PLANS = "plans"
-"""The role of the file that `config.nnunet.read_model` reads."""
+"""The role of the file that `schema.read_model` reads."""
 DEFAULT_MAX_VOXELS = 2**27
 MAX_VOXELS = 2**32
 

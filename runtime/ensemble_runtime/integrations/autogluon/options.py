@@ -1,11 +1,23 @@
-"""The options of the transform that runs the feature generator of an AutoGluon predictor."""
+"""What the operator reads: the format of the folds, and the options of the transform for the feature generator."""
 
 from __future__ import annotations
 
 from pydantic import Field
 
 from ensemble_runtime.config.base import Datatype, optional
+from ensemble_runtime.config.formats import FormatInfo
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
+
+# No suffixes: a fold is of no use without the feature generator and the other folds.
+FOLD_FORMAT = FormatInfo(
+    extra="autogluon",
+    preload=(
+        *("ensemble_runtime.integrations.autogluon.encoders", "ensemble_runtime.integrations.autogluon.predictors"),
+        *("lightgbm", "xgboost", "catboost", "sklearn.tree", "ensemble_runtime.backends.onnx.model", "onnx"),
+    ),
+    may_contain_pickle=True,
+    is_tabular=True,
+)
 
 
 class AutoGluonOptions(TransformOptions):
