@@ -89,6 +89,7 @@ nav:
       - reference/inference-api.md
       - reference/formats.md
       - reference/data-files.md
+      - reference/tolerances.md
       - reference/python-api.md
       - reference/metrics.md
       - reference/pods.md

@@ -351,7 +351,8 @@ def _module(module: ModuleType) -> Iterator[Line]:
             continue  # third-party imports are not part of the surface
         if home and home != definer and module.__name__ != "ensemble_runtime.config":
             # Only `config` promises its re-exports. Elsewhere, an import just shows that a name has moved.
-            yield "import", f"{module.__name__}.{name}", _signature(thing)
+            for _, path, promise in _name(f"{module.__name__}.{name}", thing):
+                yield "import", path, promise
             continue
         yield from _name(f"{module.__name__}.{name}", thing)
     for below in pkgutil.iter_modules(getattr(module, "__path__", ())):

@@ -8,19 +8,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.client.inference import predict
-from ensemble_operator.client.results import BOX_CLASS, BOX_SCORE, remove_padding
 from ensemble_operator.client.server import ServedModel
 from ensemble_operator.scoring.prediction import show_row_progress
 from ensemble_operator.verification.rows import Arrays
+from ensemble_runtime.compare.comparators import compare_boxes, compare_labels, compare_values, measure_scale
 from ensemble_runtime.compare.comparison import Comparison
-from ensemble_runtime.compare.differences import Tolerance, ValuePair, summarize_differences
+from ensemble_runtime.compare.differences import ValuePair, summarize_differences
+from ensemble_runtime.compare.tolerances import FP32, Tolerance, is_reduced_precision
 from ensemble_runtime.config import OutputKind, TensorSpec
 
 Array = NDArray[Any]
 
 _CHUNK_ITEMS = 4
 """The results of so many items are in memory at once."""
-_ROUNDING = 1e-3
 _MAP_QUANTILE = 0.99
 """A map is judged by all but its most different values, since an edge may move by a pixel."""
 
@@ -45,7 +45,7 @@ def compare_servers(
             expected = predict(reference, chunk, rows_per_request=_CHUNK_ITEMS, parameters={}, outputs=names).outputs
             for name in names:
                 pairs = zip(expected[name], served[name], strict=True)
-                differences[name] += [measure_difference(server.outputs[name], *pair) for pair in pairs]
+                differences[name] += [measure_difference(server.outputs[name], *pair, tolerance) for pair in pairs]
     # A label changes with the smallest difference in a near tie, so the probabilities decide if they are there.
     judged = [name for name in names if not (server.outputs[name].is_derived and server.outputs[name].of in names)]
     return [_summarize(name, np.array(differences[name]), rows, tolerance) for name in judged]
@@ -64,7 +64,7 @@ def compare_pair(
 def _summarize(output: str, differences: Array, rows: Array, tolerance: Tolerance) -> Comparison:
     mismatched = rows[differences > tolerance.relative]
     # Items that an approximation does not touch, such as small photos, must not excuse those that it does.
-    affected = int((differences > _ROUNDING).sum())
+    affected = int((differences > FP32.relative).sum())
     return Comparison(
         output=output,
         rows=len(rows),
@@ -75,60 +75,32 @@ def _summarize(output: str, differences: Array, rows: Array, tolerance: Toleranc
     )
 
 
-def measure_difference(spec: TensorSpec, expected: Any, served: Any) -> float:
-    """Return how far two results for one item are apart: 0 if they are equal, and about 1 if they are unrelated.
-
-    For labels, this is the share that differs. Values other than probabilities count relative to the largest.
-    """
+def measure_difference(spec: TensorSpec, expected: Any, served: Any, tolerance: Tolerance = FP32) -> float:
+    """Return how far two results for one item are apart: 0 if they are equal, and about 1 if they are unrelated."""
     if isinstance(expected, bytes) or isinstance(served, bytes):
         return float(expected != served)
-    expected = np.asarray(expected)
-    served = np.asarray(served)
     if spec.kind is OutputKind.DETECTION:
-        return _compare_boxes(remove_padding(expected), remove_padding(served))
+        return _measure_lost_score(np.asarray(expected), np.asarray(served))
+    is_map = not spec.fixed or np.ndim(served) >= 2
+    expected = np.asarray(expected)[np.newaxis]
+    served = np.asarray(served)[np.newaxis]
     if expected.shape != served.shape:
         return np.inf
-    differences = ValuePair(expected[np.newaxis], served[np.newaxis]).measure_differences()
     if served.dtype.kind != "f" or spec.labels:
-        return float((differences > 0).mean())
-    if not np.isfinite(differences).all():
-        return np.inf
-    largest = differences.max() if spec.fixed and served.ndim < 2 else np.quantile(differences, _MAP_QUANTILE)
+        return float(compare_labels(expected, served)[0])
     is_absolute = spec.has_probabilities or spec.kind is OutputKind.UNCERTAINTY
-    scale = 1.0 if is_absolute else np.abs(np.nan_to_num(expected)).max() or 1.0
-    return float(largest / scale)
+    scale = 1.0 if is_absolute else measure_scale([expected])
+    errors = compare_values(expected, served, scale or 1.0, per_row=is_reduced_precision(tolerance.relative))
+    if not np.isfinite(errors).all():
+        return np.inf
+    return float(np.quantile(errors, _MAP_QUANTILE) if is_map else errors.max())
 
 
-def _compare_boxes(expected: Array, served: Array) -> float:
+def _measure_lost_score(expected: Array, served: Array) -> float:
     """Return the share of the total score that the other side's boxes of the same class do not reproduce.
 
     The total counts as at least one confident box, so that a single weak box at the threshold weighs little.
     """
     if not (np.isfinite(expected).all() and np.isfinite(served).all()):
         return np.inf
-    expected = _remove_empty_boxes(expected)
-    served = _remove_empty_boxes(served)
-    is_same_class = expected[:, None, BOX_CLASS] == served[None, :, BOX_CLASS]
-    shared_scores = np.minimum(expected[:, None, BOX_SCORE], served[None, :, BOX_SCORE])
-    reproduced = shared_scores * _measure_overlaps(expected, served) * is_same_class
-    shares = []
-    for axis, boxes in ((1, expected), (0, served)):
-        total = boxes[:, BOX_SCORE].sum()
-        shares.append((total - reproduced.max(axis=axis, initial=0).sum()) / max(1.0, total))
-    return float(max(0.0, *shares))
-
-
-def _remove_empty_boxes(boxes: Array) -> Array:
-    """Return the boxes that have an area. The others overlap nothing, not even themselves."""
-    kept: Array = boxes[(boxes[:, 2:4] > boxes[:, :2]).all(axis=1)]
-    return kept
-
-
-def _measure_overlaps(first: Array, second: Array) -> Array:
-    """Return the IoU of each pair of boxes."""
-    sides = np.minimum(first[:, None, 2:4], second[None, :, 2:4]) - np.maximum(first[:, None, :2], second[None, :, :2])
-    shared = sides.clip(0).prod(axis=-1)
-    first_areas = (first[:, 2:4] - first[:, :2]).prod(axis=-1)
-    second_areas = (second[:, 2:4] - second[:, :2]).prod(axis=-1)
-    overlaps: Array = shared / np.maximum(first_areas[:, None] + second_areas[None] - shared, np.finfo(np.float32).tiny)
-    return overlaps
+    return max(float(scores @ errors / max(1.0, scores.sum())) for scores, errors in compare_boxes(expected, served))

@@ -19,6 +19,7 @@ from ensemble_operator.scoring.server import OfflineServer, to_offline_manifest
 from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, select_rows
 from ensemble_runtime.commands.library_check import DataFile, LibraryCheckRequest, MemberCheck
 from ensemble_runtime.commands.table import VERIFY
+from ensemble_runtime.compare.tolerances import TABULAR
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
@@ -26,8 +27,6 @@ from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.util.npz import write_npz
 
 _ROWS_PER_REQUEST = 256
-_TABULAR_TOLERANCE = Tolerance(1e-4)
-"""Trees and linear models have few roundings, so a smaller difference than in a network shows a fault."""
 
 
 @dataclass(frozen=True)
@@ -49,7 +48,7 @@ class ServedRows:
 
 def _choose_tolerance(member: Member, device_kind: DeviceKind) -> Tolerance:
     if format_info(member.model.format).is_tabular:
-        return _TABULAR_TOLERANCE
+        return TABULAR
     return get_tolerance(member.precision, device_kind)
 
 

@@ -16,8 +16,6 @@ from ensemble_runtime.devices.cuda import is_gpu_unavailable, shorten_cuda_messa
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.tables.synthetic_tables import make_synthetic_rows
 
-_MAX_COMPARED_VALUES = 100_000
-"""Maximum number of values compared per output."""
 _OUTPUT_SHAPE_HINT = "; change its `shape`, or name another output in the member's `outputs`"
 _SAMPLING_RATE = re.compile(r"sr|fs|sampl(e|ing)_?rate", re.IGNORECASE)
 _FIRST_WORD_TOKEN, _EOS_TOKEN = 4, 2
@@ -146,51 +144,6 @@ def make_plausible(name: str, values: Array) -> Array:
         return tokens
     single = values.dtype.kind in "iu" and values.dtype.itemsize > 1 and values.size == len(values)
     return np.full_like(values, 16_000) if single and _SAMPLING_RATE.fullmatch(name) else values
-
-
-def relative_difference(
-    expected: Sequence[Array], found: Sequence[Array], scales: Sequence[float] | None = None
-) -> float:
-    """Return the largest difference between two sets of outputs, relative to their magnitude.
-
-    The result is infinite if shapes or non-finite values differ. Non-float outputs are compared only if there are no
-    float outputs, because rounding can flip the label of a near tie.
-
-    Args:
-        expected: One array per output.
-        scales: The magnitude of each output; by default the largest expected value.
-    """
-    if any(a.shape != b.shape for a, b in zip(expected, found, strict=True)):
-        return math.inf
-    expected, found = [_subsample(array) for array in expected], [_subsample(array) for array in found]
-    floats = [i for i, array in enumerate(expected) if array.dtype.kind == "f" and array.size]
-    if not floats:
-        return 0.0 if all(map(np.array_equal, expected, found)) else math.inf
-    maximum = 0.0
-    for i in floats:
-        a, b = expected[i].astype(np.float64), found[i].astype(np.float64)
-        if not np.array_equal(np.isfinite(a), np.isfinite(b)):
-            return math.inf
-        finite = np.isfinite(a)
-        gap = float(np.abs(a - b)[finite].max(initial=0))
-        if gap:
-            maximum = max(maximum, gap / (scales[i] if scales and scales[i] else max_magnitude(a) or gap))
-    return maximum
-
-
-def _subsample(array: Array) -> Array:
-    """Return a fixed random sample of a large array; a segmentation mask can have millions of values."""
-    if array.size <= _MAX_COMPARED_VALUES:
-        return array
-    return array.reshape(-1)[np.random.default_rng(0).integers(0, array.size, _MAX_COMPARED_VALUES)]
-
-
-def max_magnitude(array: Array) -> float:
-    """Return the largest absolute finite value, or 0 if there is none."""
-    if array.dtype.kind == "S":
-        return 0.0
-    array = _subsample(array)
-    return float(np.abs(array[np.isfinite(array)]).max(initial=0))
 
 
 def check_outputs(member: str, results: Sequence[Array], outputs: Sequence[TensorSpec], rows: int) -> None:

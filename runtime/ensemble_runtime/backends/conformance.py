@@ -11,13 +11,14 @@ import numpy as np
 
 from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Array, Model, default_cpu_device, make_trusted_source, signature_specs
-from ensemble_runtime.backends.checks import check_outputs, relative_difference, synthetic_inputs
+from ensemble_runtime.backends.checks import check_outputs, synthetic_inputs
 from ensemble_runtime.backends.registry import detect_format, get_backend, read_signature
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.config import Member, TensorSpec
 from ensemble_runtime.config.model_description import Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 
-_TOLERANCE = 1e-3
 _BATCH_SIZE = 5
 
 
@@ -49,7 +50,7 @@ def check_backend(name: str, path: Path, outputs: Sequence[TensorSpec] = ()) -> 
         for row in range(_BATCH_SIZE):
             single = predict_checked(model, [values[row : row + 1] for values in batch], output_specs)
             gap = relative_difference([values[row : row + 1] for values in expected], single)
-            assert gap <= _TOLERANCE, f"row {row} gives a different output alone than in a batch"
+            assert gap <= tolerances.FP32.relative, f"row {row} gives a different output alone than in a batch"
         unchecked = backend.open_unchecked(path, signature)(batch)
         assert len(unchecked) >= len(output_specs), "open_unchecked returns too few outputs"
         _check_invalid_file(name, Path(folder, "invalid"))

@@ -3,25 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.compare.comparators import compare_values, measure_differences, measure_scale
 from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.tolerances import Tolerance
 
 Array = NDArray[Any]
-
-
-class Tolerance(Protocol):
-    """The differences that are no mismatch, such as a `config.tolerances.Tolerance`."""
-
-    @property
-    def relative(self) -> float:
-        """The largest difference; see `ValuePair.find_mismatches`."""
-
-    def count_allowed_outliers(self, rows: int) -> int:
-        """Return how many rows may differ by more."""
 
 
 @dataclass(frozen=True)
@@ -36,24 +27,17 @@ class ValuePair:
 
     def measure_differences(self) -> Array:
         """Return the absolute difference of each value. It is infinite if labels differ, or if only one side is NaN."""
-        if self.served.dtype.kind not in "biuf" or self.expected.dtype.kind not in "biuf":
-            return np.where(self.expected.astype(str) == self.served.astype(str), 0.0, np.inf)
-        expected = self.expected.astype(np.float64)
-        served = self.served.astype(np.float64)
-        are_equal = (expected == served) | (np.isnan(expected) & np.isnan(served))
-        with np.errstate(invalid="ignore"):
-            differences = np.abs(expected - served)
-        differences[np.isnan(differences)] = np.inf
-        differences[are_equal] = 0.0
-        return differences
+        return measure_differences(self.expected, self.served)
 
     def find_mismatches(self, tolerance: float) -> NDArray[np.bool_]:
         """Return, for each row, whether one of its values differs by more than the tolerance.
 
-        The tolerance is absolute for probabilities, and does not apply to integers and labels. For other values it is
-        relative to the larger of the value and the median magnitude, so that one outlier hides no error in other rows.
+        The tolerance is absolute for probabilities, relative for other floats, and does not apply to labels.
         """
-        return _any_in_row(self.measure_differences() > tolerance * self._measure_scale())
+        if self.served.dtype.kind != "f" or self.expected.dtype.kind not in "biuf":
+            return _any_in_row(self.measure_differences() > 0)
+        scale = 1.0 if self.are_probabilities else measure_scale([self.expected])
+        return _any_in_row(compare_values(self.expected, self.served, scale or 1.0) > tolerance)
 
     def find_class_changes(self) -> NDArray[np.bool_]:
         """Return, for each row, whether the most probable class differs."""
@@ -64,18 +48,6 @@ class ValuePair:
         if self.served.dtype.kind != "f":
             return _any_in_row(self.measure_differences() > 0)
         return np.zeros(len(self.served), np.bool_)
-
-    def _measure_scale(self) -> Array | float:
-        if self.are_probabilities:
-            return 1.0
-        if self.served.dtype.kind != "f" or self.expected.dtype.kind not in "biuf":
-            return 0.0
-        magnitudes = np.abs(np.nan_to_num(self.expected.astype(np.float64), nan=0.0, posinf=0.0, neginf=0.0))
-        # Sparse outputs, such as those after a ReLU, would have a median of 0.
-        nonzero = magnitudes[magnitudes > 0]
-        typical = float(np.median(nonzero)) if nonzero.size else 1.0
-        scale: Array = np.maximum(magnitudes, typical)
-        return scale
 
 
 def summarize_differences(output: str, values: ValuePair, rows: Array, tolerance: Tolerance) -> Comparison:

@@ -19,11 +19,13 @@ from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import (
     find_non_finite_rows,
     is_out_of_memory,
-    max_magnitude,
     random_rows,
     summarize_error,
     synthetic_inputs,
 )
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.comparators import max_magnitude, subsample_rows
+from ensemble_runtime.compare.outputs import are_outputs_close, measure_scales, relative_difference
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.devices.cuda import CudaError, find_cuda_error
 from ensemble_runtime.engines.base import Candidate, ResultT
@@ -302,26 +304,8 @@ def time_calls(calls: Sequence[Callable[[], object]], clock: Callable[[], float]
     return best
 
 
-Matches = Callable[[Sequence[Array], Sequence[Array], float], bool]
-"""Returns whether the expected and the actual outputs are equal within a tolerance."""
 MakeRows = Callable[[int, int, np.random.Generator], list[Array]]
 """Returns a batch of varied rows for all inputs, given the number of rows and the length of variable dimensions."""
-
-NARROW_TOLERANCE = 2e-2
-"""Applies if no two rows differ by enough for a wider one. An engine that passes it is close enough all the more."""
-
-
-def are_outputs_close(expected: Sequence[Array], actual: Sequence[Array], tolerance: float) -> bool:
-    """Return whether all values match, within a tolerance relative to each value and to its output's largest."""
-    for reference, output in zip(expected, actual, strict=True):
-        if reference.dtype.kind == "S":
-            is_close = np.array_equal(output, reference)
-        else:
-            scale = max_magnitude(reference) if reference.dtype.kind == "f" else 0.0
-            is_close = np.allclose(output, reference, rtol=tolerance, atol=tolerance * scale, equal_nan=True)
-        if not is_close:
-            return False
-    return True
 
 
 @dataclass
@@ -335,28 +319,38 @@ class ModelBenchmark(Benchmark[Model]):
     sizes: Sequence[int]
     tolerance: float
     """Applies to engines that declare no tolerance."""
-    matches: Matches = are_outputs_close
+    compares_labels: bool = True
+    """Whether labels beside float outputs count, unless the tolerance is so wide that near ties flip."""
     max_seconds: float = math.inf
     is_slow: bool = False
     checks_indices: bool = False
     """See `find_distinct_rows`."""
     scales: Sequence[float] | None = None
-    """The largest value of each output. `guard` measures it unless it is known."""
+    """The scale of each output. `guard` measures it unless it is known."""
     make_rows: MakeRows | None = None
     """Replaces the synthetic inputs, to which a model may hardly respond."""
     uses_cpu_time: bool = False
     """Whether to time by CPU time, which excludes requests, and other members that load on the same core."""
     _max_tolerance: float = field(default=math.inf, init=False)
-    """`NARROW_TOLERANCE`, if the rows are distinct only at that tolerance."""
+    """`tolerances.SIMILAR_ROWS`, if the rows are distinct only at that tolerance."""
     _cases: list[tuple[list[Array], list[Array]]] = field(default_factory=list, init=False)
     """The inputs and the reference's outputs of each batch."""
+    _typical_outputs: list[list[Array]] = field(default_factory=list, init=False)
+    """The outputs that set the scales. The batches repeat distinct rows, which tend to be the extreme ones."""
 
     def verify(self, result: Model, tolerance: float | None) -> str | None:
         tolerance = self.tolerance if tolerance is None else tolerance
         self.record_cases(tolerance)
+        compares_labels = self.compares_labels and tolerance <= tolerances.HALF.relative
         tolerance = min(tolerance, self._max_tolerance)
+        scales = measure_scales(self._typical_outputs, tolerance)
         for batch, expected in self._cases:
-            if not self.matches(expected, result.predict(batch), tolerance):
+            actual = result.predict(batch)
+            if compares_labels:
+                matches = are_outputs_close(expected, actual, tolerance, scales)
+            else:
+                matches = relative_difference(expected, actual, tolerance, scales) <= tolerance
+            if not matches:
                 return f"outputs differ from the reference by more than {tolerance:g} at batch size {len(batch[0])}"
         return None if self._cases else UNVERIFIED
 
@@ -371,14 +365,9 @@ class ModelBenchmark(Benchmark[Model]):
             return
         tolerance = tolerance or self.tolerance
         self._cases = self._run_distinct_batches(tolerance)
-        if not self._cases and tolerance > NARROW_TOLERANCE:
-            self._cases = self._run_distinct_batches(NARROW_TOLERANCE)
-            self._max_tolerance = NARROW_TOLERANCE if self._cases else math.inf
-
-    def measure_scales(self) -> list[float]:
-        """Return the largest value of each output over all recorded batches."""
-        by_output = zip(*(outputs for _, outputs in self._cases), strict=True)
-        return [max(map(max_magnitude, batches)) for batches in by_output]
+        if not self._cases and tolerance > tolerances.SIMILAR_ROWS.relative:
+            self._cases = self._run_distinct_batches(tolerances.SIMILAR_ROWS.relative)
+            self._max_tolerance = tolerances.SIMILAR_ROWS.relative if self._cases else math.inf
 
     def run_reference(self) -> None:
         """Run the reference on the largest recorded batch, so that it allocates its peak memory."""
@@ -394,29 +383,33 @@ class ModelBenchmark(Benchmark[Model]):
         }
         if not engines:
             return model
+        tolerance = max(engines.values())
         if self._cases or self.scales is None:
             self.record_cases()  # a cached decision has not been verified
-            self.scales = self.measure_scales()
-        guard = EngineGuard(subject, list(engines), max(engines.values()), cache or TuningCache(), self.scales)
+            self.scales = measure_scales(self._typical_outputs, tolerance)
+        guard = EngineGuard(subject, list(engines), tolerance, cache or TuningCache(), self.scales)
         return GuardedModel(model, fallback, guard)
 
     def _run_distinct_batches(self, tolerance: float) -> list[tuple[list[Array], list[Array]]]:
         """Run the reference on batches that start with distinct rows. Return none if there are no such rows."""
         random, is_fixed = np.random.default_rng(0), all(spec.fixed for spec in self.inputs)
-        distinct: dict[int, list[Array] | None] = {}
+        distinct: dict[int, DistinctRows] = {}
         cases = []
         for turn, (size, length) in enumerate(self.shapes):
             length = 1 if is_fixed else length
             if length not in distinct:
                 largest = max(rows for rows, other in self.shapes if is_fixed or other == length)
-                distinct[length] = find_distinct_rows(
+                probe = find_distinct_rows(
                     *(self.reference, self.inputs, length, tolerance, largest),
                     is_slow=self.is_slow,
                     checks_indices=self.checks_indices,
                     make_rows=self.make_rows,
                 )
-            if (known := distinct[length]) is None:
-                return []
+                if probe is None:
+                    return []
+                distinct[length] = probe
+                self._typical_outputs.append(probe.tried_outputs)
+            known = distinct[length].inputs
             if self.make_rows is None:
                 batch = [varied_rows(spec, size, length, random) for spec in self.inputs]
             else:
@@ -424,7 +417,9 @@ class ModelBenchmark(Benchmark[Model]):
             for values, rows in zip(batch, known, strict=True):
                 values[: len(rows)] = np.roll(rows, -turn, axis=0)[:size]
             # Copied, because a model may reuse its output buffers.
-            cases.append((batch, [output.copy() for output in self.reference.predict(batch)]))
+            outputs = [output.copy() for output in self.reference.predict(batch)]
+            cases.append((batch, outputs))
+            self._typical_outputs.append([output[len(known[0]) :] for output in outputs])
         return cases
 
 
@@ -439,6 +434,14 @@ _MARGIN = 2
 """Rows count as distinct if their outputs differ by this multiple of the tolerance."""
 
 
+@dataclass(frozen=True)
+class DistinctRows:
+    """Input rows whose outputs differ, and a subsample of the outputs of all rows from which they were selected."""
+
+    inputs: list[Array]
+    tried_outputs: list[Array]
+
+
 def find_distinct_rows(
     model: Model,
     inputs: Sequence[TensorSpec],
@@ -449,7 +452,7 @@ def find_distinct_rows(
     is_slow: bool = False,
     checks_indices: bool = False,
     make_rows: MakeRows | None = None,
-) -> list[Array] | None:
+) -> DistinctRows | None:
     """Return two or more rows whose outputs all differ by more than the tolerance, or None if none are found.
 
     With such rows, a verification notices swapped or stale outputs.
@@ -467,7 +470,7 @@ def find_distinct_rows(
         Exception: The model fails on ordinary synthetic rows.
     """
     random = np.random.default_rng(0)
-    best: list[Array] | None = None
+    best: DistinctRows | None = None
     for attempt, scale in enumerate(_SCALES):
         count = 2 + attempt if is_slow else _ROWS << attempt
         if make_rows is None:
@@ -483,9 +486,10 @@ def find_distinct_rows(
             if not attempt or is_out_of_memory(error):
                 raise
             break
-        kept = _select_distinct([np.concatenate(outputs) for outputs in zip(*parts, strict=True)], tolerance)
-        if len(kept) > (1 if best is None else len(best[0])):
-            best = [x[kept] for x in rows]
+        tried = [np.concatenate(outputs) for outputs in zip(*parts, strict=True)]
+        kept = _select_distinct(tried, tolerance)
+        if len(kept) > (1 if best is None else len(best.inputs[0])):
+            best = DistinctRows([x[kept] for x in rows], list(map(subsample_rows, tried)))
         if len(kept) >= (2 if is_slow else _ENOUGH_ROWS):
             break
     return best

@@ -7,9 +7,11 @@ from pathlib import Path
 
 from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Model, default_cpu_device, make_trusted_source
-from ensemble_runtime.backends.checks import relative_difference, synthetic_inputs
+from ensemble_runtime.backends.checks import synthetic_inputs
 from ensemble_runtime.backends.conformance import predict_checked, resolve_specs
 from ensemble_runtime.backends.registry import detect_format, get_backend, read_signature
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.outputs import measure_scales, relative_difference
 from ensemble_runtime.config import Device, Engines, Member, Precision, TensorSpec
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.engines.base import Engine, ModelTarget
@@ -55,18 +57,19 @@ def check_engine(
     batches = [synthetic_inputs(target.model, target.inputs, size) for size in _BATCH_SIZES]
     expected = [predict_checked(target.model, batch, target.outputs) for batch in batches]
 
-    def find_largest_difference(model: Model) -> float:
+    def find_largest_difference(model: Model, tolerance: float = tolerances.FP32.relative) -> float:
         actual = [predict_checked(model, batch, target.outputs) for batch in batches]
-        return max(map(relative_difference, expected, actual))
+        scales = measure_scales(expected, tolerance)
+        return max(relative_difference(*pair, tolerance, scales) for pair in zip(expected, actual, strict=True))
 
     result = engine.build(target)
     assert result is not None, "build returns None"
     tolerance = engine.tolerance(target) or get_tolerance(precision, target.device.kind).relative
-    difference = find_largest_difference(result)
+    difference = find_largest_difference(result, tolerance)
     assert difference <= tolerance, f"the outputs differ from the reference's by {difference:.2g}, above {tolerance:g}"
 
     engine.close(result)  # as for an engine that is not selected, after which the reference model serves
-    is_reference_intact = find_largest_difference(target.model) <= get_tolerance(Precision.FP32).relative
+    is_reference_intact = find_largest_difference(target.model) <= tolerances.FP32.relative
     assert is_reference_intact, "the engine changes the reference model"
 
 

@@ -54,7 +54,7 @@ class StoredDecision:
         self.engines: str | None = None
         """The stored engine for each batch size, separated by commas, or a single one for all sizes."""
         self.scales: Sequence[float] | None = None
-        """The largest value of each output, for the engines' guard."""
+        """The scale of each output, for the engines' guard."""
         self._key = artifacts.compute_key(self._name) if self._persists and artifacts.is_enabled else None
         if self._key is not None:
             stored = artifacts.read(self._name)

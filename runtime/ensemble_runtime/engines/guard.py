@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from time import perf_counter
 
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.checks import exclude_nan_inputs, find_non_finite_rows, max_magnitude, summarize_error
-from ensemble_runtime.config import Precision
-from ensemble_runtime.config.tolerances import get_tolerance
+from ensemble_runtime.backends.checks import exclude_nan_inputs, find_non_finite_rows, summarize_error
+from ensemble_runtime.compare.outputs import measure_error, measure_scales
+from ensemble_runtime.compare.tolerances import INT8, widen_for_serving
 from ensemble_runtime.engines.base import UnsupportedBatchError
 from ensemble_runtime.engines.tuning_cache import TuningCache
 
@@ -24,14 +25,13 @@ NOT_FINITE = "it returned NaN or infinity"
 _MAX_SHAPES = 1024
 _SAMPLE_INTERVAL = 200
 """After a sample, the engine computes for this multiple of the sample's time, so samples take 0.5% of the time."""
-_TOLERANCE_FACTOR, _MAX_TOLERANCE = 10, 0.1
-"""Real inputs may round worse than the synthetic ones at load time, and a false alarm costs throughput."""
-_INT8 = get_tolerance(Precision.INT8)
+_SCALE_SAMPLES = 256
+"""The scale of an output follows this many samples, so that no single request sets it."""
 _MAX_EXCESS_OUTLIERS = 6
 """An INT8 engine is demoted once this many more sampled rows have differed than its share of outliers explains."""
 
-_ComparedOutput = tuple[int, Array, Array]
-"""An output's index among the scales, the reference's values and the engine's."""
+_ComparedOutput = tuple[Array, Array, float]
+"""The reference's values of an output, the engine's, and their scale."""
 
 
 class EngineGuard:
@@ -45,17 +45,17 @@ class EngineGuard:
         Args:
             subject: The member or group, for the log.
             engines: The engines that are demoted together.
-            tolerance: The tolerance at load time. One as wide as INT8's would accept anything if it were widened,
-                so it is kept, and a share of the rows may exceed it.
+            tolerance: The tolerance at load time. With that of INT8, a share of the rows may exceed it.
             cache: Records a demotion.
-            scales: The largest value of each output at load time. One row alone may be too near 0 to set the scale.
+            scales: The result of `measure_scales` at load time.
         """
         self._subject, self._engines, self._cache = subject, engines, cache
-        self.is_quantized = tolerance >= _INT8.relative
-        widened = min(_TOLERANCE_FACTOR * tolerance, max(_MAX_TOLERANCE, 2 * tolerance))
-        self._tolerance = tolerance if self.is_quantized else widened
+        self.is_quantized = tolerance >= INT8.relative
+        self._load_tolerance = tolerance
+        self._tolerance = widen_for_serving(tolerance)
         self._excess_outliers = 0.0
-        self._scales = dict(enumerate(scales))
+        self._load_scales = dict(enumerate(scales))
+        self._sampled_scales: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=_SCALE_SAMPLES))
         self._failures = 0
         self._seconds_until_sample = 0.0
         self.is_demoted = False
@@ -75,10 +75,8 @@ class EngineGuard:
         """
         # Rounding can flip the label of a near tie, so labels count only if there are no scores.
         floats = [i for i, output in enumerate(expected) if output.dtype.kind == "f"]
-        compared = [(first + i, expected[i], actual[i]) for i in floats or range(len(expected))]
-        for output, values, _ in compared:
-            if values.dtype.kind == "f":
-                self._scales[output] = max(self._scales.get(output, 0.0), max_magnitude(values))
+        indices = floats or range(len(expected))
+        compared = [(expected[i], actual[i], self._update_scale(first + i, expected[i])) for i in indices]
         if self.is_quantized:
             self._count_outliers(compared)
             matches = self._excess_outliers <= _MAX_EXCESS_OUTLIERS
@@ -101,17 +99,24 @@ class EngineGuard:
         if self._failures >= MAX_FAILURES:
             self._demote(f"it failed on {MAX_FAILURES} batches that the reference model computed: {text}")
 
+    def _update_scale(self, output: int, expected: Array) -> float:
+        """Record a sample of an output, and return the scale for it."""
+        history = self._sampled_scales[output]
+        history.extend(measure_scales([[expected]], self._load_tolerance))
+        (typical,) = measure_scales([[np.array(history)]], self._load_tolerance)
+        return max(typical, history[-1], self._load_scales.get(output, 0.0))
+
     def _count_outliers(self, compared: Sequence[_ComparedOutput]) -> None:
         """Add a sample to a cumulative sum (CUSUM), since a batch may have too few rows to show a share."""
-        _, expected, _ = compared[0]
+        expected, _, _ = compared[0]
         rows = len(expected)
         outliers = sum(not self._are_rows_close(compared, slice(row, row + 1)) for row in range(rows))
-        self._excess_outliers = max(0.0, self._excess_outliers + outliers - _INT8.outlier_share * rows)
+        self._excess_outliers = max(0.0, self._excess_outliers + outliers - INT8.outlier_share * rows)
 
     def _are_rows_close(self, compared: Sequence[_ComparedOutput], rows: slice) -> bool:
         return all(
-            is_close(expected[rows], actual[rows], self._tolerance, self._scales.get(output, 0.0))
-            for output, expected, actual in compared
+            measure_error(expected[rows], actual[rows], self._load_tolerance, scale) <= self._tolerance
+            for expected, actual, scale in compared
         )
 
     def _demote(self, reason: str) -> None:
@@ -119,15 +124,6 @@ class EngineGuard:
             self.is_demoted = True
             self._cache.demote(*self._engines)
             logger.error("%s: demoted engine '%s', because %s", self._subject, ", ".join(self._engines), reason)
-
-
-def is_close(expected: Array, actual: Array, tolerance: float, scale: float) -> bool:
-    """Return whether floats are within `tolerance * scale`, or all but that fraction of other values are equal."""
-    if expected.shape != actual.shape:
-        return False
-    if expected.dtype.kind != "f":
-        return bool(np.count_nonzero(actual != expected) <= tolerance * expected.size)
-    return bool(np.allclose(actual, expected, rtol=0, atol=tolerance * scale, equal_nan=True))
 
 
 class GuardedModel:

@@ -10,14 +10,11 @@ from typing import Any, cast
 from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import find_non_finite_rows
+from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.calibration import Calibration
-from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.engines.base import Engine, ModelTarget, UnsupportedBatchError
 from ensemble_runtime.engines.openvino import OpenVinoEngine, compile_session, native_precisions
-
-_TOLERANCE = get_tolerance(Precision.INT8).relative
-"""Single rows can be farther off than this, so the guard bounds their share."""
 
 
 class Int8Engine(OpenVinoEngine):
@@ -29,7 +26,7 @@ class Int8Engine(OpenVinoEngine):
         return super().applies(target) and _read_calibration(target).weight_bits == 8
 
     def tolerance(self, target: ModelTarget) -> float | None:
-        return _TOLERANCE if Precision.INT8 in native_precisions() else None
+        return tolerances.INT8.relative if Precision.INT8 in native_precisions() else None
 
     def select_type(self, target: ModelTarget) -> str:
         return "bf16" if {Precision.INT8, Precision.BF16} <= native_precisions() else "f32"
@@ -59,7 +56,7 @@ class SevenBitEngine(Engine[ModelTarget, Model]):
         return _read_calibration(target).weight_bits == 7
 
     def tolerance(self, target: ModelTarget) -> float | None:
-        return _TOLERANCE
+        return tolerances.INT8.relative
 
     def build(self, target: ModelTarget) -> Model | None:
         from ensemble_runtime.backends.onnx.model import create_session, session_options

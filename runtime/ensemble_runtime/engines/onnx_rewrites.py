@@ -9,6 +9,7 @@ from typing import Any
 from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.onnx.model import OnnxModel
+from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import DeviceKind, Precision
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Engine, ModelTarget
 from ensemble_runtime.storage.external_data import has_bytes
@@ -75,7 +76,8 @@ class FusedAttentionEngine(_RewriteEngine):
 
     def tolerance(self, target: ModelTarget) -> float | None:
         """See `Engine.tolerance`. In TF32, each kernel rounds differently."""
-        return 1e-2 if target.device.kind is DeviceKind.GPU and target.member.precision is Precision.FP32 else None
+        is_tf32 = target.device.kind is DeviceKind.GPU and target.member.precision is Precision.FP32
+        return tolerances.TF32.relative if is_tf32 else None
 
     def _rewrite(self, target: ModelTarget) -> Any:
         if not has_bytes(target.path, b"Softmax"):

@@ -23,6 +23,7 @@ import numpy as np
 
 from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Array, Model
+from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import Precision
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget, UnsupportedBatchError
@@ -34,8 +35,6 @@ if TYPE_CHECKING:
     from ensemble_runtime.backends.onnx.model import OnnxModel
 
 _HALF_TYPES = {Precision.BF16: "bf16", Precision.FP16: "f16"}
-_HALF_TOLERANCE = 0.1
-"""On synthetic images, the logits of a trained ResNet-50 differ by 5% in BF16."""
 _FP32_TIME_RATIO = 0.85
 """In FP32 the engine must be clearly faster, because it keeps a second copy of the weights."""
 _BAD_INDEX = "ensembles:bad_index"
@@ -100,7 +99,7 @@ class OpenVinoEngine(Engine[ModelTarget, Model]):
         return replace(super().bind(target), max_time_ratio=_FP32_TIME_RATIO if target.member.precision.full else 1.0)
 
     def tolerance(self, target: ModelTarget) -> float | None:
-        return None if target.member.precision.full else _HALF_TOLERANCE
+        return None if target.member.precision.full else tolerances.COMPILED_HALF.relative
 
     def select_type(self, target: ModelTarget) -> str:
         """Return OpenVINO's name of the floating-point type to compute in."""

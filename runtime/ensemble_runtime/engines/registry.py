@@ -6,25 +6,19 @@ import fnmatch
 import logging
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.backends.attributes import read_attributes
-from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.checks import (
-    find_working_length,
-    random_rows,
-    relative_difference,
-    summarize_error,
-)
+from ensemble_runtime.backends.base import Model
+from ensemble_runtime.backends.checks import find_working_length, random_rows, summarize_error
 from ensemble_runtime.backends.wrappers import FixedBatchModel
-from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
-from ensemble_runtime.config.tolerances import get_tolerance
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.devices.binding import thread_count
-from ensemble_runtime.engines.autotune import NARROW_TOLERANCE, ModelBenchmark, are_outputs_close, autotune
+from ensemble_runtime.engines.autotune import ModelBenchmark, autotune
 from ensemble_runtime.engines.base import LARGE_MODEL_BYTES, SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget, Tuner
 from ensemble_runtime.engines.decisions import StoredDecision
 from ensemble_runtime.engines.guard import PaddedModel
@@ -43,10 +37,6 @@ _SLOW_MODEL_SHAPES = ((1, 8), (2, 8))
 _CPU_SIZES, _GPU_SIZES = (1, 8), (8,)
 _LONG_BATCH_SECONDS = 0.02
 """If one row takes longer than this, a larger batch takes no less per row, and timing it only delays the start."""
-_FP32_TOLERANCE = get_tolerance(Precision.FP32).relative
-_HALF_TOLERANCE = get_tolerance(Precision.FP16).relative
-_EMULATION_TOLERANCE = 0.5
-"""Single rows can be far off in INT8, and the few synthetic rows are too few to bound their share."""
 
 
 def load_engine(name: str) -> Engine[Any, Any]:
@@ -147,7 +137,7 @@ def _create_benchmark(target: ModelTarget) -> _MemberBenchmark:
         target.inputs,
         [(size, lengths[length]) for size, length in shapes],
         _CPU_SIZES if on_cpu else _GPU_SIZES,
-        _FP32_TOLERANCE if target.member.precision.full else _HALF_TOLERANCE,
+        tolerances.FP32.relative if target.member.precision.full else tolerances.HALF.relative,
         max_seconds=_LONG_BATCH_SECONDS,
         is_slow=is_slow,
         checks_indices=on_cpu,
@@ -158,16 +148,12 @@ def _create_benchmark(target: ModelTarget) -> _MemberBenchmark:
 
 class _MemberBenchmark(ModelBenchmark):
     def verify(self, result: Model, tolerance: float | None) -> str | None:
-        """See `Benchmark.verify`. With a wide tolerance, labels are not compared."""
+        """See `Benchmark.verify`."""
         emulate = read_attributes(result).emulate
         if emulate is not None:  # synthetic rows may exceed calibrated ranges
             emulation = replace(self, reference=emulate())
-            emulation.record_cases(NARROW_TOLERANCE)
-            # The noise of quantization does not shrink with the output, so a batch near 0 must not set its own scale.
-            emulation.matches = partial(_are_scores_close, scales=emulation.measure_scales())
-            return ModelBenchmark.verify(emulation, result, _EMULATION_TOLERANCE)
-        is_wide = tolerance is not None and tolerance > _HALF_TOLERANCE
-        self.matches = _are_scores_close if is_wide else are_outputs_close
+            emulation.record_cases(tolerances.SIMILAR_ROWS.relative)
+            return ModelBenchmark.verify(emulation, result, tolerances.EMULATED_INT8.relative)
         return super().verify(result, tolerance)
 
     def warm_up(self, result: Model) -> None:
@@ -175,10 +161,3 @@ class _MemberBenchmark(ModelBenchmark):
         random = np.random.default_rng(0)
         for size, length in () if self.is_slow else self.shapes:
             result.predict([random_rows(spec, size, length, random) for spec in self.inputs])
-
-
-def _are_scores_close(
-    expected: Sequence[Array], actual: Sequence[Array], tolerance: float, scales: Sequence[float] | None = None
-) -> bool:
-    """Compare outputs without their labels, which a lower precision flips at near ties."""
-    return relative_difference(expected, actual, scales) <= tolerance

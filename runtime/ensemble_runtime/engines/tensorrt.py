@@ -22,6 +22,7 @@ import onnxruntime
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.backends.onnx.model import OnnxModel, execution_providers, session_options
+from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import Precision
 from ensemble_runtime.engines.base import Engine, ModelTarget
 from ensemble_runtime.errors import DeviceUnavailableError
@@ -50,7 +51,7 @@ class TensorRtEngine(Engine[ModelTarget, Model]):
         return is_plain and member.is_engine_pinned(self.name) and member.precision in _PRECISION_OPTIONS
 
     def tolerance(self, target: ModelTarget) -> float | None:
-        return 1e-2 if target.member.precision.full else 0.1
+        return tolerances.TF32.relative if target.member.precision.full else tolerances.COMPILED_HALF.relative
 
     def build(self, target: ModelTarget) -> Model:
         try:

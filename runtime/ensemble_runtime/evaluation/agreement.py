@@ -12,6 +12,7 @@ from ensemble_runtime.combine.class_scores import ClassScores
 from ensemble_runtime.combine.outputs import OutputRules, combine_outputs
 from ensemble_runtime.combine.rules.base import ALL_ROWS, Mask, member_shares
 from ensemble_runtime.combine.rules.registry import make_row_rule
+from ensemble_runtime.compare.comparators import compare_labels, compare_values, measure_differences, measure_scale
 from ensemble_runtime.config import OutputKind, Predictions, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.combination import default_stages
 from ensemble_runtime.config.rules import rule_traits
@@ -84,10 +85,12 @@ class Agreement:
         self._config, self._tolerance = config, tolerance
         self._measures = {i: x for i, spec in enumerate(config.outputs) if (x := select_measure(config, spec))}
         self._spreads = {}
+        self._scales = {}
         for i in (i for i, measure in self._measures.items() if measure == "value"):
             values = np.ma.masked_invalid(sample[i].astype(np.float64))
             spread = np.ma.maximum(values.std(axis=0), _MIN_RELATIVE_SPREAD * abs(values).mean(axis=0))
             self._spreads[i] = np.ma.filled(spread, 0.0)
+            self._scales[i] = measure_scale([sample[i]], per_row=True)
 
     def find_agreeing_rows(self, expected: Outputs, actual: Outputs) -> Mask:
         """Return a mask of the rows that agree. A row with NaN or infinity never does."""
@@ -108,7 +111,10 @@ class Agreement:
     def _compare(self, output: int, expected: Array, actual: Array) -> Mask:
         spec, measure, rows = self._config.outputs[output], self._measures[output], len(expected)
         if measure == "value":
-            within = np.abs(actual.astype(np.float64) - expected) <= self._tolerance * self._spreads[output]
+            within = measure_differences(expected, actual) <= self._tolerance * self._spreads[output]
+            # One large value inflates the standard deviation beyond the size of all others.
+            errors = compare_values(expected, actual, self._scales[output], per_row=True)
+            within &= errors.reshape(within.shape) <= self._tolerance
         elif measure == "cosine":
             within = (to_unit_length(expected) * to_unit_length(actual)).sum(axis=-1) >= 1 - self._tolerance
         elif spec.labels:
@@ -123,14 +129,7 @@ class Agreement:
         return np.asarray(within.reshape(rows, -1).all(axis=1))
 
     def _compare_classes(self, expected: Array, actual: Array) -> Mask:
-        """Allow a share of a row's foreground to differ: of the positions without its most common class."""
-        expected, actual = expected.reshape(len(expected), -1), actual.reshape(len(actual), -1)
-        differing = (expected != actual).sum(axis=1)
-        within: Mask = differing == 0
-        for row in np.flatnonzero(differing):
-            foreground = expected.shape[1] - np.unique(expected[row], return_counts=True)[1].max()
-            within[row] = differing[row] <= self._tolerance * foreground
-        return within
+        return compare_labels(expected, actual, of_foreground=True) <= self._tolerance
 
 
 def find_finite_rows(outputs: Outputs) -> Mask:

@@ -7,9 +7,10 @@ from collections.abc import Sequence
 import numpy as np
 
 from ensemble_runtime.backends.base import Array
+from ensemble_runtime.compare.comparators import compare_boxes, compare_labels, compare_values, measure_scale
+from ensemble_runtime.compare.tolerances import is_reduced_precision
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance
-from ensemble_runtime.vision.boxes import CLASS, SCORE
 
 Row = Sequence[Array]
 """One array for each tensor, without the batch axis."""
@@ -18,6 +19,8 @@ _DISCRETE_OUTLIER_SHARE = 0.05
 """In any precision, rounding can flip the label of a near tie, or drop a box whose score is at the threshold."""
 _UNMATCHED_BOX_SHARE = 0.1
 """The fraction of a row's boxes that may lack a counterpart, for the same reason."""
+_BOX_SIDES = 4
+"""Each side adds its own error to the IoU."""
 
 
 def split_rows(batch: Sequence[Array]) -> list[Row]:
@@ -32,8 +35,8 @@ def describe_mismatch(
     for index, spec in enumerate(outputs):
         if spec.is_derived:  # computed on the host, from an output that is compared
             continue
-        expected_rows = [row[index] for row in expected]
-        actual_rows = [row[index] for row in actual]
+        expected_rows = [row[index][np.newaxis] for row in expected]
+        actual_rows = [row[index][np.newaxis] for row in actual]
         mismatch = _compare_output(spec, expected_rows, actual_rows, tolerance)
         if mismatch is not None:
             return f"output '{spec.name}' {mismatch}"
@@ -46,51 +49,36 @@ def _compare_output(
     pairs = list(zip(expected, actual, strict=True))
     for wanted, found in pairs:
         if wanted.shape != found.shape:
-            return f"has rows of shape {list(found.shape)}, expected {list(wanted.shape)}"
+            return f"has rows of shape {list(found.shape[1:])}, expected {list(wanted.shape[1:])}"
     discrete = Tolerance(tolerance.relative, max(tolerance.outlier_share, _DISCRETE_OUTLIER_SHARE))
     detail = ""
     if spec.kind is OutputKind.DETECTION:
-        differing = sum(not _are_boxes_close(wanted, found, tolerance.relative) for wanted, found in pairs)
+        differing = sum(not _are_boxes_close(wanted[0], found[0], tolerance.relative) for wanted, found in pairs)
         allowed = discrete.count_allowed_outliers(len(pairs))
     elif spec.labels:
-        differing = sum(bool(np.mean(wanted != found) > tolerance.relative) for wanted, found in pairs)
+        differing = sum(compare_labels(wanted, found).mean() > tolerance.relative for wanted, found in pairs)
         allowed = discrete.count_allowed_outliers(len(pairs))
     else:
-        limit = tolerance.relative * max(map(_find_magnitude, expected))
-        differences = [_find_difference(wanted, found) for wanted, found in pairs]
-        differing = sum(difference > limit for difference in differences)
+        errors = _measure_row_errors(spec, expected, actual, tolerance)
+        differing = sum(error > tolerance.relative for error in errors)
         allowed = tolerance.count_allowed_outliers(len(pairs))
-        detail = f", by up to {max(differences):.3g} where {limit:.3g} is allowed"
+        detail = f", by up to {max(errors):.2%} where {tolerance.relative:.2%} is allowed"
     return f"differs in {differing} of {len(pairs)} rows{detail}" if differing > allowed else None
 
 
-def _find_magnitude(values: Array) -> float:
-    """Return the largest absolute finite value."""
-    floats = values.astype(np.float64)
-    return float(np.abs(floats[np.isfinite(floats)]).max(initial=0))
-
-
-def _find_difference(expected: Array, actual: Array) -> float:
-    """Return the largest absolute difference. NaN equals NaN, and is infinitely far from any number."""
-    wanted = expected.astype(np.float64).ravel()
-    found = actual.astype(np.float64).ravel()
-    is_equal = (wanted == found) | (np.isnan(wanted) & np.isnan(found))
-    largest = float(np.abs(wanted[~is_equal] - found[~is_equal]).max(initial=0))
-    return np.inf if np.isnan(largest) else largest
+def _measure_row_errors(
+    spec: TensorSpec, expected: Sequence[Array], actual: Sequence[Array], tolerance: Tolerance
+) -> list[float]:
+    per_row = is_reduced_precision(tolerance.relative)
+    may_be_probabilities = spec.kind is None or spec.has_probabilities
+    scale = measure_scale(expected, per_row=per_row, may_be_probabilities=may_be_probabilities)
+    pairs = zip(expected, actual, strict=True)
+    return [float(compare_values(*pair, scale, per_row=per_row).max(initial=0)) for pair in pairs]
 
 
 def _are_boxes_close(expected: Array, actual: Array, relative: float) -> bool:
     """Compare two padded lists of boxes in any order, because rounding swaps boxes of similar scores."""
-    if np.isnan(expected).any() or np.isnan(actual).any():
-        return np.array_equal(np.isnan(expected), np.isnan(actual))
-    wanted = expected[expected[:, SCORE] > 0].astype(np.float64)
-    found = actual[actual[:, SCORE] > 0].astype(np.float64)
-    limits = np.full(wanted.shape[1], relative * _find_magnitude(wanted[:, :SCORE]))
-    limits[SCORE] = relative
-    limits[CLASS] = 0
-
-    def count_unmatched(boxes: Array, others: Array) -> int:
-        return sum(not (np.abs(others - box) <= limits).all(axis=1).any() for box in boxes)
-
-    unmatched = count_unmatched(wanted, found) + count_unmatched(found, wanted)
-    return unmatched <= _UNMATCHED_BOX_SHARE * (len(wanted) + len(found))
+    if not (np.isfinite(expected).all() and np.isfinite(actual).all()):
+        return np.array_equal(np.isfinite(expected), np.isfinite(actual))
+    errors = np.concatenate([errors for _, errors in compare_boxes(expected, actual)])
+    return bool((errors > _BOX_SIDES * relative).sum() <= _UNMATCHED_BOX_SHARE * len(errors))

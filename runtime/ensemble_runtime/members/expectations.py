@@ -12,6 +12,7 @@ import numpy as np
 from ensemble_runtime.backends.base import Array, Model, dtype_of
 from ensemble_runtime.backends.checks import find_working_length
 from ensemble_runtime.backends.registry import get_backend
+from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.samples import SampleBatch, Samples
 from ensemble_runtime.config import DeviceKind, Member, Precision, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
@@ -26,8 +27,6 @@ Batch = Sequence[Array]
 _SYNTHETIC_ROWS = 8
 _SYNTHETIC_LENGTH = 32
 _SYNTHETIC_OUTLIER_SHARE = 0.25
-_SYNTHETIC_16_BIT_FACTOR = 4
-"""On noise, a classifier's probabilities are all small, so that its rounding errors are large relative to them."""
 
 
 class UnverifiableError(Exception):
@@ -60,9 +59,8 @@ class Expectation:
     def _widen(self, tolerance: Tolerance) -> Tolerance:
         if not self.is_synthetic:
             return tolerance
-        is_16_bit = tolerance == get_tolerance(Precision.FP16)
-        relative = tolerance.relative * (_SYNTHETIC_16_BIT_FACTOR if is_16_bit else 1)
-        return replace(tolerance, relative=relative, outlier_share=_SYNTHETIC_OUTLIER_SHARE)
+        widened = tolerances.SYNTHETIC_HALF if tolerance == tolerances.HALF else tolerance
+        return replace(widened, outlier_share=_SYNTHETIC_OUTLIER_SHARE)
 
 
 class StoredRows:

@@ -7,8 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.checks import find_working_length, relative_difference
+from ensemble_runtime.backends.checks import find_working_length
 from ensemble_runtime.backends.wrappers import PostprocessedFusedModel, strip_postprocessing
+from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.autotune import ModelBenchmark, Policy, autotune, is_beside_serving
@@ -24,7 +25,6 @@ from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.storage.cache import get_model_digest
 
 _PROBE_LENGTH = 32
-_FP32_TOLERANCE, _HALF_TOLERANCE = 1e-3, 5e-2
 _LARGE_GROUP_TIME_RATIO = 1.02
 """A large group keeps one engine for all batch sizes, which may be this much slower than the members at any of them."""
 
@@ -83,9 +83,11 @@ def _autotune_group(group: FusionGroup, batch_size: int, cache: TuningCache | No
     if stored.try_postponing(subject, cache):
         return reference
     length = find_working_length(reference, group.inputs, _PROBE_LENGTH)
-    tolerance = _FP32_TOLERANCE if group.members[0].precision.full else _HALF_TOLERANCE
+    tolerance = tolerances.FP32.relative if group.members[0].precision.full else tolerances.HALF.relative
     shapes, on_cpu = [(size, length) for size in sizes], group.device.kind is DeviceKind.CPU
-    benchmark = ModelBenchmark(reference, group.inputs, shapes, sizes, tolerance, _is_within, checks_indices=on_cpu)
+    benchmark = ModelBenchmark(
+        reference, group.inputs, shapes, sizes, tolerance, compares_labels=False, checks_indices=on_cpu
+    )
     benchmark.scales = stored.scales
     benchmark.uses_cpu_time = on_cpu and is_beside_serving() and thread_count(group.device) == 1
     choices = autotune(
@@ -117,7 +119,3 @@ def _read_decision(group: FusionGroup, sizes: Sequence[int]) -> StoredDecision:
     key = repr(("fused", [get_model_digest(path) for path in group.paths], sizes))
     artifacts = open_artifacts(leader, group.paths[0], (*group.inputs, *group.outputs), group.device, key)
     return StoredDecision(artifacts, leader, group.device, candidates, group.file_bytes)
-
-
-def _is_within(expected: Sequence[Array], actual: Sequence[Array], tolerance: float) -> bool:
-    return relative_difference(expected, actual) <= tolerance

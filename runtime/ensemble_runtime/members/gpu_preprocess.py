@@ -7,7 +7,9 @@ from collections.abc import Sequence
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.checks import find_working_length, is_out_of_memory, relative_difference
+from ensemble_runtime.backends.checks import find_working_length, is_out_of_memory
+from ensemble_runtime.compare.outputs import relative_difference
+from ensemble_runtime.compare.tolerances import TF32
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.engines.autotune import varied_rows
 
@@ -29,7 +31,7 @@ class CpuStep:
 
 
 def find_step_difference(on_gpu: Model, on_cpu: Model, inputs: Sequence[TensorSpec]) -> float:
-    """Return the largest difference between the outputs of two steps, relative to the largest value.
+    """Return the largest difference between the outputs of two steps, relative to the largest value of a row.
 
     This is more sensitive than comparing the members' outputs, since a model may ignore much of a synthetic image.
     """
@@ -46,7 +48,8 @@ def find_step_difference(on_gpu: Model, on_cpu: Model, inputs: Sequence[TensorSp
             if is_out_of_memory(error):
                 raise
             continue
-        largest = max(largest, relative_difference(expected, actual))
+        # A dark pixel rounds as coarsely as a bright one, whatever the precision.
+        largest = max(largest, relative_difference(expected, actual, TF32.relative))
     return largest
 
 

@@ -12,13 +12,7 @@ from typing import Self
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model, default_cpu_device
-from ensemble_runtime.backends.checks import (
-    classify_error,
-    is_out_of_memory,
-    random_rows,
-    relative_difference,
-    summarize_error,
-)
+from ensemble_runtime.backends.checks import classify_error, is_out_of_memory, random_rows, summarize_error
 from ensemble_runtime.backends.registry import read_signature
 from ensemble_runtime.backends.tokenizer import (
     CPU_BUCKETS,
@@ -28,6 +22,7 @@ from ensemble_runtime.backends.tokenizer import (
     find_truncation_length,
     token_specs,
 )
+from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, Precision, TensorSpec
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.model_description import TensorSignature
@@ -253,7 +248,7 @@ class TextModel(PreprocessedModel):
             self._tokenizer.lengths = padded
             tokens = self._tokenizer.predict([np.array([b"the end of it"])])
             results.append([output.copy() for output in self.model.predict([*tokens, *others])])
-        if relative_difference(results[0], results[1]) > tolerance:
+        if relative_difference(results[0], results[1], tolerance) > tolerance:
             self._tokenizer.lengths = ()
         return bool(self._tokenizer.lengths)
 

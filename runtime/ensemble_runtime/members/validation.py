@@ -14,16 +14,9 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.checks import (
-    find_working_length,
-    is_out_of_memory,
-    make_plausible,
-    max_magnitude,
-    random_rows,
-    relative_difference,
-    warm_up,
-)
+from ensemble_runtime.backends.checks import find_working_length, is_out_of_memory, make_plausible, random_rows, warm_up
 from ensemble_runtime.backends.wrappers import FixedBatchModel
+from ensemble_runtime.compare.outputs import measure_scales, relative_difference
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.tolerances import get_tolerance
@@ -107,9 +100,9 @@ def _probe_row_independence(member: Member, model: Model, inputs: Sequence[Tenso
             member.name,
         )
         return FixedBatchModel(model, 1)
-    scales = [max_magnitude(result) for result in pair]
     tolerance = _tolerance(member, device)
-    again = relative_difference(alone, _try_predict(model, row) or alone, scales)
+    scales = measure_scales([pair], tolerance)
+    again = relative_difference(alone, _try_predict(model, row) or alone, tolerance, scales)
     if member.dropout:
         if not again:
             logger.warning("member '%s' has `dropout: true`, but its output for one row does not vary", member.name)
@@ -124,13 +117,13 @@ def _probe_row_independence(member: Member, model: Model, inputs: Sequence[Tenso
         )
         return FixedBatchModel(model, 1)
     found = max(
-        (relative_difference(alone, [a[index : index + 1] for a in result], scales), kind)
+        (relative_difference(alone, [a[index : index + 1] for a in result], tolerance, scales), kind)
         for kind, index, result in _predict_with_neighbors(member, model, inputs, row, pair, device)
     )
     if found[0] <= tolerance:
         return model
     second = _try_predict(model, other)
-    is_constant = second is not None and relative_difference(alone, second, scales) <= tolerance
+    is_constant = second is not None and relative_difference(alone, second, tolerance, scales) <= tolerance
     logger.warning(
         "member '%s': a row's output depends on the other rows of the batch, by %.1f%% next to %s rows, so rows run "
         "one at a time, which is slow%s. Export it after `.eval()`, quantize it statically, or set the member's "
@@ -205,7 +198,7 @@ def _with_traced_batch_size(member: Member, model: Model, row: _Batch) -> Model:
 
 
 def _tolerance(member: Member, device: Device) -> float:
-    """Return the tolerated rounding error, relative to the largest value."""
+    """Return the tolerated rounding error."""
     precision = Precision.FP32 if member.precision.full else Precision.FP16
     return get_tolerance(precision, device.kind).relative
 

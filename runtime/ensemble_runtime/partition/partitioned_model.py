@@ -15,9 +15,10 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model, cast_output
-from ensemble_runtime.backends.checks import max_magnitude, random_rows, summarize_error
+from ensemble_runtime.backends.checks import random_rows, summarize_error
 from ensemble_runtime.backends.onnx.graph import read_graph_with_weights
 from ensemble_runtime.backends.onnx.model import OnnxModel
+from ensemble_runtime.compare.outputs import measure_scales
 from ensemble_runtime.config import Device, DeviceKind, Member, Partition, PartitionObjective, TensorSpec
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.devices.resources import eager_memory_release
@@ -219,7 +220,7 @@ def guard_partition(model: Model, target: PartitionTarget, cache: TuningCache) -
         target.warn(f"the partition has no fallback: {error}")
         return model
     tolerance = output_tolerance(target.member.precision, target.devices)
-    scales = [max_magnitude(output) for output in whole.predict([x[:1] for x in target.full_batch])]
+    scales = measure_scales([whole.predict([x[:1] for x in target.full_batch])], tolerance)
     guard = EngineGuard(f"member '{target.member.name}'", [_SPLIT_ENGINE], tolerance, cache, scales)
     guard.is_demoted = _SPLIT_ENGINE in cache.list_demoted()  # the whole model may not fit on the first device
     return GuardedModel(model, whole, guard)

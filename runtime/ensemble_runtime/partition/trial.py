@@ -27,6 +27,8 @@ from ensemble_runtime.backends.checks import (
     summarize_error,
 )
 from ensemble_runtime.backends.onnx.model import OnnxModel, create_session, session_options
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.outputs import measure_error, measure_scales
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.devices.binding import DeviceThread
 from ensemble_runtime.errors import EnsembleError
@@ -116,12 +118,6 @@ def _time_turn(batch: Callable[[], object]) -> float:
     return median(found)
 
 
-_ELEMENT_TOLERANCE = 1e-5
-"""Tolerance relative to each element."""
-_FP32_TOLERANCE = 1e-4
-"""Tolerance relative to an output's largest magnitude, which allows for a different summation order."""
-_HALF_TOLERANCE = 2e-2
-"""The same tolerance for 11-bit significands: FP16, or a GPU that multiplies FP32 as TF32."""
 _FULL_BATCHES = 2
 """Number of distinct full batches, which exposes a partition that reads stale inputs."""
 
@@ -154,12 +150,10 @@ def reference_batches(whole: Model, inputs: Sequence[TensorSpec], rows: int) -> 
 def mismatch(model: Model, batches: Sequence[ReferenceBatch], tolerance: float) -> str | None:
     """Describe how a model's outputs differ from the recorded ones, or return None if they match.
 
-    Args:
-        tolerance: The allowed error, relative to each output's largest magnitude.
-
     Raises:
         OutOfMemoryError: The model runs out of memory.
     """
+    scales = measure_scales([batch.expected for batch in batches], tolerance)
     for count, batch in enumerate(batches, 1):
         try:
             found = model.predict(batch.batch)
@@ -168,30 +162,16 @@ def mismatch(model: Model, batches: Sequence[ReferenceBatch], tolerance: float) 
                 raise classify_error(error, f"is out of memory: {summarize_error(error)}") from error
             return f"it fails on inputs that the whole model accepts: {summarize_error(error)}"
         for i, (expected, actual) in enumerate(zip(batch.expected, found, strict=True)):
-            if (excess := _relative_error(actual, expected, tolerance)) is not None:
-                most = f"by up to {excess:.2g} of its largest value"
-                return f"output {i} differs {most} in batch {count} of {len(batches)}"
+            difference = measure_error(expected, actual, tolerance, scales[i])
+            if difference > tolerance:
+                return f"output {i} has a relative error of {difference:.2g} in batch {count} of {len(batches)}"
     return None
 
 
 def output_tolerance(precision: Precision, devices: Sequence[Device]) -> float:
-    """Return a partition's allowed error, relative to each output's largest magnitude."""
+    """Return a partition's allowed error."""
     exact = precision.full and all(device.kind is DeviceKind.CPU for device in devices)
-    return _FP32_TOLERANCE if exact else _HALF_TOLERANCE
-
-
-def _relative_error(found: Array, expected: Array, tolerance: float) -> float | None:
-    """Return the largest error relative to the largest magnitude, or None if it is within tolerance."""
-    if found.shape != expected.shape:
-        return np.inf
-    if expected.dtype.kind != "f":
-        return None if np.array_equal(found, expected) else 1.0
-    exact = expected.astype(np.float64)
-    scale = float(np.max(np.abs(exact), initial=0.0, where=np.isfinite(exact)))
-    if np.allclose(found, exact, rtol=_ELEMENT_TOLERANCE, atol=tolerance * scale, equal_nan=True):
-        return None
-    difference = float(np.max(np.abs(found - exact), initial=0.0))
-    return difference / scale if scale else np.inf
+    return tolerances.PARTITION_FP32.relative if exact else tolerances.PARTITION_HALF.relative
 
 
 Devices = tuple[Device, Device]

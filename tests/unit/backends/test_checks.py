@@ -16,10 +16,10 @@ from ensemble_runtime.backends.checks import (
     exclude_nan_inputs,
     find_non_finite_rows,
     random_rows,
-    relative_difference,
     summarize_error,
     warm_up,
 )
+from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 

@@ -115,7 +115,7 @@ def test_distinct_rows_are_found_if_they_exist(datatype, function, exists):
     rows = find_distinct_rows(Function(function), [TensorSpec(name="x", datatype=datatype, shape=(64, 64))], 1, 0.01, 2)
     assert (rows is not None) is exists
     if exists:
-        outputs = np.sort(function(rows[0]))
+        outputs = np.sort(function(rows.inputs[0]))
         assert len(outputs) > 1 and np.diff(outputs).min() > 0.01 * outputs.max()
 
 

@@ -33,7 +33,6 @@ from ensemble_runtime.backends.checks import (
     classify_errors,
     is_out_of_memory,
     random_rows,
-    relative_difference,
     summarize_error,
     synthetic_inputs,
 )
@@ -48,6 +47,8 @@ from ensemble_runtime.backends.onnx.cuda_faults import find_faulty_operator
 from ensemble_runtime.backends.onnx.saturation import create_exact_session
 from ensemble_runtime.backends.onnx.session import create_cpu_session, retry_with_extensions
 from ensemble_runtime.backends.wrappers import FixedBatchModel
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.config.gpu_support import GpuPlatform, format_install_command
 from ensemble_runtime.devices.binding import thread_count
@@ -70,7 +71,6 @@ _NUMPY_TYPES = {
 _LoadArguments = tuple[Member, Path, tuple[TensorSpec, ...], tuple[TensorSpec, ...], Device]
 """The positional arguments of `OnnxModel`."""
 _PROBE_LENGTH = 8
-_TOLERANCE = 1e-3
 
 
 class OnnxModel:
@@ -496,7 +496,9 @@ def with_dynamic_batch(model: OnnxModel, given: _LoadArguments) -> Model:
         dynamic = OnnxModel(*given, any_batch=True, changed=graph)
         random, counts = np.random.default_rng(0), (1, size + 1, 2 * size + 1)
         batches = ([random_rows(spec, rows, _PROBE_LENGTH, random) for spec in given[2]] for rows in counts)
-        if not any(relative_difference(static.predict(x), dynamic.predict(x)) > _TOLERANCE for x in batches):
+        if not any(
+            relative_difference(static.predict(x), dynamic.predict(x)) > tolerances.FP32.relative for x in batches
+        ):
             dynamic.runs_file, dynamic.exported_batch = model.runs_file, size
             return dynamic
     except Exception as error:  # operators or constants depend on the batch size

@@ -30,7 +30,7 @@ class BatchExecutor(Protocol):
     """
 
     scales: Sequence[float]
-    """The largest value of each written table in the verification; see `EngineGuard`."""
+    """The scale of each written table in the verification; see `EngineGuard`."""
 
     def begin(self, rows: Rows, requests: RequestIds, *, individually: bool = True) -> LaunchBatch:
         """Start uploading rows to the device. For `individually`, see `BatchAdapter.compute`."""

@@ -16,8 +16,9 @@ import numpy as np
 
 from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Array, Model, Rows
-from ensemble_runtime.backends.checks import classify_errors, max_magnitude
+from ensemble_runtime.backends.checks import classify_errors
 from ensemble_runtime.backends.wrappers import strip_postprocessing
+from ensemble_runtime.compare.outputs import are_outputs_close, measure_scales
 from ensemble_runtime.config import IN_FLIGHT, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.devices.cuda import CudaError
@@ -40,13 +41,13 @@ from ensemble_runtime.engines.cuda.executor import (
 )
 from ensemble_runtime.engines.cuda.memory import DeviceInputs, RequestIds
 from ensemble_runtime.engines.cuda.streams import CompilerFactory, Preprocessed, create_stream_executor, padded_sizes
-from ensemble_runtime.engines.guard import is_close, unwrap_engine
+from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.engines.registry import find_candidates
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import EnsembleError
 
 TOLERANCE = {precision: get_tolerance(precision, DeviceKind.GPU).relative for precision in Precision}
-"""Tolerances relative to the largest output value. A padded batch may use another algorithm, or TF32."""
+"""A padded batch may use another algorithm, or TF32."""
 _SAMPLES = 5
 
 
@@ -156,12 +157,15 @@ class SyntheticWorkload:
             table[...] = varied_rows(spec, 1, 1, np.random.default_rng(0))
         with search_convolution_algorithms():
             self.run_model()
-        self._distinct = find_distinct_rows(adapter.model, inputs, 1, tolerance, batch_size)
+        probe = find_distinct_rows(adapter.model, inputs, 1, tolerance, batch_size)
+        self._distinct = None if probe is None else probe.inputs
         self._expected: list[list[Array]] = []
         for batch in (batch for batches in self._fill_rounds() for batch in batches):
             self.adapter.compute(batch)
             self._expected.append([table[batch].copy() for table in self._outputs])
-        self.scales = [max(map(max_magnitude, each)) for each in zip(*self._expected, strict=True)]
+        self.scales = measure_scales(self._expected, tolerance)
+        if probe is not None:  # the batches repeat distinct rows, which tend to be the extreme ones
+            self.scales[: len(outputs)] = measure_scales([probe.tried_outputs], tolerance)
 
     def compile(self, *factories: CompilerFactory) -> BatchExecutor:
         """Return a stream executor for all batch sizes; see `create_stream_executor`."""
@@ -180,10 +184,10 @@ class SyntheticWorkload:
             for finish in [launch() for launch in launches]:
                 finish()
             for batch in batches:
-                for reference, table, scale in zip(next(expected), self._outputs, self.scales, strict=True):
-                    if not is_close(reference, table[batch], tolerance, scale):
-                        size = len(reference)
-                        return f"outputs differ from the reference by more than {tolerance:g} at batch size {size}"
+                actual = [table[batch] for table in self._outputs]
+                if not are_outputs_close(next(expected), actual, tolerance, self.scales):
+                    size = len(actual[0])
+                    return f"outputs differ from the reference by more than {tolerance:g} at batch size {size}"
         return None if self._expected else UNVERIFIED
 
     def time(self, executor: BatchExecutor) -> float:

@@ -14,11 +14,14 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.checks import max_magnitude, random_rows
+from ensemble_runtime.backends.checks import random_rows
 from ensemble_runtime.backends.tables import flatten_inputs
 from ensemble_runtime.backends.trees.model import Forest, TabularModel, Transform
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.comparators import max_magnitude
+from ensemble_runtime.compare.outputs import are_outputs_close
 from ensemble_runtime.devices.binding import thread_count
-from ensemble_runtime.engines.autotune import Benchmark, Policy, are_outputs_close, autotune, read_cpu_time, time_calls
+from ensemble_runtime.engines.autotune import Benchmark, Policy, autotune, read_cpu_time, time_calls
 from ensemble_runtime.engines.base import Candidate, Engine, ModelTarget
 from ensemble_runtime.engines.decisions import StoredDecision
 from ensemble_runtime.engines.guard import EngineGuard, GuardedModel
@@ -138,8 +141,7 @@ class TreeEngine(Engine[ModelTarget, Model]):
 
 
 _SIZES = (2, 16, 64, 256)
-_TOLERANCE = 1e-5
-"""An engine sums the same leaves as the library, so only the rounding of FP32 sums may differ."""
+_TOLERANCE = tolerances.CONVERTED_TABULAR.relative
 _PROBE_ROWS = 1024
 _MAX_PROBE_VALUES = 2**23
 _MISSING_RATE = 0.1
@@ -218,15 +220,17 @@ class ThresholdBenchmark(Benchmark[Model]):
 
     def verify(self, result: Model, tolerance: float | None) -> str | None:
         """See `Benchmark.verify`."""
+        # Leaves cancel each other, so that a small sum has the rounding error of a large one.
+        scale = max_magnitude(self._cases[0][2])
         for description, matrix, expected in self._cases:
             actual = _get_predictor(result)(matrix).reshape(len(matrix), -1)
             expected = expected.reshape(len(matrix), -1)[:, -actual.shape[1] :]  # both probabilities, or the second
-            floor = np.full_like(expected[:1], max_magnitude(self._cases[0][2]))  # one row cannot set the scale
-            if not are_outputs_close([np.vstack((expected, floor))], [np.vstack((actual, floor))], _TOLERANCE):
+            if not are_outputs_close([expected], [actual], _TOLERANCE, [scale]):
                 return f"outputs differ from the library's by more than {_TOLERANCE:g} {description}"
         if self._table_case is not None:
             inputs, expected_outputs = self._table_case
-            if not are_outputs_close(expected_outputs, result.predict(inputs), _TOLERANCE):
+            scales = list(map(max_magnitude, expected_outputs))
+            if not are_outputs_close(expected_outputs, result.predict(inputs), _TOLERANCE, scales):
                 return f"outputs differ from the library's by more than {_TOLERANCE:g} for a DataFrame of categories"
         return None
 

@@ -17,7 +17,9 @@ import torch
 from nnunetv2.inference.predict_from_raw_data import nnUNetPredictor
 from nnunetv2.postprocessing.remove_connected_components import remove_all_but_largest_component_from_segmentation
 
-from ensemble_runtime.backends.checks import relative_difference, summarize_error
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.integrations.nnunet.schema import (
     LOGITS,
@@ -28,8 +30,6 @@ from ensemble_runtime.integrations.nnunet.schema import (
     NnUNetModel,
     name_member,
 )
-
-_TOLERANCE = 1e-3
 
 
 def export_folds(request: FoldExportRequest) -> ExportedFolds:
@@ -123,5 +123,5 @@ def _write_network(network: Any, shape: tuple[int, ...], path: Path) -> None:
         )
     session = onnxruntime.InferenceSession(path, providers=["CPUExecutionProvider"])
     difference = relative_difference([expected], session.run(None, {PATCH: other.numpy()}))
-    if difference > _TOLERANCE:
+    if difference > tolerances.FP32.relative:
         raise ModelInvalidError(f"export validation of {path.stem} failed: outputs differ by {difference:.1%}")

@@ -11,12 +11,12 @@ from typing import Any, TypeAlias
 import onnxruntime
 import torch
 
-from ensemble_runtime.backends.checks import relative_difference
 from ensemble_runtime.commands.model_files import ExportRequest
+from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 
 Tensors: TypeAlias = Mapping[str, torch.Tensor]
-_TOLERANCE = 1e-3
 _SIZES = ((2, 64), (3, 96))
 """Rows and variable lengths of the inputs for tracing, and of those for validation."""
 
@@ -94,7 +94,7 @@ class ExportJob:
         """Raise `ModelInvalidError` unless ``model.onnx`` returns the expected arrays."""
         session = onnxruntime.InferenceSession(self.folder / "model.onnx", providers=["CPUExecutionProvider"])
         found = session.run(None, {x.name: inputs[x.name].numpy() for x in session.get_inputs()})
-        if (gap := relative_difference(expected, found)) > _TOLERANCE:
+        if (gap := relative_difference(expected, found)) > tolerances.FP32.relative:
             raise ModelInvalidError(f"export validation failed: outputs differ by {gap:.1%}")
 
 

@@ -12,6 +12,8 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.compare.outputs import measure_error
+from ensemble_runtime.compare.tolerances import CONVERTED_TABULAR
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.autogluon.backend import load_fold
 from ensemble_runtime.integrations.autogluon.conversion.fast_paths import (
@@ -23,9 +25,6 @@ from ensemble_runtime.integrations.autogluon.conversion.graph import list_stack_
 from ensemble_runtime.integrations.autogluon.features import Dtypes, to_frame
 from ensemble_runtime.integrations.autogluon.files import Header, write_file
 from ensemble_runtime.integrations.autogluon.loading import get_python_version
-
-TOLERANCE = 1e-5
-"""For probabilities, and relative to the largest prediction otherwise."""
 
 
 @dataclass(frozen=True)
@@ -143,6 +142,6 @@ def require_close(actual: Array, expected: Array, targets: Targets) -> None:
     """
     expected = expected.reshape(len(expected), -1)
     scale = float(np.abs(expected).max()) if targets.class_positions is None else 1.0
-    difference = float(np.abs(actual - expected).max()) if actual.shape == expected.shape else np.inf
-    if not difference <= TOLERANCE * scale:  # also for NaN
+    difference = measure_error(expected.astype(np.float64), actual, CONVERTED_TABULAR.relative, scale)
+    if difference > CONVERTED_TABULAR.relative or np.isnan(actual).any():
         raise ModelInvalidError(f"its converted form differs from AutoGluon by {difference:.1e}")
