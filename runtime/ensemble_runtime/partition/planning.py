@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from ensemble_runtime.commands.profiling import SimulatedCosts
 from ensemble_runtime.config import Device, DeviceKind, Partition, PartitionObjective
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.partition.graph import Graph, Placement, check_static_shapes
@@ -132,7 +133,7 @@ class CostModel:
     """Measures the cost of graphs on two devices."""
 
     def __init__(
-        self, devices: tuple[Device, Device], simulated: SimulatedGpu | None = None, reserved_bytes: int | None = None
+        self, devices: tuple[Device, Device], simulated: SimulatedCosts | None = None, reserved_bytes: int | None = None
     ) -> None:
         """Measure the links between the devices.
 
@@ -144,11 +145,11 @@ class CostModel:
             DeviceUnavailableError: A device is unavailable.
         """
         self.devices = devices
-        self.simulated = simulated
+        self.simulated = SimulatedGpu(**dict(simulated)) if simulated else None
         own = devices[0].memory_bytes if devices[0].kind is DeviceKind.GPU else math.inf
         self.budget = min(own, math.inf if reserved_bytes is None else reserved_bytes)
         """The memory budget on the scarce device, in bytes."""
-        self.links = (simulated.link, simulated.link) if simulated else measure_links(devices, self.budget)
+        self.links = (self.simulated.link,) * 2 if self.simulated else measure_links(devices, self.budget)
         # A GPU's inputs start on the host. With two CPU sets, they start on the first, which runs the caller.
         self._on_gpu = devices[0].kind is DeviceKind.GPU and not simulated
         self._home = OTHER if simulated or self._on_gpu else SCARCE

@@ -41,7 +41,7 @@ from ensemble_runtime.partition.planning import (
     choose_plan,
     measure_variants,
 )
-from ensemble_runtime.partition.schedule import SCARCE, Schedule, SimulatedGpu
+from ensemble_runtime.partition.schedule import SCARCE, Schedule
 from ensemble_runtime.partition.search import NoScheduleError
 from ensemble_runtime.partition.trial import are_pinned_cpus, time_multithreaded, time_partitioned
 from ensemble_runtime.storage.cache import fetch
@@ -84,8 +84,7 @@ def report_partitions(
         before = _free_bytes(gpu)
     if request.devices[1].kind is not DeviceKind.CPU:
         raise ManifestError(f"{request.devices[1].name}: the second device must be a CPU set")
-    simulated = SimulatedGpu(**dict(request.simulated)) if request.simulated else None
-    costs = CostModel(request.devices, simulated)
+    costs = CostModel(request.devices, request.simulated)
     if gpu is not None:  # this process now has a CUDA context, as a worker will
         costs.budget = min(costs.budget, _free_bytes(gpu))
     for rows in request.batch_sizes:
