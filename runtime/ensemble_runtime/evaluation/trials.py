@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
-import multiprocessing
-import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
@@ -20,24 +16,25 @@ import numpy as np
 
 from ensemble_runtime.backends.attributes import read_attributes
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.checks import check_outputs, classify_error, summarize_error
+from ensemble_runtime.backends.checks import check_outputs, classify_errors
 from ensemble_runtime.config import Device, DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.config.calibration import TensorRange
 from ensemble_runtime.config.member import Engines
-from ensemble_runtime.devices.binding import bind, thread_count
+from ensemble_runtime.devices.binding import thread_count
+from ensemble_runtime.devices.resources import trim_heap
 from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.errors import DataError, EnsembleError
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.profiling.processes import (
     GpuMemoryMeter,
+    MeasuringProcess,
     import_libraries,
-    process_exit_error,
     read_process_memory,
+    wait_for_messages,
 )
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.tables.unknown_categories import Reports, collect_unknown_categories, find_unknown_rows
 from ensemble_runtime.util.cpu_features import select_weight_bits
-from ensemble_runtime.util.process import die_with_spawner
 
 _BATCH_SIZE, _LARGE_ROW_BATCH_SIZE, _LARGE_ROW_BYTES = 32, 8, 2**16
 """Larger batches of large rows, such as images, take no less time per row."""
@@ -85,63 +82,47 @@ def run_trials(
         on_rows: Called with the index of a trial, and a number of rows that it has finished.
     """
     allowed = {(cell.member, cell.device) for cell in config.cells}
-    waiting, results = dict(enumerate(trials)), {}
-    running: dict[Any, tuple[int, Device, Any]] = {}
+    can_fork = config.combination.model is None  # the threads of a stacking model do not survive a fork
+    waiting = dict(enumerate(trials))
+    running: dict[MeasuringProcess, tuple[int, Device]] = {}
+    results = {}
     try:
         while waiting or running:
-            for device in (x for x in config.devices if all(x is not busy for _, busy, _ in running.values())):
+            busy = [device for _, device in running.values()]
+            for device in config.devices:
                 index = next((i for i, x in waiting.items() if (x.member.name, device.name) in allowed), None)
-                if index is not None:
-                    pipe, process = _start_process(config, folder, waiting.pop(index), device)
-                    running[pipe] = index, device, process
-            ready: list[Any] = wait(list(running))
-            for pipe in ready:
-                index, device, process = running[pipe]
-                try:
-                    message = pipe.recv()
-                except (EOFError, ConnectionResetError):
-                    message = process_exit_error(process, f"member '{trials[index].member.name}' on {device.name}")
+                if index is not None and device not in busy:
+                    trial = waiting.pop(index)
+                    arguments = config, folder, trial, device
+                    process = MeasuringProcess(trial.member, device, _run_process, *arguments, can_fork=can_fork)
+                    running[process] = index, device
+            for process in wait_for_messages(running):
+                index, _ = running[process]
+                message = _receive_message(process)
                 if isinstance(message, int):
                     on_rows(index, message)
                 else:
                     results[index] = message
-                    _stop_process(pipe, running.pop(pipe)[2])
+                    del running[process]
+                    process.end()
     finally:
-        for pipe, (_, _, process) in running.items():
-            _stop_process(pipe, process)
+        for process in running:
+            process.end()
     return [results[i] for i in range(len(trials))]
 
 
-def _start_process(config: RuntimeConfig, folder: Path, trial: Trial, device: Device) -> tuple[Connection, Any]:
-    # CUDA does not survive a fork, and neither do the threads of a stacking model in this process.
-    can_fork = device.kind is DeviceKind.CPU and config.combination.model is None
-    if can_fork:
-        import_libraries(trial.member)
-    context: Any = multiprocessing.get_context("fork" if can_fork else "spawn")
-    ours, theirs = context.Pipe(duplex=False)
-    process = context.Process(target=_run_process, args=(theirs, config, folder, trial, device), daemon=True)
-    process.start()
-    theirs.close()
-    return ours, process
-
-
-def _stop_process(pipe: Connection, process: Any) -> None:
-    process.kill()
-    process.join()
-    pipe.close()
+def _receive_message(process: MeasuringProcess) -> Any:
+    """Return a number of finished rows, the result, or the error. One trial's failure does not end the others."""
+    try:
+        return process.receive("running the data")
+    except EnsembleError as error:
+        return error
 
 
 def _run_process(pipe: Connection, config: RuntimeConfig, folder: Path, trial: Trial, device: Device) -> None:
-    os.dup2(2, 1)  # keeps library output out of the records on stdout
-    die_with_spawner()
-    try:
-        bind(device)
-        import_libraries(trial.member)
+    import_libraries(trial.member)
+    with classify_errors(f"member '{trial.member.name}' failed on the data", EnsembleError):
         pipe.send(_run_trial(config, folder, trial, device, pipe.send))
-    except EnsembleError as error:
-        pipe.send(error)
-    except Exception as error:  # a model may raise anything
-        pipe.send(classify_error(error, f"member '{trial.member.name}' failed on the data: {summarize_error(error)}"))
 
 
 def _run_trial(
@@ -245,8 +226,7 @@ def _require_precision(model: Model) -> Model:
 
 def _read_resident_bytes() -> int:
     """Return the resident memory, including mapped weights, without the heap that loading has freed."""
-    with contextlib.suppress(AttributeError):  # only glibc has it
-        ctypes.CDLL(None).malloc_trim(0)
+    trim_heap()
     return read_process_memory()["VmRSS"]
 
 

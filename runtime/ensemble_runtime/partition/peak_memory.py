@@ -7,25 +7,20 @@ subprocess must start from the same footprint.
 from __future__ import annotations
 
 import contextlib
-import multiprocessing
 import os
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
 
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
-from ensemble_runtime.devices.binding import bind, reclaim_cores, release_cores
+from ensemble_runtime.devices.binding import reclaim_cores, release_cores
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
-from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.profiling.processes import (
     GpuMemoryMeter,
+    MeasuringProcess,
     import_libraries,
-    process_exit_error,
     read_process_memory,
-    reporting_errors,
-    start_process,
 )
 
 _POLL_SECONDS = 0.02
@@ -87,17 +82,16 @@ def _measure_load(cell: PartitionedCell) -> PeakMemory:
     # This process already has its context. GPU memory is sampled from here, because the child closes sessions while it
     # loads.
     meter = GpuMemoryMeter(first) if first.kind is DeviceKind.GPU else None
-    pipe, process = start_process(multiprocessing.get_context("spawn"), _load_and_predict, cell)
+    process = MeasuringProcess(cell.member, first, _load_and_predict, cell, can_fork=False)
+    activity = f"loading its partition with {cell.devices[1].name}"
     try:
-        before = _receive(pipe, process, cell)
-        peak, gpu_bytes = _poll_peak(pipe, process.pid, meter)
-        _receive(pipe, process, cell)
+        before = process.receive(activity)
+        peak, gpu_bytes = _poll_peak(process.pipe, process.pid, meter)
+        process.receive(activity)
         peak -= before
         return PeakMemory(peak + peak // _HEADROOM_DIVISOR, gpu_bytes)
     finally:
-        process.kill()
-        process.join()
-        pipe.close()
+        process.end()
 
 
 def _poll_peak(pipe: Connection, process: int, meter: GpuMemoryMeter | None) -> tuple[int, int]:
@@ -109,17 +103,6 @@ def _poll_peak(pipe: Connection, process: int, meter: GpuMemoryMeter | None) -> 
         main_bytes = max(main_bytes, _peak_host_bytes(process))
         gpu_bytes = max(gpu_bytes, meter.peak_bytes() if meter else 0)
     return main_bytes, gpu_bytes
-
-
-def _receive(pipe: Connection, process: Any, cell: PartitionedCell) -> int:
-    try:
-        reply = pipe.recv()
-    except (EOFError, ConnectionResetError):
-        where = f"member '{cell.member.name}' on {' and '.join(device.name for device in cell.devices)}"
-        raise process_exit_error(process, where, "loading") from None
-    if isinstance(reply, EnsembleError):
-        raise reply
-    return int(reply)
 
 
 def _peak_host_bytes(process: int) -> int:
@@ -159,19 +142,17 @@ def _memfd_sizes(descriptors: Iterable[Path]) -> Iterable[tuple[int, int]]:
 
 def _load_and_predict(pipe: Connection, cell: PartitionedCell) -> None:
     name, first = cell.member.name, cell.devices[0]
-    with reporting_errors(pipe, cell.member, first):
-        bind(first)
-        left = release_cores(first, cell.devices[1])
-        import_libraries(cell.member)
-        pipe.send(0 if first.kind is DeviceKind.GPU else read_process_memory(os.getpid())["RssAnon"])
-        from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
+    left = release_cores(first, cell.devices[1])
+    import_libraries(cell.member)
+    pipe.send(0 if first.kind is DeviceKind.GPU else read_process_memory(os.getpid())["RssAnon"])
+    from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
 
-        specs = cell.inputs, cell.outputs
-        model = load_partitioned(cell.member, cell.path, *specs, cell.devices, cell.batch_size, cell.reserved_bytes)
-        if not isinstance(model, PartitionedModel):
-            reclaim_cores(left)
-        compute = SyntheticBatches(name, model, *specs, cell.batch_size).batch(cell.batch_size)
-        for _ in range(_BATCHES):
-            compute()
-        pipe.send(0)
-        pipe.poll(None)  # until the parent has measured
+    specs = cell.inputs, cell.outputs
+    model = load_partitioned(cell.member, cell.path, *specs, cell.devices, cell.batch_size, cell.reserved_bytes)
+    if not isinstance(model, PartitionedModel):
+        reclaim_cores(left)
+    compute = SyntheticBatches(name, model, *specs, cell.batch_size).batch(cell.batch_size)
+    for _ in range(_BATCHES):
+        compute()
+    pipe.send(0)
+    pipe.poll(None)  # until the parent has measured

@@ -12,47 +12,22 @@ import multiprocessing
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.commands.profiling import Interference, PairsRequest
 from ensemble_runtime.config import Device, DeviceKind, Member
-from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
-from ensemble_runtime.errors import EnsembleError, ManifestError, ModelInvalidError
+from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.profiling.processes import import_libraries, process_exit_error, reporting_errors, start_process
+from ensemble_runtime.profiling.processes import MeasuringProcess, import_libraries, wait_for_messages
 from ensemble_runtime.storage.cache import FetchedModel, fetch_member, verified_prepare_path
 
 ROUNDS = 3
 RUN_SECONDS = 0.4
 """The duration of each of a round's three runs: one member, the other, and both."""
 TIMEOUT_SECONDS = 600.0
-
-
-@dataclass(frozen=True, slots=True)
-class _PairProcess:
-    """The process of one member of a pair."""
-
-    label: str
-    pipe: Connection
-    process: Any
-
-    def receive(self) -> float:
-        """Return the next result: the seconds per batch when running freely, or the total when alternating.
-
-        Raises:
-            EnsembleError: The member failed, or its process exited.
-        """
-        try:
-            message = self.pipe.recv()
-        except (EOFError, ConnectionResetError):
-            raise process_exit_error(self.process, f"{self.label}, in a pair") from None
-        if isinstance(message, EnsembleError):
-            raise message
-        return float(message)
 
 
 def measure_interference(request: PairsRequest, cache: Path) -> Iterator[Interference]:
@@ -94,38 +69,34 @@ def _is_exclusive(device: Device) -> bool:
 
 def _measure_pair(request: PairsRequest, pair: list[Member], models: list[FetchedModel]) -> float:
     cores = request.device.kind is DeviceKind.CPU
-    if cores:
-        for member in pair:  # once, for both processes to inherit
-            import_libraries(member)
-    context: Any = multiprocessing.get_context("fork" if cores else "spawn")
+    context = multiprocessing.get_context("fork")
     # On CPU, semaphores make the two alternate. On a GPU they run concurrently.
-    turns = [context.Semaphore(0), context.Semaphore(0)] if cores else [None, None]
-    peers: list[_PairProcess] = []
+    turns: list[Any] = [context.Semaphore(0), context.Semaphore(0)] if cores else [None, None]
+    peers: list[MeasuringProcess] = []
     try:
         for i, (member, model) in enumerate(zip(pair, models, strict=True)):
-            pipe, process = start_process(context, _member_process, request, member, model, turns[i], turns[1 - i])
-            peers.append(_PairProcess(f"member '{member.name}' on {request.device.name}", pipe, process))
+            arguments = request, member, model, turns[i], turns[1 - i]
+            peers.append(MeasuringProcess(member, request.device, _member_process, *arguments))
         _receive_all(peers)  # both are loaded and warmed up
         return statistics.median(_measure_round(peers, turns) for _ in range(ROUNDS))
     finally:
         for peer in peers:
-            peer.process.kill()
-            peer.process.join()
+            peer.end()
 
 
-def _measure_round(peers: list[_PairProcess], turns: list[Any]) -> float:
+def _measure_round(peers: list[MeasuringProcess], turns: list[Any]) -> float:
     alone: list[float] = []
     for peer in peers:
-        peer.pipe.send(("alone", RUN_SECONDS))
+        peer.send(("alone", RUN_SECONDS))
         alone += _receive_all([peer])
     if turns[0] is None:
         for peer in peers:
-            peer.pipe.send(("alone", RUN_SECONDS))
+            peer.send(("alone", RUN_SECONDS))
         together = _receive_all(peers)
         return sum(before / after for before, after in zip(alone, together, strict=True))
     batches = max(3, round(RUN_SECONDS / sum(alone)))
     for peer in peers:
-        peer.pipe.send(("in turn", batches))
+        peer.send(("in turn", batches))
     turns[0].release()
     both = _receive_all(peers)
     turns[0].acquire()  # the last batch released it
@@ -133,36 +104,32 @@ def _measure_round(peers: list[_PairProcess], turns: list[Any]) -> float:
     return sum(alone) / (sum(both) / (2 * batches - 1))
 
 
-def _receive_all(peers: Sequence[_PairProcess]) -> list[float]:
+def _receive_all(peers: Sequence[MeasuringProcess]) -> list[float]:
     """Return the next result of each process. An exit is reported at once, even while the other process waits."""
-    result: dict[str, float] = {}
-    while waiting := {peer.pipe: peer for peer in peers if peer.label not in result}:
-        ready = wait(list(waiting), TIMEOUT_SECONDS)
+    seconds: dict[MeasuringProcess, float] = {}
+    while waiting := [peer for peer in peers if peer not in seconds]:
+        ready = wait_for_messages(waiting, TIMEOUT_SECONDS)
         if not ready:
-            raise ModelInvalidError(
-                f"{next(iter(waiting.values())).label}: did not finish within {TIMEOUT_SECONDS:.0f} s"
-            )
-        result |= {peer.label: peer.receive() for pipe, peer in waiting.items() if pipe in ready}
-    return [result[peer.label] for peer in peers]
+            raise ModelInvalidError(f"{waiting[0].label}: did not finish within {TIMEOUT_SECONDS:.0f} s")
+        seconds |= {peer: peer.receive("in a pair") for peer in ready}
+    return [seconds[peer] for peer in peers]
 
 
 def _member_process(
     pipe: Connection, request: PairsRequest, member: Member, result: FetchedModel, own_turn: Any, next_turn: Any
 ) -> None:
-    with reporting_errors(pipe, member, request.device):
-        bind(request.device)
-        import_libraries(member)
-        specs, size = (request.inputs, request.outputs), request.batch_sizes[member.name]
-        model = load_member(member, result.path, *specs, request.device, prepare=verified_prepare_path(result))
-        compute = SyntheticBatches(member.name, model, *specs, size).batch(size)
-        pipe.send(0.0)
-        while True:
-            task, amount = pipe.recv()
-            pipe.send(
-                _time_free_running(compute, amount)
-                if task == "alone"
-                else _time_alternating(compute, amount, own_turn, next_turn)
-            )
+    import_libraries(member)
+    specs, size = (request.inputs, request.outputs), request.batch_sizes[member.name]
+    model = load_member(member, result.path, *specs, request.device, prepare=verified_prepare_path(result))
+    compute = SyntheticBatches(member.name, model, *specs, size).batch(size)
+    pipe.send(0.0)
+    while True:
+        task, amount = pipe.recv()
+        pipe.send(
+            _time_free_running(compute, amount)
+            if task == "alone"
+            else _time_alternating(compute, amount, own_turn, next_turn)
+        )
 
 
 def _time_free_running(compute: Callable[[], object], seconds: float) -> float:

@@ -1,4 +1,4 @@
-"""Runs each profiled member in its own process, bound to a device.
+"""Runs each measured member in its own process, bound to a device.
 
 As in serving, CPU processes are forked from one that has imported the model libraries, and all exit with their parent.
 """
@@ -11,10 +11,10 @@ import multiprocessing
 import os
 import signal
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from multiprocessing.connection import Connection
+from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any, Self
 
@@ -45,6 +45,79 @@ QUICK_SECONDS = 0.02
 """The time limit of a sample in a quick profile."""
 
 
+class MeasuringProcess:
+    """A process that is set up as a prediction process is, so that its times and its memory are those of serving."""
+
+    def __init__(
+        self, member: Member, device: Device, work: Callable[..., None], *arguments: object, can_fork: bool = True
+    ) -> None:
+        """Start `work(pipe, *arguments)` in a process that is bound to the device."""
+        self.label = f"member '{member.name}' on {device.name}"
+        is_forked = can_fork and device.kind is DeviceKind.CPU  # CUDA does not survive a fork
+        if is_forked:
+            import_libraries(member)  # once, for all processes to inherit
+        context: Any = multiprocessing.get_context("fork" if is_forked else "spawn")
+        self.pipe, child_pipe = context.Pipe()
+        self._process = context.Process(
+            target=_run_work, args=(child_pipe, self.label, device, work, arguments), daemon=True
+        )
+        self._process.start()
+        self.pid: int = self._process.pid
+        child_pipe.close()
+
+    def send(self, command: object) -> None:
+        """Send a command. If the process has exited, the next `receive` reports that."""
+        with contextlib.suppress(OSError):
+            self.pipe.send(command)
+
+    def receive(self, activity: str) -> Any:
+        """Wait for the next message.
+
+        Raises:
+            EnsembleError: The work failed, or the process exited. OutOfMemoryError if it was killed.
+        """
+        try:
+            message = self.pipe.recv()
+        except (EOFError, ConnectionResetError):
+            raise self._explain_exit(f"{self.label}, {activity}") from None
+        if isinstance(message, EnsembleError):
+            raise message
+        return message
+
+    def end(self) -> None:
+        """Kill the process."""
+        self._process.kill()
+        self._process.join()
+        self.pipe.close()
+
+    def _explain_exit(self, where: str) -> EnsembleError:
+        self._process.join()
+        code = self._process.exitcode or 0
+        if code == -signal.SIGKILL:
+            return OutOfMemoryError(f"{where}: the profiling process was killed, most likely for lack of memory")
+        return ModelInvalidError(f"{where}: the profiling process {describe_exit(code)}{crash_hint(code)}")
+
+
+def wait_for_messages(processes: Collection[MeasuringProcess], seconds: float | None = None) -> list[MeasuringProcess]:
+    """Wait until some of the processes have sent a message or exited, and return them; none after `seconds`."""
+    ready = wait([process.pipe for process in processes], seconds)
+    return [process for process in processes if process.pipe in ready]
+
+
+def _run_work(
+    pipe: Connection, label: str, device: Device, work: Callable[..., None], arguments: Sequence[object]
+) -> None:
+    os.dup2(2, 1)  # keeps library output out of the records on stdout
+    die_with_spawner()
+    try:
+        with classify_errors(label, EnsembleError):
+            retain_freed_memory()  # as in serving: page faults would make a batch a fifth slower
+            bind(device)
+            work(pipe, *arguments)
+    except EnsembleError as error:
+        pipe.send(error)
+
+
 @dataclass(frozen=True, slots=True)
 class ProfiledMember:
     """A member to profile, with its model file and its maximum batch size."""
@@ -63,7 +136,7 @@ class ProfiledMember:
 
 
 class ProfilingProcess:
-    """A process that runs a member on a device, and exits with its parent."""
+    """Times a member on a device, at the batch sizes that its parent requests."""
 
     turns = 1
     """The number of copies of the member that take turns in the next samples."""
@@ -72,17 +145,11 @@ class ProfilingProcess:
         """Start the process. With several `copies`, it times them both fused and sequentially."""
         self.device = device
         self._name = subject.member.name
-        if device.kind is DeviceKind.CPU:
-            # Import once, for forked processes to inherit. CUDA does not survive a fork, so GPU processes are spawned.
-            import_libraries(subject.member)
-        self._context: Any = multiprocessing.get_context("fork" if device.kind is DeviceKind.CPU else "spawn")
-        self._decisions = _SharedString(self._context.RawArray("c", CACHE_BYTES))
-        self._arguments = subject, device, copies, self._decisions
+        self._decisions = _SharedString(multiprocessing.RawArray("c", CACHE_BYTES))
+        arguments = subject, device, copies, self._decisions
+        self._start_process = partial(MeasuringProcess, subject.member, device, _run_process, *arguments)
+        self._process = self._start_process()
         self._task: tuple[int, bool, int] | None = None
-        self._start_process()
-
-    def _start_process(self) -> None:
-        self._pipe, self._process = start_process(self._context, _run_process, *self._arguments)
 
     def loaded(self) -> int:
         """Wait until the model is loaded, and return the bytes that it uses.
@@ -116,28 +183,23 @@ class ProfilingProcess:
 
     def end(self) -> None:
         """Kill the process."""
-        self._process.kill()
-        self._process.join()
-        self._pipe.close()
+        self._process.end()
 
     def _send(self, task: tuple[int, bool, int]) -> None:
         self._task = task
-        with contextlib.suppress(OSError):  # the next receive reports that the process has exited
-            self._pipe.send(task)
+        self._process.send(task)
 
     def _receive(self, activity: str) -> Any:
         """Return the next result. If an engine crashed the process, restart it without that engine."""
         try:
-            message = self._pipe.recv()
-        except (EOFError, ConnectionResetError):
-            message = process_exit_error(self._process, f"member '{self._name}' on {self.device.name}, {activity}")
-        if not isinstance(message, EnsembleError):
-            return message
-        if (engine := TuningCache(self._decisions).demote_on_trial()) is None:
-            raise message
-        logger.warning("member '%s' is profiled without engine '%s', which crashed: %s", self._name, engine, message)
+            return self._process.receive(activity)
+        except EnsembleError as error:
+            engine = TuningCache(self._decisions).demote_on_trial()
+            if engine is None:
+                raise
+            logger.warning("member '%s' is profiled without engine '%s', which crashed: %s", self._name, engine, error)
         self.end()
-        self._start_process()
+        self._process = self._start_process()
         task, self._task = self._task, None
         if task is not None:
             self.loaded()
@@ -156,37 +218,6 @@ class _SharedString:
 
     def set(self, message: str) -> None:
         self.array.value = message.encode()
-
-
-def start_process(context: Any, target: Callable[..., None], *arguments: object) -> tuple[Connection, Any]:
-    """Run `target(pipe, *arguments)` in a process of a `multiprocessing` context. Return its pipe and the process."""
-    ours, theirs = context.Pipe()
-    process = context.Process(target=target, args=(theirs, *arguments), daemon=True)
-    process.start()
-    theirs.close()
-    return ours, process
-
-
-@contextlib.contextmanager
-def reporting_errors(pipe: Connection, member: Member, device: Device) -> Iterator[None]:
-    """Enclose the work of a process from `start_process`: tie it to its parent, and send any error to the pipe."""
-    os.dup2(2, 1)  # keeps library output out of the records on stdout
-    die_with_spawner()
-    try:
-        with classify_errors(f"member '{member.name}' on {device.name}", EnsembleError):
-            retain_freed_memory()  # as in serving: page faults would make a batch a fifth slower
-            yield
-    except EnsembleError as error:
-        pipe.send(error)
-
-
-def process_exit_error(process: Any, where: str, activity: str = "profiling") -> EnsembleError:
-    """Return the error for a process that exited without a result."""
-    process.join()
-    code = process.exitcode or 0
-    if code == -signal.SIGKILL:
-        return OutOfMemoryError(f"{where}: the {activity} process was killed, most likely for lack of memory")
-    return ModelInvalidError(f"{where}: the {activity} process {describe_exit(code)}{crash_hint(code)}")
 
 
 class BackgroundLoad:
@@ -254,39 +285,37 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
     """Load the member, then run commands: a batch size, whether to time it or to keep running it, and the turns."""
     name, cache = subject.member.name, TuningCache(store)
     cache.may_postpone = subject.is_quick
-    with reporting_errors(pipe, subject.member, device):
-        bind(device)
-        import_libraries(subject.member)
-        on_gpu = device.kind is DeviceKind.GPU
-        meter = GpuMemoryMeter(device).begin(input_mirror_bytes(subject.inputs)) if on_gpu else _CpuMemoryMeter()
-        path, prepare = verified_path(subject.model), verified_prepare_path(subject.model)
-        load = partial(load_member, subject.member, path, subject.inputs, subject.outputs, device, prepare=prepare)
-        model, loaded = load(cache=cache), 1
-        check_length(name, model, subject.inputs)
-        rows = VariedBatches(name, model, subject.inputs, subject.outputs, subject.largest, subject.rows)
-        if subject.is_quick and is_slow_to_warm_up(subject.member, path, device):
-            rows.skip_warm_up(1)  # the server checks the outputs
-        if copies == 1:
-            costs = _batch_timer(subject, device, rows, cache)
-        else:
-            costs = _fusion_timer(subject, device, model, path, copies, cache)
-        # A small fused group keeps its members as the fallback, so it holds their weights twice.
-        weights = total_model_bytes(path)
-        fused_copy = weights if on_gpu and weights <= MAX_SMALL_GROUP_BYTES // 2 else 0
-        pipe.send(meter.peak_bytes())
-        while True:
-            size, measure, turns = pipe.recv()
-            while loaded < turns:
-                rows.add_copy(load(cache=cache))
-                loaded += 1
-            if measure:
-                found = {**costs(size), "engine": ",".join(cache.list_active())}
-                pipe.send({**found, "memoryBytes": meter.peak_bytes() + fused_copy, **meter.extra_fields()})
-                continue
-            compute = rows.batch(size)
-            pipe.send(size)
-            while not pipe.poll():
-                compute()
+    import_libraries(subject.member)
+    on_gpu = device.kind is DeviceKind.GPU
+    meter = GpuMemoryMeter(device).begin(input_mirror_bytes(subject.inputs)) if on_gpu else _CpuMemoryMeter()
+    path, prepare = verified_path(subject.model), verified_prepare_path(subject.model)
+    load = partial(load_member, subject.member, path, subject.inputs, subject.outputs, device, prepare=prepare)
+    model, loaded = load(cache=cache), 1
+    check_length(name, model, subject.inputs)
+    rows = VariedBatches(name, model, subject.inputs, subject.outputs, subject.largest, subject.rows)
+    if subject.is_quick and is_slow_to_warm_up(subject.member, path, device):
+        rows.skip_warm_up(1)  # the server checks the outputs
+    if copies == 1:
+        costs = _batch_timer(subject, device, rows, cache)
+    else:
+        costs = _fusion_timer(subject, device, model, path, copies, cache)
+    # A small fused group keeps its members as the fallback, so it holds their weights twice.
+    weights = total_model_bytes(path)
+    fused_copy = weights if on_gpu and weights <= MAX_SMALL_GROUP_BYTES // 2 else 0
+    pipe.send(meter.peak_bytes())
+    while True:
+        size, measure, turns = pipe.recv()
+        while loaded < turns:
+            rows.add_copy(load(cache=cache))
+            loaded += 1
+        if measure:
+            found = {**costs(size), "engine": ",".join(cache.list_active())}
+            pipe.send({**found, "memoryBytes": meter.peak_bytes() + fused_copy, **meter.extra_fields()})
+            continue
+        compute = rows.batch(size)
+        pipe.send(size)
+        while not pipe.poll():
+            compute()
 
 
 def _fusion_timer(

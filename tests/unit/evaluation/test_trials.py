@@ -5,7 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from ensemble_runtime.evaluation import trials
 from ensemble_runtime.evaluation.trials import _time_warm_rows
+from ensemble_runtime.profiling.processes import read_process_memory
+from support.evaluation import make_config
 
 
 class CompilingModel:
@@ -35,3 +38,20 @@ def test_compilation_is_not_counted_and_slow_batches_are_repeated_only_once() ->
 
     assert _time_warm_rows(model, batches, first_times, lambda: model.now) == pytest.approx(0.1)
     assert model.rows == 10
+
+
+def measure_retained_mebibytes(*_: object) -> float:
+    blocks = [bytearray(2**24) for _ in range(8)]
+    allocated = read_process_memory()["RssAnon"]
+    del blocks
+    return 128 - (allocated - read_process_memory()["RssAnon"]) / 2**20
+
+
+@pytest.mark.lengthy
+def test_trial_retains_freed_memory_as_a_server_does(monkeypatch, tmp_path) -> None:
+    """Otherwise each batch would pay for page faults that serving does not have."""
+    monkeypatch.setattr(trials, "_run_trial", measure_retained_mebibytes)
+    config = make_config({"shape": [2]})
+    trial = trials.Trial(config.members[0], None, np.arange(1))
+    (retained,) = trials.run_trials(config, tmp_path, [trial], lambda *_: None)
+    assert retained > 120
