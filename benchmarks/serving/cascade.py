@@ -15,6 +15,7 @@ import numpy as np
 import onnxruntime
 import requests
 from numpy.typing import NDArray
+from scipy.stats import binomtest
 from torch import nn
 
 from benchmarks.harness.common import Effort, Report, alternate, main, progress, ratio
@@ -26,8 +27,8 @@ from benchmarks.serving.cascade_members import SIDE, Labels, Rows, convolutional
 from ensemble_runtime.commands.evaluation import EvaluatedMember
 from ensemble_runtime.config import Cascade, Combination, Datatype, Hosting, Rule, RuntimeConfig, SameAnswer, TensorSpec
 from ensemble_runtime.config.combination import default_stages
-from ensemble_runtime.evaluation.cascade_search import CalibratedCascade, CascadeSearch, loss_p_value
-from ensemble_runtime.evaluation.evaluator import split_member_cost
+from ensemble_runtime.evaluation.cascade_fitting import CascadeFitter
+from ensemble_runtime.evaluation.configurations import Configuration, Option
 from ensemble_runtime.evaluation.selection import MemberOutputs
 
 INPUT = TensorSpec(name="x", datatype=Datatype.FP32, shape=(SIDE * SIDE,))
@@ -108,12 +109,14 @@ class Ensemble:
         stages = default_stages(Rule.SOFT_VOTE, dict.fromkeys(seconds, 1.0), seconds)
         return Cascade(same_answer=SameAnswer.ALWAYS, stages=stages)
 
-    def found(self, agreement: float) -> CalibratedCascade:
+    def found(self, agreement: float) -> Configuration:
         """Tune a cascade as `ensemblectl evaluate --labels` would."""
-        costs = [split_member_cost(cost) for cost in self.costs.values()]
-        found = CascadeSearch(self.members, costs, self.labels).find(agreement, keep_accuracy=True)
-        assert found is not None  # there are enough rows
-        return found
+        options = [
+            Option(cost.seconds, [values], cost.batch_seconds, cost.batch_size)
+            for cost, values in zip(self.costs.values(), self.members.values, strict=True)
+        ]
+        fitter = CascadeFitter(self.served(None, min(SIZES)), options, self.labels, agreement)
+        return fitter.fit(agreement, keeps_accuracy=True)
 
     def agreeing(self) -> Cascade:
         """Return the cascade for the target agreement."""
@@ -173,7 +176,7 @@ def compared(suite: Suite, ensemble: Ensemble, images: Rows, labels: Labels, eff
             f"{median(rates[side]):.0f}",
             "" if whole else f"{gain:.2f}",
             f"{asked[side]:.1f} of {len(seconds)}",
-            f"{(classes[side] == classes['all']).mean():.2%}",
+            f"{(classes[side] == classes['none']).mean():.2%}",
             f"{(classes[side] == labels).mean():.1%}" + ("" if whole else f" ({paired(classes, side, labels)})"),
             *(f"{own:.0f}" for own in tails[side]),
         ])  # fmt: skip
@@ -197,7 +200,8 @@ def at_best_size(stack: ExitStack, ensemble: Ensemble, cascade: Cascade | None, 
 def paired(classes: Mapping[str, Labels], side: str, labels: Labels) -> str:
     """Report whether a variant is significantly less accurate than the full ensemble."""
     own, whole = classes[side] == labels, classes["none"] == labels
-    chance = loss_p_value(int((whole & ~own).sum()), int((own & ~whole).sum()))
+    changed = max(1, int((own != whole).sum()))
+    chance = binomtest(int((whole & ~own).sum()), changed, alternative="greater").pvalue
     return "within chance" if chance > CHANCE else "lower"
 
 

@@ -849,7 +849,7 @@ def evaluate(
             min=0.51,
             max=0.9999,
             help="Find a cascade that returns the full ensemble's class for this share of rows, e.g. 0.995. Default: "
-            "the manifest's `combination.cascade.agreement`.",
+            "the manifest's `combination.cascade.agreement`. For scans: the Dice that each case must reach.",
         ),
     ] = None,
     write: Annotated[

@@ -26,6 +26,7 @@ _VERDICTS = {
     "passed": "passed",
     "disagrees": "bound below the target",
     "worse": "significantly worse on the labels",
+    "marginal": "too close to a loss on the labels",
     "failed": "a member failed",
     "untested": "not reached",
 }

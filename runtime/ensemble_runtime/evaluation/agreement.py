@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -16,10 +17,9 @@ from ensemble_runtime.compare.comparators import compare_labels, compare_values,
 from ensemble_runtime.config import OutputKind, Predictions, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.combination import default_stages
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.evaluation.cascade_search import (
+from ensemble_runtime.evaluation.cascade_simulation import (
     cascade_outputs,
     encode_members,
-    max_disagreements,
     simulate_cascade,
 )
 from ensemble_runtime.evaluation.metrics import Array, Metric, mean_per_row
@@ -30,7 +30,7 @@ Outputs = Sequence[Array]
 """One array (rows, *shape) for each output of the manifest."""
 
 CONFIDENCE = 0.95
-"""The confidence level of `max_disagreements`."""
+"""The confidence level of `is_established`."""
 _BOUND_DIGITS = 4
 _MIN_RELATIVE_SPREAD = 1e-3
 """The spread of a value that is nearly constant, as a share of its magnitude."""
@@ -160,9 +160,12 @@ def measure_labels(config: RuntimeConfig, spec: TensorSpec, truth: Array, served
 
 
 def is_established(agreement: float, disagreeing: int, rows: int) -> bool:
-    """Return whether the counts show at least this agreement, with `CONFIDENCE`."""
-    most = max_disagreements(rows, 1 - agreement)
-    return most is not None and disagreeing <= most
+    """Return whether the counts show at least this agreement, with `CONFIDENCE` (exact binomial test)."""
+    p_value = 0.0
+    for count in range(disagreeing + 1):
+        log_combinations = math.lgamma(rows + 1) - math.lgamma(count + 1) - math.lgamma(rows - count + 1)
+        p_value += math.exp(log_combinations + count * math.log1p(-agreement) + (rows - count) * math.log(agreement))
+    return p_value <= 1 - CONFIDENCE
 
 
 def find_lower_bound(disagreeing: int, rows: int) -> float:

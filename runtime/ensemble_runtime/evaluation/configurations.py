@@ -1,14 +1,14 @@
-"""The ways to serve an ensemble among which `optimize` chooses, and their results on stored outputs. Pure."""
+"""The ways to serve an ensemble among which a search chooses, and their results on stored outputs. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
 
-from ensemble_runtime.config import Cascade, RuntimeConfig
+from ensemble_runtime.config import Cascade, Certainty, RuntimeConfig
 from ensemble_runtime.evaluation.agreement import OfflineCombiner, Outputs
 from ensemble_runtime.evaluation.metrics import Array
 
@@ -18,11 +18,28 @@ Selection = tuple[int | None, ...]
 
 @dataclass(frozen=True)
 class Option:
-    """A variant of a member, with its outputs for the search rows."""
+    """A variant of a member, with its cost and its outputs."""
 
     seconds: float
-    """The device time per row."""
+    """The device time per row, in full batches."""
     outputs: Outputs
+    single_row_seconds: float = 0.0
+    """The time of a batch of one row, or 0 if it is unknown."""
+    batch_size: int = 1
+
+    def select_rows(self, rows: Array | slice) -> Option:
+        """Return this variant with only some of its rows."""
+        return replace(self, outputs=[values[rows] for values in self.outputs])
+
+    def estimate_seconds(self, shares: Array) -> Array:
+        """Return the time per incoming row if these shares of the rows reach the member, in smaller batches."""
+        if self.batch_size == 1:
+            return shares * self.seconds
+        per_batch = (self.single_row_seconds - self.seconds) / (1 - 1 / self.batch_size)
+        per_batch = min(max(per_batch, 0.0), self.seconds * self.batch_size)
+        per_row = self.seconds - per_batch / self.batch_size
+        seconds: Array = shares * per_row + np.minimum(shares, 1 / self.batch_size) * per_batch
+        return seconds
 
 
 @dataclass(frozen=True)
@@ -33,7 +50,9 @@ class Configuration:
     stages: tuple[tuple[int, ...], ...] = ()
     """The members of each stage. Without stages, the manifest's own cascade applies, if it has one."""
     thresholds: tuple[float, ...] = ()
-    """The margin at which a row exits, for each stage but the last."""
+    """The confidence at which a row exits, for each stage but the last."""
+    certainty: Certainty = Certainty.MARGIN
+    """The confidence measure of the thresholds."""
 
     @property
     def kept(self) -> dict[int, int]:
@@ -62,7 +81,11 @@ class Simulator:
         members = tuple(self._members[member] for member in configuration.kept)
         if len(members) == len(self._members) and not configuration.stages:
             return self._complete.combine(outputs)
-        cascade = Cascade(stages=self.name_stages(configuration), thresholds=configuration.thresholds)
+        cascade = Cascade(
+            stages=self.name_stages(configuration),
+            thresholds=configuration.thresholds,
+            thresholds_of=configuration.certainty,
+        )
         combination = self._config.combination.model_copy(update={"cascade": cascade if cascade.stages else None})
         config = self._config.model_copy(update={"members": members, "combination": combination})
         return OfflineCombiner(config, self._model, self._costs).combine(outputs)

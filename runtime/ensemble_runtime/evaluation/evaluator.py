@@ -12,22 +12,17 @@ import numpy as np
 from ensemble_runtime.combine.class_scores import ClassScores
 from ensemble_runtime.combine.links import apply_link
 from ensemble_runtime.combine.outputs import combine_outputs
-from ensemble_runtime.commands.evaluation import EvaluatedMember, EvaluationRequest
-from ensemble_runtime.config import OutputKind, Predictions
+from ensemble_runtime.commands.evaluation import EvaluationRequest
+from ensemble_runtime.config import Member, OutputKind, Predictions, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.combination import can_cascade, default_stages
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import DataError, ManifestError
 from ensemble_runtime.evaluation.agreement import find_finite_rows
-from ensemble_runtime.evaluation.cascade_search import (
-    CalibratedCascade,
-    CascadeSearch,
-    MemberCost,
-    cascade_outputs,
-    encode_members,
-    rows_needed,
-    simulate_cascade,
-)
+from ensemble_runtime.evaluation.cascade_fitting import CascadeFitter
+from ensemble_runtime.evaluation.cascade_simulation import encode_members, simulate_cascade
+from ensemble_runtime.evaluation.configurations import Configuration, Option
 from ensemble_runtime.evaluation.metrics import Array, Metric, calibration
+from ensemble_runtime.evaluation.precision import count_rows_needed
 from ensemble_runtime.evaluation.selection import MIN_ROWS, MemberOutputs, find_frontier, fit_weights
 from ensemble_runtime.evaluation.tasks import make_task
 from ensemble_runtime.members.postprocess import softmax
@@ -38,13 +33,6 @@ _MAX_MISMATCH = 0.01
 """The share of recombined values that may differ from the served ones, because rounding breaks ties differently."""
 _AGREEMENTS = (0.999, 0.995, 0.99, 0.98, 0.95)
 """The target agreements for which the report lists a cascade."""
-
-
-def split_member_cost(member: EvaluatedMember) -> MemberCost:
-    """Split a member's cost into a part per row and a part per batch."""
-    fixed = (member.batch_seconds - member.seconds) / (1 - 1 / member.batch_size) if member.batch_size > 1 else 0.0
-    fixed = min(max(fixed, 0.0), member.seconds * member.batch_size)
-    return MemberCost(member.seconds - fixed / member.batch_size, fixed, member.batch_size)
 
 
 def evaluate(request: EvaluationRequest) -> dict[str, Any]:
@@ -70,7 +58,7 @@ class _Evaluation:
         self._subsets_skipped = request.subsets_skipped
         self._costs = [member.seconds for member in request.members]
         self._targets = None if request.agreement is None else (request.agreement, request.eased)
-        self._member_costs = [split_member_cost(member) for member in request.members]
+        self._requested_members = request.members
         self._rule, self._truth = request.combination, arrays.get("truth")
         self._members = MemberOutputs(arrays["members"], tuple(m.weight for m in request.members), self._rule)
         self._outputs = [request.output, *(x for x in request.dependents if x.kind is OutputKind.VARIANCE)][:2]
@@ -106,25 +94,44 @@ class _Evaluation:
             found["frontier"] = self._frontier()
         if has_costs and self._can_cascade():
             found["cascade"] = self._cascade()
-            search = CascadeSearch(self._encoded_members, self._member_costs, self._truth)
-            staged = (self._describe_cascade(search.find(agreement), agreement) for agreement in _AGREEMENTS)
-            found["cascades"] = [cascade for cascade in staged if cascade]
+            targets = [target for target in _AGREEMENTS if self._has_rows_for(target)]
+            found["cascades"] = [self._describe_cascade(self._fitter.fit(target), target) for target in targets]
             if self._targets is not None:
-                found["wanted"] = self._requested_cascade(search, *self._targets)
+                found["wanted"] = self._requested_cascade(*self._targets)
         return found | (self._weights() if self._truth is not None else {})
 
     def _can_cascade(self) -> bool:
         # The stages of a cascade see rows, so the results of items cannot calibrate it.
         return len(self._names) > 1 and not self._are_items and can_cascade(self._rule, self._outputs[0])
 
-    @cached_property
-    def _class_scores(self) -> ClassScores:
-        derived = [spec for spec in self._dependents if spec.rule is None]
-        return ClassScores([self._outputs[0], *derived], self._rule)
+    def _has_rows_for(self, agreement: float) -> bool:
+        return len(self._predictions) >= count_rows_needed(agreement, is_joint=True)
 
     @cached_property
-    def _encoded_members(self) -> MemberOutputs:
-        return encode_members(self._class_scores, self._members.values, self._members.weights)
+    def _labels(self) -> list[TensorSpec]:
+        """The outputs that turn the combined scores into a class."""
+        return [spec for spec in self._dependents if spec.kind is OutputKind.LABEL and spec.rule is None]
+
+    @cached_property
+    def _options(self) -> list[Option]:
+        # Labels follow from the combined scores, so the members' own are not read.
+        labels = [np.zeros((len(self._predictions), *spec.shape), spec.numpy) for spec in self._labels]
+        return [
+            Option(member.seconds, [values, *labels], member.batch_seconds, member.batch_size)
+            for member, values in zip(self._requested_members, self._members.values, strict=True)
+        ]
+
+    @cached_property
+    def _fitter(self) -> CascadeFitter:
+        # Stored outputs have no models or devices, and the search reads none.
+        members = [Member.model_construct(name=x.name, weight=x.weight) for x in self._requested_members]  # type: ignore[call-arg]
+        config = RuntimeConfig.model_construct(  # type: ignore[call-arg]
+            members=tuple(members),
+            outputs=(self._outputs[0], *self._labels),
+            combination=self._rule.model_copy(update={"cascade": None}),
+        )
+        targets = _AGREEMENTS if self._targets is None else (*_AGREEMENTS, self._targets[0])
+        return CascadeFitter(config, self._options, self._truth, min(targets))
 
     def _choose_metric(self, name: str | None) -> Metric:
         valid = {metric.name: metric for metric in self._metrics if metric.higher_is_better is not None}
@@ -209,40 +216,37 @@ class _Evaluation:
         costs = dict(zip(self._names, self._costs, strict=True))
         stages = default_stages(self._members.combination.rule, weights, costs)
         positions = [[self._names.index(name) for name in stage] for stage in stages]
-        ran, _ = simulate_cascade(self._encoded_members, positions)
+        scores = ClassScores([self._outputs[0], *self._labels], self._rule)
+        ran, _ = simulate_cascade(encode_members(scores, self._members.values, self._members.weights), positions)
         seconds = float(ran.mean(axis=1) @ np.array(self._costs))
         return {"membersPerRow": float(ran.sum(axis=0).mean()), "secondsPerRow": seconds}
 
-    def _describe_cascade(self, found: CalibratedCascade | None, agreement: float) -> dict[str, Any] | None:
-        """Describe the cascade that was found for an agreement."""
-        if found is None:
-            return None
-        scores = cascade_outputs(self._encoded_members, found.stages, found.last)
-        predictions = self._class_scores.to_outputs(scores)[0]
-        seconds = sum(
-            self._member_costs[member].of(share)
-            for stage, share in zip(found.stages, found.reached, strict=True)
-            for member in stage
-        )
+    def _describe_cascade(self, cascade: Configuration, agreement: float) -> dict[str, Any]:
+        served, loads = self._fitter.simulate(cascade)
+        seconds = sum(option.estimate_seconds(load) for option, load in zip(self._options, loads, strict=True))
         return {
             "agreement": agreement,
-            "stages": [[self._names[member] for member in stage] for stage in found.stages],
-            "thresholds": list(found.thresholds),
-            "thresholdsOf": found.certainty.value,
-            "reached": list(found.reached),
-            "membersPerRow": sum(len(s) * share for s, share in zip(found.stages, found.reached, strict=True)),
-            "secondsPerRow": seconds,
-            "underLoad": None if found.eased is None else list(found.eased),
-        } | self._compare(self._metric.measure(self._task.arrange([predictions])))
+            "stages": [[self._names[member] for member in stage] for stage in cascade.stages],
+            "thresholds": list(cascade.thresholds),
+            "thresholdsOf": cascade.certainty.value,
+            "reached": [float(loads[stage[0]]) for stage in cascade.stages],
+            "membersPerRow": float(loads.sum()),
+            "secondsPerRow": float(seconds),
+            "underLoad": None,
+        } | self._compare(self._metric.measure(self._task.arrange(served[:1])))
 
-    def _requested_cascade(self, search: CascadeSearch, agreement: float, eased: float | None) -> dict[str, Any]:
+    def _requested_cascade(self, agreement: float, eased: float | None) -> dict[str, Any]:
         """Describe the requested cascade, or the number of rows needed to find it."""
-        # If both targets are equal, only the under-load thresholds were requested.
-        keep_accuracy = agreement != eased and self._truth is not None
-        found = self._describe_cascade(search.find(agreement, eased, keep_accuracy=keep_accuracy), agreement)
-        if found is None:
-            return {"agreement": agreement, "rowsNeeded": rows_needed(agreement)}
-        return found | {"keepsAccuracy": keep_accuracy}
+        if not self._has_rows_for(agreement):
+            return {"agreement": agreement, "rowsNeeded": count_rows_needed(agreement, is_joint=True)}
+        is_only_under_load = agreement == eased
+        keeps_accuracy = self._truth is not None and not is_only_under_load
+        cascade = self._fitter.fit(agreement, keeps_accuracy=keeps_accuracy)
+        description = self._describe_cascade(cascade, agreement) | {"keepsAccuracy": keeps_accuracy}
+        if eased is not None:
+            relaxed = cascade if is_only_under_load else self._fitter.relax(cascade, eased)
+            description["underLoad"] = list(relaxed.thresholds)
+        return description
 
     def _weights(self) -> dict[str, Any]:
         """Return the fitted weights with their cross-validated score, or the reason why there are none."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import product
 
 import numpy as np
@@ -16,7 +17,7 @@ import numpy as np
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.evaluation.agreement import Agreement, Outputs
-from ensemble_runtime.evaluation.cascade_tuning import CascadeTuner, Estimate
+from ensemble_runtime.evaluation.cascade_tuning import CascadeTuner, Estimate, choose_tuner
 from ensemble_runtime.evaluation.configurations import Configuration, Option, Selection, Simulator, find_frontier
 from ensemble_runtime.evaluation.precision import MAX_STEP_RATIO, MAX_TIME_RATIO, order_choices
 
@@ -47,13 +48,17 @@ class SearchProblem:
     min_members: int
     tunes_cascade: bool
 
+    @cached_property
+    def tuner(self) -> CascadeTuner:
+        """The estimator of cascades, if the ensemble supports them."""
+        return choose_tuner(self.config, self.options, self.references)
+
 
 def order_configurations(problem: SearchProblem) -> list[Configuration]:
     """Return ever cheaper configurations, each with the least estimated error for its cost."""
     selections = [selection for selection in _list_selections(problem) if _is_allowed(problem, selection)]
     if problem.tunes_cascade:
-        tuner = CascadeTuner(problem.config, problem.options, [option.outputs for option in problem.references])
-        estimates = [estimate for selection in selections for estimate in tuner.list_estimates(selection)]
+        estimates = [estimate for selection in selections for estimate in problem.tuner.list_estimates(selection)]
     else:
         estimates = [_estimate(problem, selection) for selection in selections]
     seconds = np.array([estimate[0] for estimate in estimates])

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 Array = NDArray[Any]
 
-_STANDARD_ERRORS = 2.0
+STANDARD_ERRORS = 2.0
 _JACKKNIFE_GROUPS = 20
 _BINS = 10
 _ROUNDING = 0.02
@@ -53,8 +53,8 @@ class Metric:
         score = self.reduce(statistics)
         return math.inf if math.isnan(score) else -score if self.higher_is_better else score
 
-    def is_within_chance(self, statistics: Array, others: Array) -> bool:
-        """Return whether two results for the same rows differ by at most two standard errors.
+    def is_within_chance(self, statistics: Array, others: Array, standard_errors: float = STANDARD_ERRORS) -> bool:
+        """Return whether two results for the same rows differ by at most `standard_errors`.
 
         Metrics that are not a mean over the rows use a delete-a-group jackknife.
         """
@@ -68,7 +68,7 @@ class Metric:
             differences = whole + (count - 1) * (np.mean(partial) - np.array(partial))
         if len(differences) < 2:
             return True
-        return not abs(differences.mean()) > _STANDARD_ERRORS * differences.std(ddof=1) / np.sqrt(len(differences))
+        return not abs(differences.mean()) > standard_errors * differences.std(ddof=1) / np.sqrt(len(differences))
 
 
 def mean_per_row(values: Array) -> Array:

@@ -7,6 +7,7 @@ how far along that sequence to go, so a poor sequence can only cost speed.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,7 @@ from ensemble_runtime.commands.evaluation import OptimizationRequest, SearchScop
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.evaluation.agreement import CONFIDENCE, Agreement, Outputs, find_finite_rows, select_measure
 from ensemble_runtime.evaluation.configurations import Configuration, Option, Simulator
-from ensemble_runtime.evaluation.held_out_test import PASSED, HeldOutTest, Labels
+from ensemble_runtime.evaluation.held_out_test import PASSED, HeldOutTest, Labels, Outcome, choose_step, judge_steps
 from ensemble_runtime.evaluation.joint_search import SearchProblem, order_configurations
 from ensemble_runtime.evaluation.metrics import Array
 from ensemble_runtime.evaluation.precision import count_test_rows_needed, order_choices, split_rows
@@ -162,7 +163,7 @@ class _Optimization:
         self._rows["test"] = self._rows["test"][: limit if steps else 0]
 
     def _test(self, steps: Sequence[Configuration], *, measures_all: bool) -> list[dict[str, Any]]:
-        """Test the steps in order, up to the first that fails. With `measures_all`, the others are measured too."""
+        """Test the steps in order, until the test ends. With `measures_all`, the others are measured too."""
         if not steps:
             return []
         rows = self._rows["test"]
@@ -175,24 +176,25 @@ class _Optimization:
         if measures_all:
             self._runner.measure(self._list_variants(*steps), rows, "testing the other precisions")
 
+        @functools.cache
+        def measure_step(index: int) -> Outcome | None:
+            return self._test_step(test, steps[index], f"testing candidate {index + 1} of {len(steps)}")
+
+        verdicts = judge_steps(map(measure_step, range(len(steps))), self._request.agreement)
         results = []
-        has_ended = False
-        for number, step in enumerate(steps, 1):
-            result: dict[str, Any] = {}
-            if measures_all or not has_ended:
-                result = self._test_step(test, step, f"testing candidate {number} of {len(steps)}")
-            if has_ended:
-                result["verdict"] = "untested"
-            has_ended = result["verdict"] != PASSED
-            results.append(result)
+        for index in range(len(steps)):
+            is_tested = index < len(verdicts)
+            result = {"verdict": verdicts[index] if is_tested else "untested"}
+            outcome = measure_step(index) if is_tested or measures_all else None
+            results.append(result if outcome is None else result | outcome.describe())
         return results
 
-    def _test_step(self, test: HeldOutTest, step: Configuration, activity: str) -> dict[str, Any]:
+    def _test_step(self, test: HeldOutTest, step: Configuration, activity: str) -> Outcome | None:
         variants = self._list_variants(step)
         has_failed = any(variant.skipped for variant in variants)
         if has_failed or self._runner.measure(variants, self._rows["test"], activity):
-            return {"verdict": "failed"}
-        return test.judge(self._combine(step, self._rows["test"])[0])
+            return None
+        return test.measure(step, self._combine(step, self._rows["test"])[0])
 
     def _list_variants(self, *steps: Configuration) -> list[Variant]:
         """Return the distinct variants of some configurations; for one, in the order of its members."""
@@ -213,12 +215,12 @@ class _Optimization:
             candidate = self._describe_step(step, "test" if "agreement" in test else "search")
             candidates.append(candidate | {"speedup": full["secondsPerRow"] / candidate["secondsPerRow"]} | test)
 
-        passed = sum(test["verdict"] == PASSED for test in tests)
+        best = choose_step([test["verdict"] for test in tests])
         chosen = self._references
         result = full | {"speedup": 1.0, "agreement": 1.0, "agreementLowerBound": 1.0}
-        if passed:
-            chosen = self._list_variants(steps[passed - 1])
-            result = {k: v for k, v in candidates[passed - 1].items() if k not in ("precisions", "verdict", "rows")}
+        if best is not None:
+            chosen = self._list_variants(steps[best])
+            result = {k: v for k, v in candidates[best].items() if k not in ("precisions", "verdict", "rows")}
         elif tests and "metric" in tests[0]:
             result["metric"] = tests[0]["metric"] | {"optimized": tests[0]["metric"]["fp32"]}
         return {
@@ -228,7 +230,7 @@ class _Optimization:
             "fp32MemoryBytes": full["memoryBytes"],
             "members": [_describe_member(own, chosen) for own in self._variants],
             "candidates": candidates,
-            "chosen": passed - 1 if passed else None,
+            "chosen": best,
         }
 
     def _describe_terms(self) -> dict[str, Any]:
@@ -252,6 +254,7 @@ class _Optimization:
             description["cascade"] = {
                 "stages": self._simulator.name_stages(step),
                 "thresholds": step.thresholds,
+                "thresholdsOf": step.certainty.value,
                 "reached": [round(load_of[stage[0]], 4) for stage in step.stages],
             }
         return description

@@ -1,4 +1,4 @@
-"""Splits the rows of `optimize`, and orders combinations of precisions by their cost and their error. Pure."""
+"""Splits the rows of a search, and orders combinations of precisions by their cost and their error. Pure."""
 
 from __future__ import annotations
 
@@ -29,29 +29,36 @@ def count_test_rows_needed(agreement: float) -> int:
     return math.ceil(math.log(1 - CONFIDENCE) / math.log(agreement))
 
 
+def count_rows_needed(agreement: float, *, is_joint: bool) -> int:
+    """Return the fewest rows that leave enough for the test."""
+    needed = count_test_rows_needed(agreement)
+    return next(total for total in count(needed) if total - _count_untested_rows(total, is_joint) >= needed)
+
+
+def _count_calibration_rows(total: int) -> int:
+    return min(max(total // _SAMPLE_DIVISOR, _MIN_SAMPLE_ROWS), _MAX_SAMPLE_ROWS)
+
+
+def _count_untested_rows(total: int, is_joint: bool) -> int:
+    joint = min(total // _JOINT_DIVISOR, _MAX_JOINT_ROWS) if is_joint else 0
+    return max(2 * _count_calibration_rows(total), joint)
+
+
 def split_rows(rows: int, agreement: float, max_rows: int | None = None, *, is_joint: bool = False) -> dict[str, Array]:
     """Return disjoint random sets of row indices for `calibration`, `search` and `test`, the same for any target.
 
     Raises:
         DataError: Too few rows remain for the test.
     """
-
-    def count_calibration_rows(total: int) -> int:
-        return min(max(total // _SAMPLE_DIVISOR, _MIN_SAMPLE_ROWS), _MAX_SAMPLE_ROWS)
-
-    def count_untested_rows(total: int) -> int:
-        joint = min(total // _JOINT_DIVISOR, _MAX_JOINT_ROWS) if is_joint else 0
-        return max(2 * count_calibration_rows(total), joint)
-
     order = np.random.default_rng(0).permutation(rows)[:max_rows]  # data is often sorted by class
-    needed = count_test_rows_needed(agreement)
-    if len(order) - count_untested_rows(len(order)) < needed:
-        least = next(total for total in count(needed) if total - count_untested_rows(total) >= needed)
+    untested = _count_untested_rows(len(order), is_joint)
+    if len(order) - untested < count_test_rows_needed(agreement):
+        least = count_rows_needed(agreement, is_joint=is_joint)
         raise DataError(
             f"{'data' if len(order) == rows else '--max-rows'}: {len(order):,} rows are too few to establish an "
             f"agreement of {agreement:g}; use at least {least:,}, better {3 * least:,}, or lower --agreement"
         )
-    bounds = [count_calibration_rows(len(order)), count_untested_rows(len(order))]
+    bounds = [_count_calibration_rows(len(order)), untested]
     return dict(zip(("calibration", "search", "test"), np.split(order, bounds), strict=True))
 
 

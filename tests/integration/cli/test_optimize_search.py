@@ -89,6 +89,19 @@ def test_written_cascade_agrees_on_unseen_rows_and_outputs_are_reused(folder: Pa
     assert agreement > 0.97 and agreement == pytest.approx(report["agreement"], abs=0.02)
 
 
+def test_agreement_means_the_same_in_evaluate_and_optimize(folder: Path) -> None:
+    """Both choose the same cascade from the same rows and labels, and both need the same number of rows."""
+    optimize = ("optimize", "full.yaml", *DATA, "--search", "cascade", "--agreement")
+    evaluate = ("evaluate", "full.yaml", *DATA, "--agreement")
+    optimized = run_json(folder, *optimize, "0.98")[0]["cascade"]
+    evaluated = run_json(folder, *evaluate, "0.98")[0]["wanted"]
+    for key in ("stages", "thresholds", "thresholdsOf"):
+        assert evaluated[key] == optimized[key]
+
+    needed = run_json(folder, *evaluate, "0.9999")[0]["wanted"]["rowsNeeded"]
+    assert f"at least {needed:,}," in run(folder, *optimize, "0.9999").stderr
+
+
 @pytest.mark.slow
 def test_changed_model_or_data_is_run_again(folder: Path) -> None:
     manifest = yaml.safe_load((folder / "full.yaml").read_text())

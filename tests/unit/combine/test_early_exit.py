@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from ensemble_runtime.combine.early_exit import StagedSum
 from ensemble_runtime.combine.rules.registry import make_accumulator
 from ensemble_runtime.config import Certainty, Combination, Predictions, Rule
-from ensemble_runtime.evaluation.cascade_search import cascade_outputs, simulate_cascade
+from ensemble_runtime.evaluation.cascade_simulation import cascade_outputs, simulate_cascade
 from ensemble_runtime.evaluation.selection import MemberOutputs
 
 RULES = [Rule.MEAN, Rule.WEIGHTED_MEAN, Rule.SOFT_VOTE, Rule.HARD_VOTE, Rule.GEOMETRIC_MEAN]

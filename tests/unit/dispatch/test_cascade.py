@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
-from itertools import pairwise, product
+from itertools import pairwise
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -29,8 +29,11 @@ from ensemble_runtime.dispatch.port import (
     RequestOptions,
     Verdict,
 )
-from ensemble_runtime.evaluation.cascade_search import MemberCost, make_candidates
+from ensemble_runtime.evaluation.cascade_simulation import simulate_cascade
+from ensemble_runtime.evaluation.cascade_tuning import CascadeTuner
+from ensemble_runtime.evaluation.configurations import Option
 from ensemble_runtime.evaluation.selection import MemberOutputs as EvaluatedMembers
+from support.evaluation import make_config
 
 CLASSES = 3
 NAMES = ("a", "b", "c", "d", "e")
@@ -209,23 +212,26 @@ def test_rows_exit_when_confidence_exceeds_threshold(
 def test_rows_reach_the_members_that_evaluation_predicts(loop: asyncio.AbstractEventLoop, certainty: Certainty) -> None:
     values = said(np.random.default_rng(8), 60, 1.0)
     known = EvaluatedMembers(values, (1.0,) * len(NAMES), Combination(rule=Rule.SOFT_VOTE))
-    plans = [p for p in make_candidates(known, [MemberCost(1.0)] * len(NAMES), None) if p.certainty is certainty]
+    config = make_config({"shape": values.shape[2:]}, members=NAMES, rule=Rule.SOFT_VOTE)
+    tuner = CascadeTuner(config, [[Option(1.0, [own])] for own in values], [[own] for own in values], certainty)
+    plans = [plan for _, _, plan in tuner.list_estimates((0,) * len(NAMES)) if plan.stages]
     stopped = set()
-    for plan, step in product(plans[::3], (0, 30, 60, 90)):
+    for plan in plans[:: 1 + len(plans) // 30]:
+        _, last = simulate_cascade(known, plan.stages, plan.thresholds, certainty)
         stages = tuple(tuple(NAMES[member] for member in stage) for stage in plan.stages)
         document = Document(
-            agreement=0.9, stages=stages, thresholds=plan.thresholds(step), thresholds_of=certainty, audit=0.0
+            agreement=0.9, stages=stages, thresholds=plan.thresholds, thresholds_of=certainty, audit=0.0
         )
         cascade, together = CascadePipeline(Members(document), loop), Rows(values)
         ask(cascade, together)
         alone = [Rows(values[:, row : row + 1]) for row in range(10)]
         for row in alone:
             ask(cascade, row)
-        foreseen = np.array([plan.last(step) >= stage for stage in range(len(stages))])
+        foreseen = np.array([last >= stage for stage in range(len(stages))])
         for stage, members in enumerate(plan.stages):
             assert (together.asked[list(members)] == foreseen[stage]).all()
             assert all((row.asked[list(members)] == foreseen[stage, i]).all() for i, row in enumerate(alone))
-        stopped |= set(plan.last(step).tolist())
+        stopped |= set(last.tolist())
     assert stopped == {0, 1, 2}
 
 

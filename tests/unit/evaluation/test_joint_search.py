@@ -14,7 +14,7 @@ from scipy.special import softmax
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.evaluation.agreement import Agreement, Outputs
 from ensemble_runtime.evaluation.configurations import Configuration, Option, Simulator, find_frontier
-from ensemble_runtime.evaluation.held_out_test import PASSED, HeldOutTest, Labels
+from ensemble_runtime.evaluation.held_out_test import HeldOutTest, Labels, Outcome, choose_step, judge_steps
 from ensemble_runtime.evaluation.joint_search import SearchProblem, order_configurations
 from ensemble_runtime.evaluation.precision import split_rows
 from support.evaluation import make_config
@@ -58,12 +58,9 @@ class Population:
     def choose(self, steps: list[Configuration], rows: Any) -> Configuration | None:
         expected, _ = self.serve(None, rows)
         test = HeldOutTest(self.config, Agreement(self.config, 0.05, expected), TARGET, expected)
-        chosen = None
-        for step in steps:
-            if test.judge(self.serve(step, rows)[0])["verdict"] != PASSED:
-                break
-            chosen = step
-        return chosen
+        outcomes = (test.measure(step, self.serve(step, rows)[0]) for step in steps)
+        chosen = choose_step(judge_steps(outcomes, TARGET))
+        return None if chosen is None else steps[chosen]
 
     def measure_truth(self, step: Configuration | None) -> tuple[float, float]:
         """Return the agreement on all rows, and the speedup."""
@@ -172,8 +169,24 @@ def test_loss_on_the_labels_fails_a_step_that_agrees() -> None:
     expected, _ = population.serve(None, rows)
     labels = Labels(population.config.outputs[0], expected[0].argmax(axis=1))
     test = HeldOutTest(population.config, Agreement(population.config, 0.01, expected), TARGET, expected, labels)
-    result = test.judge(population.serve(Configuration((1, 1, 1)), rows)[0])
-    assert result["agreementLowerBound"] > TARGET and result["verdict"] == "worse"
+    step = Configuration((1, 1, 1))
+    outcome = test.measure(step, population.serve(step, rows)[0])
+    assert outcome.describe()["agreementLowerBound"] > TARGET and judge_steps([outcome], TARGET) == ["worse"]
+
+
+@pytest.mark.parametrize(("ending", "verdict"), [(Outcome(1000, 100), "disagrees"), (None, "failed")])
+def test_no_step_is_chosen_after_one_whose_agreement_is_not_established(ending: Outcome | None, verdict: str) -> None:
+    good = Outcome(1000, 0)
+    worse = Outcome(1000, 3, is_worse=True, is_cascade=True)
+    verdicts = judge_steps([worse, good, worse, ending, good], TARGET)
+    assert verdicts == ["worse", "passed", "worse", verdict]
+    assert choose_step(verdicts) == 1
+
+
+def test_cascade_just_before_a_loss_of_accuracy_is_not_chosen() -> None:
+    outcomes = [Outcome(1000, changes, is_worse=changes > 6, is_cascade=True) for changes in (3, 6, 9)]
+    assert judge_steps(outcomes, TARGET) == ["passed", "marginal", "worse"]
+    assert judge_steps(outcomes[:2], TARGET) == ["passed", "passed"]
 
 
 @pytest.mark.parametrize("rows", [213, 500, 20_000])
