@@ -89,3 +89,9 @@ class VerificationError(EnsembleError):
     """Predictions differ from the library's, from the expected or stored ones, or on a GPU from those on a CPU."""
 
     exit_code = 79
+
+
+class UnverifiedError(EnsembleError):
+    """A reference exists but cannot run, or with `--strict` a prediction is unverified for any reason."""
+
+    exit_code = 80

@@ -66,7 +66,7 @@ app = typer.Typer(
         "65 invalid manifest or data, 66 model unavailable, 67 digest mismatch, "
         "68 invalid model, 69 device unavailable, 70 out of memory, 71 shared memory error, 72 port in use, 73 startup "
         "failure, 74 server unreachable, 76 request rejected, 78 no usable kubeconfig, "
-        "79 predictions differ, 130 interrupted."
+        "79 predictions differ, 80 predictions unverified, 130 interrupted."
     ),
 )
 
@@ -149,7 +149,8 @@ def init(
         ),
     ] = None,
     strict: Annotated[
-        bool, typer.Option("--strict", help="Fail instead of guessing, and if verification finds a mismatch.")
+        bool,
+        typer.Option("--strict", help="Fail instead of guessing, and with --data unless all members are verified."),
     ] = False,
     classes: Annotated[
         list[str] | None,
@@ -163,7 +164,7 @@ def init(
         typer.Option(
             metavar="FILE",
             help="A sample table with the input columns in training order, which gives their types, or a folder of "
-            "photos. The predictions for its rows are verified.",
+            "photos. The predictions for its rows are compared with those of the libraries.",
         ),
     ] = None,
     no_verify: Annotated[
@@ -384,6 +385,9 @@ def verify(
         bool,
         typer.Option("--write", help="Store a few rows beside the manifest, with which every replica checks itself."),
     ] = False,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Fail if anything is unverified, unless --expected covers the result.")
+    ] = False,
     max_rows: Annotated[
         int, typer.Option(min=1, max=1_000_000, help="Verify a random sample of this size if there are more rows.")
     ] = 1000,
@@ -405,7 +409,7 @@ def verify(
 
     Serves the ensemble on this machine, and runs the same rows through pandas and `predict_proba`, or through
     transformers. Reports each member's largest difference, the rows whose class changes, and the likely cause of a
-    mismatch, which makes the exit code 79.
+    mismatch, which makes the exit code 79. If a library cannot run, the exit code is 80.
 
     [bold]Examples[/]
 
@@ -425,7 +429,7 @@ def verify(
     if is_url and write:
         raise typer.BadParameter("needs a manifest, and not a URL", param_hint="--write")
     source = RowSource(data, _data_options(columns, decimal, encoding, pixels, resize=resize), max_rows, labels)
-    show_verification(address, VerifyOptions(source, expected, tolerance, write), output)
+    show_verification(address, VerifyOptions(source, expected, tolerance, write, strict), output)
 
 
 @app.command(rich_help_panel=_SERVE)

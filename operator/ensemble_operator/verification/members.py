@@ -16,7 +16,7 @@ from ensemble_operator.messages import note_if_no_tty, progress
 from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_operator.scoring.prediction import predict_with_progress
 from ensemble_operator.scoring.server import OfflineServer, to_offline_manifest
-from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, select_rows
+from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, run_on_accepted_rows, select_rows
 from ensemble_runtime.commands.library_check import DataFile, LibraryCheckRequest, MemberCheck
 from ensemble_runtime.commands.table import VERIFY
 from ensemble_runtime.compare.tolerances import TABULAR
@@ -82,11 +82,14 @@ def serve_rows(server: OfflineServer, source: RowSource) -> ServedRows:
     """Read rows, and return each member's outputs for them.
 
     Raises:
-        EnsembleError: The data does not match the inputs, or a member fails.
+        EnsembleError: The data does not match the inputs, or a member fails on every row.
     """
-    rows = select_rows(source, server.model)
-    outputs = request_outputs(server.model, rows.inputs, members=True)
-    return ServedRows(server.spec, rows, outputs, _find_device_kind(server))
+
+    def serve(rows: SelectedRows) -> ServedRows:
+        outputs = request_outputs(server.model, rows.inputs, members=True)
+        return ServedRows(server.spec, rows, outputs, _find_device_kind(server))
+
+    return run_on_accepted_rows(server.model, select_rows(source, server.model), serve)
 
 
 def request_outputs(server: ServedModel, inputs: Arrays, *, members: bool = False) -> Arrays:
@@ -113,6 +116,7 @@ def check_members(served: ServedRows, source: RowSource, tolerance: float | None
             data=describe_data_file(source, served.rows),
             served=file,
             tolerances=tolerances,
+            unserved_rows=tuple(served.rows.rejected),
         )
         return _run_libraries(request, members)
 
@@ -145,3 +149,14 @@ def list_shadows(spec: EnsembleSpec) -> list[MemberCheck]:
     """Return a result for each shadow, whose outputs no response contains."""
     cause = "a shadow's outputs are in no response; verify a copy of the manifest without its `shadow` flag"
     return [MemberCheck(member=member.name, cause=cause) for member in spec.members if member.shadow]
+
+
+def list_adjusted_outputs(spec: EnsembleSpec) -> list[MemberCheck]:
+    """Return a result for each output that changes after the combination, which no member's library confirms."""
+    checks = []
+    for output in spec.outputs:
+        fields = [f"`{name}`" for name in ("link", "temperature", "offsets") if getattr(output, name) is not None]
+        if fields:
+            cause = f"only the server applies its {' and '.join(fields)}; use --expected"
+            checks.append(MemberCheck(member=f"(output {output.name})", cause=cause))
+    return checks

@@ -1,29 +1,34 @@
-"""Selects the rows that are verified."""
+"""Selects the rows to compare."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_operator.client.inference import validate_inputs
+from ensemble_operator.client.inference import ROW_ERROR_STATUSES, RequestSender, validate_inputs
 from ensemble_operator.client.server import ServedModel
 from ensemble_operator.data.file_layout import Item
 from ensemble_operator.data.files import STDIN, find_sources, read_selected
 from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.data.inputs import DataOptions, to_inputs
 from ensemble_operator.data.items import list_items, to_file_inputs
+from ensemble_operator.errors import ServerRefusedError
 from ensemble_operator.messages import note
+from ensemble_operator.scoring.prediction import show_row_progress
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.tables.column_values import ColumnValueError
 from ensemble_runtime.tables.columns import match_columns
 from ensemble_runtime.tables.table_schema import TableSchema
+from ensemble_runtime.util.bisection import bisect_failures
 
 Arrays = Mapping[str, NDArray[Any]]
+ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True)
@@ -52,6 +57,21 @@ class SelectedRows:
     """The number of rows in the file."""
     items: Sequence[Item] = ()
     """The rows, if they are files that the server decodes."""
+    names: Mapping[int, str] = field(default_factory=dict)
+    """If the rows are files, their names by position, including those of the rejected ones."""
+    rejected: Mapping[int, str] = field(default_factory=dict)
+    """By position in the file, the error of each selected row that the server rejects. It is not in `indices`."""
+
+    def exclude(self, errors: Mapping[int, str]) -> SelectedRows:
+        """Return the selection without some rejected rows."""
+        kept = np.flatnonzero(~np.isin(self.indices, list(errors)))
+        return replace(
+            self,
+            inputs=take_rows(self.inputs, kept),
+            indices=self.indices[kept],
+            items=[self.items[position] for position in kept] if self.items else (),
+            rejected={**self.rejected, **errors},
+        )
 
 
 def select_rows(source: RowSource, server: ServedModel) -> SelectedRows:
@@ -64,21 +84,70 @@ def select_rows(source: RowSource, server: ServedModel) -> SelectedRows:
     if items is not None:
         indices = _choose_indices(len(items), source.max_rows)
         chosen_items = [items[index] for index in indices]
-        return SelectedRows(to_file_inputs(chosen_items, server), indices, len(items), chosen_items)
+        names = {index: items[index].name for index in indices.tolist()}
+        return SelectedRows(to_file_inputs(chosen_items, server), indices, len(items), chosen_items, names)
     find_labels = partial(match_columns, [] if source.labels is None else [source.labels])
     schema = TableSchema(server.inputs, source.options.columns, cache(note), find_labels=find_labels)
     parsed = read_selected(find_sources(source.path), schema, source.options.text_format)
     if isinstance(parsed, ImageFolder):  # only the selected images are decoded
         indices = _choose_indices(len(parsed.files), source.max_rows)
         chosen = ImageFolder(parsed.folder, tuple(parsed.files[i] for i in indices))
-        inputs, _ = validate_inputs(server, to_inputs(chosen, server, source.options)[0])
-        return SelectedRows(inputs, indices, len(parsed.files))
+        arrays, files = to_inputs(chosen, server, source.options)
+        inputs, _ = validate_inputs(server, arrays)
+        names = dict(zip(indices.tolist(), files, strict=True))
+        return SelectedRows(inputs, indices, len(parsed.files), names=names)
     if source.labels is not None:
         ignored = match_columns([source.labels], parsed)
         parsed = {name: values for name, values in parsed.items() if name not in ignored}
-    inputs, total = validate_inputs(server, schema.to_inputs(parsed))
-    indices = _choose_indices(total, source.max_rows)
+    return _convert_rows(parsed, schema, server, source.max_rows)
+
+
+def _convert_rows(columns: Arrays, schema: TableSchema, server: ServedModel, max_rows: int) -> SelectedRows:
+    """Convert a sample of a table into inputs, except for the rows with a value that does not fit its column."""
+
+    def convert(indices: NDArray[np.intp]) -> Arrays:
+        return validate_inputs(server, schema.to_inputs(take_rows(columns, indices)))[0]
+
+    try:
+        inputs, total = validate_inputs(server, schema.to_inputs(columns))
+    except DataError:
+        lengths = {len(values) if values.ndim else 0 for values in columns.values()}
+        total = lengths.pop() if len(lengths) == 1 else 0
+        indices = _choose_indices(total, max_rows)
+        parts, errors = bisect_failures(convert, indices, DataError)
+        if not parts:
+            raise
+        kept = indices[~np.isin(indices, list(errors))]
+        rejected = {row: x.reason if isinstance(x, ColumnValueError) else str(x) for row, x in errors.items()}
+        return SelectedRows(convert(kept), kept, total, rejected=rejected)
+    indices = _choose_indices(total, max_rows)
     return SelectedRows(take_rows(inputs, indices), indices, total)
+
+
+def run_on_accepted_rows(server: ServedModel, rows: SelectedRows, run: Callable[[SelectedRows], ResultT]) -> ResultT:
+    """Call a function that sends rows to a server. If the server rejects some, call it again without them.
+
+    Raises:
+        ServerRefusedError: The server rejects all rows, or fails for another reason.
+    """
+    try:
+        return run(rows)
+    except ServerRefusedError as error:
+        if error.status not in ROW_ERROR_STATUSES:
+            raise
+        errors = _find_rejected_rows(server, rows)
+        if len(errors) in (0, len(rows.indices)):
+            raise
+    return run(rows.exclude(errors))
+
+
+def _find_rejected_rows(server: ServedModel, rows: SelectedRows) -> dict[int, str]:
+    errors: dict[int, str] = {}
+    single_rows = [slice(position, position + 1) for position in range(len(rows.indices))]
+    with show_row_progress() as on_progress:
+        sender = RequestSender(server, rows.inputs, {}, on_progress=on_progress)
+        sender.send(single_rows, lambda position, result: None, errors.__setitem__)
+    return {int(rows.indices[position]): error for position, error in errors.items()}
 
 
 def _choose_indices(total: int, limit: int) -> NDArray[np.intp]:

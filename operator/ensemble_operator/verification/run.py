@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from ensemble_operator.api.manifest import Manifest
@@ -14,18 +15,27 @@ from ensemble_operator.data.readers.values import fill_gaps
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.messages import note, note_if_no_tty
 from ensemble_operator.reports.verification import VerificationReport
+from ensemble_operator.scoring.server import OfflineServer
 from ensemble_operator.verification.expected import locate_rows, pair_with_expected
 from ensemble_operator.verification.item_results import compare_pair, compare_servers
 from ensemble_operator.verification.members import (
     check_members,
     find_loosest_tolerance,
+    list_adjusted_outputs,
     list_shadows,
     request_outputs,
     serve_rows,
     start_server,
 )
 from ensemble_operator.verification.reduced_decoding import check_reduced_decoding, try_reduced_decoding
-from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, select_rows, take_rows
+from ensemble_operator.verification.rows import (
+    Arrays,
+    RowSource,
+    SelectedRows,
+    run_on_accepted_rows,
+    select_rows,
+    take_rows,
+)
 from ensemble_operator.verification.samples import record_samples, store_samples
 from ensemble_operator.verification.served_items import ServedItems, find_reference
 from ensemble_operator.verification.transforms import (
@@ -37,11 +47,12 @@ from ensemble_runtime.compare.samples import Samples
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
-from ensemble_runtime.errors import DataError, EnsembleError, VerificationError
+from ensemble_runtime.errors import DataError, EnsembleError, UnverifiedError, VerificationError
 
 _INIT_ROWS = 200
 _INIT_FILES = 8
 _INIT_DECODING_FILES = 32
+_SKIP_REMEDY = "to write the manifest anyway, pass --no-verify, and run `ensemblectl verify` later"
 
 
 @dataclass(frozen=True)
@@ -54,6 +65,8 @@ class VerifyOptions:
     tolerance: float | None
     write: bool
     """Whether to record samples for the self-check of replicas."""
+    strict: bool = False
+    """Whether anything unverified is an error."""
 
 
 @dataclass(frozen=True)
@@ -102,7 +115,8 @@ def _verify(manifest: Manifest, options: VerifyOptions) -> Verification:
         loosest = find_loosest_tolerance(server)
         expected = _compare_with_expected(server.model, served.rows, served.outputs, loosest, options)
         members = [*check_members(served, options.source, options.tolerance), *list_shadows(manifest.ensemble.spec)]
-        report = VerificationReport(len(served.rows.indices), served.rows.total, members, expected)
+        adjusted = [] if expected else list_adjusted_outputs(server.spec)
+        report = replace(_start_report(served.rows), members=members, expected=expected, transforms=adjusted)
         if options.write and not report.is_mismatch:
             return Verification(report, record_samples(manifest, server, served))
     return Verification(report)
@@ -112,26 +126,38 @@ def _verify_items(manifest: Manifest, options: VerifyOptions) -> Verification:
     """Check the results of whole items, and then the members on the rows that the transforms make."""
     spec = manifest.ensemble.spec
     rows = select_rows(options.source, describe_model(manifest.ensemble.metadata.name, spec))
-    reference = find_reference(spec)
     with start_server(manifest) as server:
-        tolerance = find_loosest_tolerance(server) if options.tolerance is None else Tolerance(options.tolerance)
-        served = ServedItems(server.spec, server.model, options.source, rows, tolerance, options.tolerance)
-        expected = _compare_items_with_expected(server.model, rows, tolerance, options)
-        transforms = []
-        if reference is not None:
-            transforms.append(reference(served))
-        elif not expected:
-            transforms.append(report_unverified_transforms(served))
-        approximations = check_reduced_decoding(manifest, server.model, rows, options.tolerance)
-    report = VerificationReport(len(rows.indices), rows.total, (), expected, transforms, approximations)
+        served, report = run_on_accepted_rows(server.model, rows, partial(_check_items, manifest, server, options))
 
     # A library's result for the whole ensemble covers the members too.
-    compare = reference is None
+    compare = find_reference(spec) is None
     record = options.write and not report.is_mismatch
     if not compare and not record:
         return Verification(report)
     members, samples = check_members_on_rows(manifest, served, options.tolerance, compare=compare, record=record)
     return Verification(replace(report, members=[*members, *list_shadows(spec)]), samples)
+
+
+def _check_items(
+    manifest: Manifest, server: OfflineServer, options: VerifyOptions, rows: SelectedRows
+) -> tuple[ServedItems, VerificationReport]:
+    tolerance = find_loosest_tolerance(server) if options.tolerance is None else Tolerance(options.tolerance)
+    served = ServedItems(server.spec, server.model, options.source, rows, tolerance, options.tolerance)
+    expected = _compare_items_with_expected(server.model, rows, tolerance, options)
+    reference = find_reference(manifest.ensemble.spec)
+    transforms = []
+    if reference is not None:
+        transforms.append(reference(served))
+    elif not expected:
+        transforms += [report_unverified_transforms(served), *list_adjusted_outputs(server.spec)]
+    approximations = check_reduced_decoding(manifest, server.model, rows, options.tolerance)
+    covered = () if reference is None else [member.name for member in server.spec.members]
+    report = replace(_start_report(rows), expected=expected, transforms=transforms, approximations=approximations)
+    return served, replace(report, covered_members=covered)
+
+
+def _start_report(rows: SelectedRows) -> VerificationReport:
+    return VerificationReport(len(rows.indices), rows.total, row_names=rows.names, rejected_rows=rows.rejected)
 
 
 def verify_server(url: str, options: VerifyOptions) -> Verification:
@@ -142,10 +168,12 @@ def verify_server(url: str, options: VerifyOptions) -> Verification:
     """
     _require_files(options)
     server = discover_model(url)
-    rows = select_rows(options.source, server)
     tolerance = get_tolerance(Precision.FP32) if options.tolerance is None else Tolerance(options.tolerance)
-    expected = _compare_items_with_expected(server, rows, tolerance, options)
-    return Verification(VerificationReport(len(rows.indices), rows.total, expected=expected))
+
+    def compare(rows: SelectedRows) -> VerificationReport:
+        return replace(_start_report(rows), expected=_compare_items_with_expected(server, rows, tolerance, options))
+
+    return Verification(run_on_accepted_rows(server, select_rows(options.source, server), compare))
 
 
 def _require_files(options: VerifyOptions) -> None:
@@ -178,14 +206,21 @@ def _compare_with_expected(
     if options.expected is None:
         return []
     if "://" in options.expected:
-        other = discover_model(options.expected)
-        expected = request_outputs(other, select_rows(options.source, other).inputs)
+        expected = _request_expected(discover_model(options.expected), rows, options.source)
     else:
         expected = _read_expected(Path(options.expected), server, rows, options)
     tolerance = default if options.tolerance is None else Tolerance(options.tolerance)
     pairs = pair_with_expected(expected, outputs, server.outputs, note)
     specs = server.outputs
     return [compare_pair(name, specs.get(name), values, rows.indices, tolerance) for name, values in pairs.items()]
+
+
+def _request_expected(other: ServedModel, rows: SelectedRows, source: RowSource) -> Arrays:
+    selected = select_rows(source, other).exclude(rows.rejected)
+    for row, error in selected.rejected.items():
+        if row not in rows.rejected:
+            raise DataError(f"--expected: that ensemble rejects row {row} ({error}); remove the row from --data")
+    return request_outputs(other, selected.inputs)
 
 
 def _read_expected(file: Path, server: ServedModel, rows: SelectedRows, options: VerifyOptions) -> Arrays:
@@ -210,12 +245,15 @@ def verify_new_manifest(
 
     Raises:
         VerificationError: With `strict`, a member differs from its library.
+        UnverifiedError: With `strict`, the ensemble does not start, or something is unverified.
     """
     note_if_no_tty("verifying the predictions; --no-verify skips this")
     try:
         source = RowSource(data, DataOptions(text_format=text_format), _count_init_rows(manifest), labels)
         report = _verify(manifest, VerifyOptions(source, expected=None, tolerance=None, write=False)).report
     except EnsembleError as error:  # the file may hold only a header, and the manifest may be for another machine
+        if strict:
+            raise UnverifiedError(f"--strict: nothing was verified: {error}; {_SKIP_REMEDY}") from error
         note(f"WARNING: nothing was verified: {error}")
         return
     for line in report.summarize():
@@ -225,6 +263,9 @@ def verify_new_manifest(
         raise VerificationError("\n".join(f"--strict forbids wrong predictions: {line}" for line in mismatches))
     for line in mismatches:
         note(f"\nWARNING: WRONG PREDICTIONS: {line}\n")
+    gaps = report.describe_gaps(strict=True)
+    if strict and gaps:
+        raise UnverifiedError(f"--strict: {'; '.join(gaps)}; {_SKIP_REMEDY}")
 
 
 def verify_new_decoding(manifest: Manifest, data: Path) -> bool:

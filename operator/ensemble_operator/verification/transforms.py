@@ -90,4 +90,5 @@ def _renumber_rows(check: MemberCheck, numbers: list[int]) -> MemberCheck:
         mismatched = tuple(numbers[row] for row in comparison.mismatched_rows)
         changed = tuple(numbers[row] for row in comparison.changed_class_rows)
         comparisons.append(comparison.model_copy(update={"mismatched_rows": mismatched, "changed_class_rows": changed}))
-    return check.model_copy(update={"comparisons": tuple(comparisons)})
+    rejected = tuple(entry.model_copy(update={"row": numbers[entry.row]}) for entry in check.rejected_rows)
+    return check.model_copy(update={"comparisons": tuple(comparisons), "rejected_rows": rejected})

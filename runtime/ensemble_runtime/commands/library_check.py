@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from pathlib import Path
 
 from pydantic import Field
@@ -35,16 +36,59 @@ class LibraryCheckRequest(Schema):
     data: DataFile
     served: Path = Field(description="An .npz file with the served outputs of the members, as OUTPUT@MEMBER.")
     tolerances: dict[str, Tolerance] = Field(description="The tolerance of each member.")
+    unserved_rows: tuple[int, ...] = Field((), description="The rows that the server rejects. Each library tries them.")
+
+
+class Outcome(StrEnum):
+    """The outcome of a check. The values are those of `result` in the JSON report."""
+
+    VERIFIED = "match"
+    DIFFERS = "mismatch"
+    UNVERIFIED = "unverified"
+
+
+class UnverifiedReason(StrEnum):
+    """Why a member is unverified."""
+
+    NO_REFERENCE = "NoReference"
+    """Nothing independent computes the member, or confirms a setting that changes its predictions."""
+    REFERENCE_FAILED = "ReferenceFailed"
+    OTHER_VERSIONS = "OtherVersions"
+    """The installed library is not that of training, so a match with it proves nothing."""
+
+
+class RejectedRow(Schema):
+    """A row of the user's data for which one side has no prediction."""
+
+    row: int
+    error: str
+
+
+class DeliberateDifference(Schema):
+    """The server against the library's default call, where they differ on purpose. It is never a failure."""
+
+    cause: str
+    comparison: Comparison
 
 
 class MemberCheck(Schema):
-    """The result for one member. It has no comparisons if no independent reference exists."""
+    """The result for one member."""
 
     member: str
     library: str | None = None
     comparisons: tuple[Comparison, ...] = ()
-    cause: str | None = Field(None, description="The likely cause of a mismatch, or why nothing was compared.")
+    cause: str | None = Field(None, description="The likely cause of a mismatch, or why the member is unverified.")
     notes: tuple[str, ...] = Field((), description="Assumptions and limits of the comparison.")
+    reason: UnverifiedReason | None = Field(None, description="Makes the member unverified, unless it differs.")
+    rejected_rows: tuple[RejectedRow, ...] = Field((), description="The rows that the reference rejects.")
+    deliberate_differences: tuple[DeliberateDifference, ...] = Field((), description="`comparisons` excludes these.")
+
+    @property
+    def outcome(self) -> Outcome:
+        """Whether the member is verified, differs, or is unverified."""
+        if self.is_mismatch:
+            return Outcome.DIFFERS
+        return Outcome.VERIFIED if self.comparisons and self.reason is None else Outcome.UNVERIFIED
 
     @property
     def is_mismatch(self) -> bool:

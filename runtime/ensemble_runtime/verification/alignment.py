@@ -12,7 +12,7 @@ import numpy as np
 
 from ensemble_runtime.compare.differences import ValuePair, add_negative_class
 from ensemble_runtime.config import Combination, Member, OutputKind, Predictions, TensorSpec
-from ensemble_runtime.verification.libraries.base import Array, NoReferenceError, Outputs
+from ensemble_runtime.verification.libraries.base import Array, Outputs, ReferenceFailedError
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class Alignment:
         """Return the values of one output.
 
         Raises:
-            NoReferenceError: The library's outputs cannot be matched with this one.
+            ReferenceFailedError: The library's outputs cannot be matched with this one.
         """
         expected = self._select_output(spec, library_outputs, served)
         if self._has_class_scores(spec):
@@ -42,6 +42,24 @@ class Alignment:
         elif spec.classes and not spec.labels:
             expected = self._order_classes(spec, expected, spec.axis_index + 1)
         return ValuePair(_reshape(spec, expected, served), served)
+
+    def order_labels(self, spec: TensorSpec, indices: Array) -> Array:
+        """Convert indices of the library's classes into those of the output's."""
+        one_hot = indices[:, np.newaxis] == np.arange(len(self.library_classes))
+        ordered: Array = self._order_classes(spec, one_hot, 1).argmax(axis=1)
+        return ordered
+
+    def has_unconfirmed_order(self, spec: TensorSpec) -> bool:
+        """Return whether the manifest reorders the classes by names that the model does not have."""
+        declared = self.member.classes
+        is_reordered = bool(spec.classes) and declared != tuple(name for name in spec.classes if name in declared)
+        return is_reordered and not self._find_library_names(spec.classes)
+
+    def _find_library_names(self, wanted: Sequence[str]) -> Sequence[str]:
+        """Return the model's own class names as the output spells them, or none if the user has renamed them."""
+        spellings = {name.casefold(): name for name in wanted}
+        names = [name if name in wanted else spellings.get(name.casefold(), name) for name in self.library_classes]
+        return names if set(names) <= set(wanted) else ()
 
     def _select_output(self, spec: TensorSpec, library_outputs: Outputs, served: Array) -> Array:
         name = self.member.outputs.get(spec.name, spec.name)
@@ -56,7 +74,7 @@ class Alignment:
         is_float = served.dtype.kind == "f"
         similar = [x for x in candidates if x.size == served.size and (x.dtype.kind == "f") == is_float]
         if len(similar) != 1:
-            raise NoReferenceError(f"the library returns {', '.join(library_outputs)}, but no '{name}'")
+            raise ReferenceFailedError(f"the library returns {', '.join(library_outputs)}, but no '{name}'")
         return similar[0]
 
     def _has_class_scores(self, spec: TensorSpec) -> bool:
@@ -69,7 +87,7 @@ class Alignment:
         axis = 1 if is_binary else spec.axis_index + 1
         if is_binary or expected.ndim == 1:
             expected = expected.reshape(len(expected), -1)
-        if self._are_logits(spec):
+        if self._are_logits(spec, expected, axis):
             is_independent = spec.kind is OutputKind.MULTI_LABEL or expected.shape[axis] == 1
             expected = _sigmoid(expected) if is_independent else _softmax(expected, axis)
         if self.combination.of(spec, self.outputs).predictions is Predictions.LOGITS:
@@ -81,16 +99,18 @@ class Alignment:
         has_distribution = is_binary or not spec.has_sigmoid
         return ValuePair(expected, served, are_probabilities=True, class_axis=axis if has_distribution else None)
 
-    def _are_logits(self, spec: TensorSpec) -> bool:
+    def _are_logits(self, spec: TensorSpec, scores: Array, axis: int) -> bool:
         if self.returns_logits is not None:
             return self.returns_logits
+        is_distribution = scores.shape[axis] > 1 and (scores >= 0).all() and np.allclose(scores.sum(axis), 1, atol=1e-4)
+        if is_distribution:  # whatever the manifest says
+            return False
         return (self.member.predictions or spec.predictions or self.combination.predictions) is Predictions.LOGITS
 
     def _order_classes(self, spec: TensorSpec, values: Array, axis: int) -> Array:
         """Put the classes into the output's order. The model's own names count, unless the user has renamed them."""
         wanted = spec.classes or self.first_classes
-        has_own_names = bool(self.library_classes) and set(self.library_classes) <= set(wanted)
-        own: Sequence[str] = self.library_classes if has_own_names else self.member.classes
+        own = self._find_library_names(wanted) or self.member.classes
         if not wanted or not own or values.ndim <= axis or values.shape[axis] != len(own):
             return values
         absent = np.zeros_like(values.take(0, axis))
@@ -100,7 +120,7 @@ class Alignment:
 def _reshape(spec: TensorSpec, expected: Array, served: Array) -> Array:
     if expected.size != served.size:
         shapes = f"{list(expected.shape[1:])} in the library, and {list(served.shape[1:])} in the server"
-        raise NoReferenceError(f"output '{spec.name}' has the shape {shapes}")
+        raise ReferenceFailedError(f"output '{spec.name}' has the shape {shapes}")
     return expected.reshape(served.shape)
 
 

@@ -2,30 +2,45 @@
 
 from __future__ import annotations
 
-import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import redirect_stdout
+from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.backends.registry import read_signature
-from ensemble_runtime.commands.library_check import LibraryCheckRequest, MemberCheck
+from ensemble_runtime.commands.library_check import (
+    DeliberateDifference,
+    LibraryCheckRequest,
+    MemberCheck,
+    RejectedRow,
+    UnverifiedReason,
+)
 from ensemble_runtime.compare.comparison import Comparison
-from ensemble_runtime.compare.differences import ValuePair, summarize_differences
+from ensemble_runtime.compare.differences import summarize_differences
 from ensemble_runtime.config import Member, ModelFormat, OutputKind, TensorSpec
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.tools.hooks import load_hooks
+from ensemble_runtime.util.bisection import bisect_failures
 from ensemble_runtime.util.optional_dependencies import install_hint
 from ensemble_runtime.verification.alignment import Alignment
 from ensemble_runtime.verification.diagnosis import Mismatch, find_cause
-from ensemble_runtime.verification.libraries.base import Array, NoReferenceError, Outputs, Reference, Subject
+from ensemble_runtime.verification.folders import fetch_folder
+from ensemble_runtime.verification.labels import LibraryLabels
+from ensemble_runtime.verification.libraries.base import (
+    Array,
+    NoReferenceError,
+    Outputs,
+    Predict,
+    Reference,
+    ReferenceFailedError,
+    Subject,
+)
 from ensemble_runtime.verification.libraries.networks import open_onnx_reference, open_torch_reference
 from ensemble_runtime.verification.libraries.rows import UserRows, read_user_rows
 from ensemble_runtime.verification.libraries.stacks import add_stacked_columns, list_member_inputs
@@ -45,6 +60,7 @@ _REFERENCES: dict[tuple[str, str | None], OpenReference] = {
     (ModelFormat.TORCH_EXPORT, None): open_torch_reference,
 }
 """The references, by the formats of a member's model and of its `prepare`."""
+_OWN_THRESHOLD = "the model's `predict` has its own decision rule; if that is a threshold, set the label's `threshold`"
 
 
 def check_members(request: LibraryCheckRequest, cache: Path) -> Iterator[MemberCheck]:
@@ -56,7 +72,7 @@ def check_members(request: LibraryCheckRequest, cache: Path) -> Iterator[MemberC
     with np.load(request.served, allow_pickle=False) as file:
         checker = _Checker(request, cache, dict(file))
     for member in request.members:
-        with redirect_stdout(sys.stderr), warnings.catch_warnings():  # stdout carries the results
+        with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             result = checker.check(member)
         yield result
@@ -78,32 +94,43 @@ def _choose_reference(member: Member) -> OpenReference:
     raise NoReferenceError(f"only the server can run {subject}; use --expected")
 
 
-@dataclass
+@dataclass(frozen=True)
 class _LibraryResult:
     """The outputs for the rows that a library accepts."""
 
-    positions: list[int] = field(default_factory=list)
-    parts: list[Outputs] = field(default_factory=list)
-    first_error: str = ""
+    positions: Array
+    """The positions of these rows among the served ones."""
+    outputs: Outputs
+    errors: Mapping[int, Exception]
+    """The error of each other row, by its index in the user's file."""
 
-    def collect(self, reference: Reference, rows: Array, positions: Array) -> None:
-        """Predict some rows, and halve them for as long as the library rejects one."""
-        try:
-            self.parts.append(reference.predict(rows[positions]))
-            self.positions += positions.tolist()
-        except Exception as error:  # libraries raise many types
-            if len(positions) == 1:
-                self.first_error = self.first_error or summarize_error(error)
-                return
-            for half in np.array_split(positions, 2):
-                self.collect(reference, rows, half)
 
-    def join(self) -> Outputs:
-        """Return the outputs in the order of `positions`."""
-        try:
-            return {name: np.concatenate([part[name] for part in self.parts]) for name in self.parts[0]}
-        except ValueError as error:
-            raise NoReferenceError("the shape of its outputs differs between rows") from error
+def _run_library(library: str, predict: Predict, rows: Array) -> _LibraryResult:
+    parts, errors = bisect_failures(predict, rows, Exception)  # libraries raise many types
+    if not parts:
+        raise ReferenceFailedError(f"{library} rejects every row: {summarize_error(errors[rows[0]])}")
+    try:
+        outputs = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
+    except ValueError as error:
+        raise NoReferenceError("the shape of its outputs differs between rows") from error
+    return _LibraryResult(np.flatnonzero(~np.isin(rows, list(errors))), outputs, errors)
+
+
+@dataclass
+class _Findings:
+    """The results for one member so far."""
+
+    comparisons: list[Comparison] = field(default_factory=list)
+    causes: list[str] = field(default_factory=list)
+    """The likely cause of each mismatch."""
+    unconfirmed: list[str] = field(default_factory=list)
+    """The settings that change predictions, and that the library cannot confirm."""
+    notes: list[str] = field(default_factory=list)
+
+    def describe_cause(self) -> str | None:
+        if self.causes:
+            return self.causes[0]
+        return "; ".join([*self.unconfirmed, "use --expected"]) if self.unconfirmed else None
 
 
 class _Checker:
@@ -112,6 +139,7 @@ class _Checker:
         self._cache = cache
         self._served = served
         self._rows = np.array(request.data.rows)
+        self._cleanup = ExitStack()
         self._first_classes: tuple[str, ...] = ()
 
     @cached_property
@@ -120,9 +148,10 @@ class _Checker:
 
     def check(self, member: Member) -> MemberCheck:
         try:
-            return self._compare(member, self._open(member))
+            with self._cleanup:
+                return self._compare(member, self._open(member))
         except NoReferenceError as error:
-            return MemberCheck(member=member.name, cause=str(error))
+            return MemberCheck(member=member.name, cause=str(error), reason=error.reason)
 
     def _open(self, member: Member) -> Reference:
         self._require_comparable_outputs()
@@ -132,44 +161,59 @@ class _Checker:
         if member.model.format != ModelFormat.ONNX:
             # The libraries load whatever a file contains. The backend rejects code without the opt-in.
             read_signature(model.path, member.model.format, member.model)
+        inputs = list_member_inputs(self._request, member)
+        subject = Subject(member, model.path, inputs, partial(fetch_folder, self._cache, self._cleanup))
         try:
-            return open_reference(Subject(member, model.path, list_member_inputs(self._request, member)), rows)
+            return open_reference(subject, rows)
         except NoReferenceError:
             raise
         except ImportError as error:
-            raise NoReferenceError(install_hint(error) or summarize_error(error)) from error
+            raise ReferenceFailedError(install_hint(error) or summarize_error(error)) from error
         except Exception as error:  # libraries raise many types
-            raise NoReferenceError(f"its library cannot load it with this data: {summarize_error(error)}") from error
+            raise ReferenceFailedError(
+                f"its library cannot load it with this data: {summarize_error(error)}"
+            ) from error
 
     def _compare(self, member: Member, reference: Reference) -> MemberCheck:
-        result = _LibraryResult()
-        result.collect(reference, self._rows, np.arange(len(self._rows)))
-        if not result.parts:
-            raise NoReferenceError(f"{reference.library} rejects every row: {result.first_error}")
-        notes = list(reference.notes)
-        rejected = len(self._rows) - len(result.positions)
-        if rejected:
-            notes.append(f"{rejected} rows were not compared, because the library rejects them: {result.first_error}")
+        result = _run_library(reference.library, reference.predict, self._rows)
         self._first_classes = self._first_classes or reference.classes
-        comparisons = []
-        cause = None
+        tolerance = self._request.tolerances[member.name]
+        findings = _Findings(unconfirmed=[reference.unconfirmed] if reference.unconfirmed else [])
         for spec in self._list_comparable_outputs():
             candidate = self._pair_output(member, reference, spec, result)
-            tolerance = self._request.tolerances[member.name]
-            comparisons.append(summarize_differences(spec.name, candidate.values, candidate.rows, tolerance))
-            if cause is None and comparisons[-1].is_mismatch:
-                cause = find_cause(candidate)
-        labels = self._compare_labels(member, reference, np.array(result.positions))
-        if labels is not None and labels.mismatched_rows:
-            threshold = "the label ignores the model's own decision threshold; set `threshold` on that output"
-            if len(self._request.members) == 1:
-                comparisons.append(labels)
-                cause = cause or threshold
-            else:  # the members of an ensemble cannot each have their own
-                notes.append(f"its own decision threshold changes {len(labels.mismatched_rows)} of its labels")
+            comparison = summarize_differences(spec.name, candidate.values, candidate.rows, tolerance)
+            findings.comparisons.append(comparison)
+            if comparison.is_mismatch:
+                findings.causes.append(find_cause(candidate))
+            elif candidate.values.are_probabilities and candidate.values.expected.ndim == 2:
+                self._compare_labels(spec, candidate, result.positions, findings)
+            if self._align(member, reference).has_unconfirmed_order(spec):
+                findings.unconfirmed.append("its `classes` reorder the outputs by names that the model does not store")
         return MemberCheck(
-            member=member.name, library=reference.library, comparisons=comparisons, cause=cause, notes=notes
+            member=member.name,
+            library=reference.library,
+            comparisons=findings.comparisons,
+            cause=findings.describe_cause(),
+            notes=[*reference.notes, *findings.notes],
+            reason=UnverifiedReason.NO_REFERENCE if findings.unconfirmed else None,
+            rejected_rows=self._list_rejected_rows(reference, result),
+            deliberate_differences=() if findings.causes else tuple(self._compare_default_calls(member, reference)),
         )
+
+    def _list_rejected_rows(self, reference: Reference, result: _LibraryResult) -> list[RejectedRow]:
+        _, errors = bisect_failures(reference.predict, np.array(self._request.unserved_rows), Exception)
+        errors.update(result.errors)
+        return [RejectedRow(row=row, error=summarize_error(errors[row])) for row in sorted(errors)]
+
+    def _compare_default_calls(self, member: Member, reference: Reference) -> Iterator[DeliberateDifference]:
+        tolerance = self._request.tolerances[member.name]
+        for cause, predict in reference.default_calls.items():
+            result = _run_library(reference.library, predict, self._rows)
+            for spec in self._list_comparable_outputs():
+                candidate = self._pair_output(member, reference, spec, result)
+                comparison = summarize_differences(spec.name, candidate.values, candidate.rows, tolerance)
+                if comparison.mismatched_rows:
+                    yield DeliberateDifference(cause=cause, comparison=comparison)
 
     def _list_comparable_outputs(self) -> list[TensorSpec]:
         return [spec for spec in self._request.outputs if not spec.is_derived]
@@ -180,9 +224,9 @@ class _Checker:
         if any(spec.padding_of is not None for spec in self._request.inputs):
             raise NoReferenceError("only the server crops its outputs to the photo; use --expected")
 
-    def _pair_output(self, member: Member, reference: Reference, spec: TensorSpec, result: _LibraryResult) -> Mismatch:
+    def _align(self, member: Member, reference: Reference) -> Alignment:
         request = self._request
-        alignment = Alignment(
+        return Alignment(
             member,
             request.outputs,
             request.combination,
@@ -190,24 +234,48 @@ class _Checker:
             reference.returns_logits,
             self._first_classes,
         )
+
+    def _pair_output(self, member: Member, reference: Reference, spec: TensorSpec, result: _LibraryResult) -> Mismatch:
+        alignment = self._align(member, reference)
         served = self._served[f"{spec.name}@{member.name}"][result.positions]
         return Mismatch(
             member,
             reference,
             self._rows[result.positions],
-            alignment.pair(spec, result.join(), served),
-            request.tolerances[member.name].relative,
+            alignment.pair(spec, result.outputs, served),
+            self._request.tolerances[member.name].relative,
             lambda outputs, positions: alignment.pair(spec, outputs, served[positions]),
         )
 
-    def _compare_labels(self, member: Member, reference: Reference, positions: Array) -> Comparison | None:
-        """Compare the served labels with those of a model that has its own threshold."""
-        spec = next((spec for spec in self._request.outputs if spec.kind is OutputKind.LABEL), None)
-        if spec is None or reference.predict_labels is None:
-            return None
-        served = self._served[f"{spec.name}@{member.name}"][positions].ravel()
-        indices = reference.predict_labels(self._rows[positions])
-        names = np.array(reference.classes)
-        is_named = np.isin(served.astype(str), names).all()
-        expected = names[indices] if is_named else indices
-        return summarize_differences(spec.name, ValuePair(expected, served), self._rows[positions], Tolerance(0.0))
+    def _predict_labels(self, spec: TensorSpec, scores: Mismatch) -> LibraryLabels:
+        reference = scores.reference
+        predicted = None
+        if reference.predict_labels is not None and scores.values.class_axis is not None:
+            try:
+                indices = reference.predict_labels(scores.rows)
+            except Exception as error:  # libraries raise many types
+                raise ReferenceFailedError(f"its `predict` fails: {summarize_error(error)}") from error
+            predicted = self._align(scores.member, reference).order_labels(spec, indices)
+        return LibraryLabels(scores.rows, scores.values, spec.classes or reference.classes, predicted)
+
+    def _compare_labels(self, source: TensorSpec, scores: Mismatch, positions: Array, findings: _Findings) -> None:
+        """Compare the labels that are derived from an output whose probabilities match."""
+        labels = self._predict_labels(source, scores)
+        own_decisions = labels.count_own_decisions()
+        specs = [spec for spec in self._request.outputs if spec.kind is OutputKind.LABEL and spec.of == source.name]
+        if own_decisions and not specs:
+            findings.notes.append(f"its `predict` does not return the most probable class in {own_decisions:,} rows")
+        for spec in specs:
+            comparison = labels.compare(spec.name, self._served[f"{spec.name}@{scores.member.name}"][positions])
+            change = f"changes {len(comparison.mismatched_rows):,} of its {len(positions):,} labels"
+            if not comparison.is_mismatch:
+                continue
+            if own_decisions and len(self._request.members) > 1:
+                findings.unconfirmed.append(f"the ensemble's threshold replaces its own, which {change}")
+            elif not own_decisions and spec.threshold is not None:
+                findings.unconfirmed.append(f"the `threshold` of output '{spec.name}' is not the model's, and {change}")
+            else:
+                findings.comparisons.append(comparison)
+                findings.causes.append(
+                    _OWN_THRESHOLD if own_decisions else "the output's `classes` are not the model's"
+                )

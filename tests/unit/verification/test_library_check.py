@@ -163,7 +163,7 @@ def test_rows_that_the_library_rejects_are_counted(tmp_path):
     result = check(save(model, tmp_path), "CatBoost", write_csv(with_gaps, tmp_path), model.predict_proba(table))
     assert is_match(result)
     assert result.comparisons[0].rows == 97
-    assert result.notes[0].startswith("3 rows were not compared")
+    assert [entry.row for entry in result.rejected_rows] == [0, 1, 2]
 
 
 def test_torch_member_is_compared_with_torch(tmp_path):

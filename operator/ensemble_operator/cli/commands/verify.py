@@ -8,7 +8,7 @@ from ensemble_operator.cli.output import OutputFormat, emit
 from ensemble_operator.messages import note, warn
 from ensemble_operator.verification.run import VerifyOptions, verify_manifest, verify_server
 from ensemble_operator.verification.samples import store_samples
-from ensemble_runtime.errors import VerificationError
+from ensemble_runtime.errors import UnverifiedError, VerificationError
 
 
 def show_verification(address: str, options: VerifyOptions, output: OutputFormat) -> None:
@@ -16,15 +16,19 @@ def show_verification(address: str, options: VerifyOptions, output: OutputFormat
 
     Raises:
         VerificationError: A prediction differs from its reference.
+        UnverifiedError: A reference cannot run, or with `strict` something is unverified.
         EnsembleError: The manifest or the data is invalid, the ensemble does not start, or a request failed.
     """
     is_url = "://" in address
     verification = verify_server(address, options) if is_url else verify_manifest(Path(address), options)
     report = verification.report
     emit(output, report.to_document(), report.render)
+    unwritten = "; nothing was written" if options.write else ""
     if report.is_mismatch:
-        unwritten = "; nothing was written" if options.write else ""
         raise VerificationError(f"the served predictions differ from their reference{unwritten}")
+    gaps = report.describe_gaps(strict=options.strict)
+    if gaps:
+        raise UnverifiedError("; ".join(gaps) + unwritten)
     if report.is_empty:
         warn("nothing was verified; pass your own predictions with --expected")
     if verification.samples is None:

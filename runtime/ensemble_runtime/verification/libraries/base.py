@@ -9,6 +9,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from ensemble_runtime.commands.library_check import UnverifiedReason
 from ensemble_runtime.config import Member, TensorSpec
 
 Array = NDArray[Any]
@@ -21,6 +22,14 @@ Predict = Callable[[Array], Outputs]
 class NoReferenceError(Exception):
     """No independent reference exists for a member. The message gives the reason."""
 
+    reason = UnverifiedReason.NO_REFERENCE
+
+
+class ReferenceFailedError(NoReferenceError):
+    """A reference exists, but cannot run here, or on this data."""
+
+    reason = UnverifiedReason.REFERENCE_FAILED
+
 
 @dataclass(frozen=True)
 class Subject:
@@ -30,6 +39,8 @@ class Subject:
     path: Path
     inputs: tuple[TensorSpec, ...]
     """The inputs of the ensemble."""
+    fetch_folder: Callable[[str, Iterable[str]], Path]
+    """Returns a local folder with the named files that exist beside a URI, whatever its scheme."""
 
 
 @dataclass(frozen=True)
@@ -52,11 +63,15 @@ class Reference:
     returns_logits: bool | None = None
     """Whether class scores are logits; None if only the manifest says so."""
     predict_labels: Callable[[Array], Array] | None = None
-    """Returns the index of the predicted class, if the model has a decision threshold of its own."""
+    """Returns the class index of the library's `predict`. Without it, the label is the most probable class."""
     list_hypotheses: Callable[[], Iterable[Hypothesis]] = tuple
     list_traits: Callable[[Array], Mapping[str, Array]] = lambda rows: {}
     """Returns properties that rows may have, such as a missing value in one column, each with a flag for every row."""
     notes: list[str] = field(default_factory=list)
+    default_calls: Mapping[str, Predict] = field(default_factory=dict)
+    """By cause, the library's default call, where the server and `predict` deviate from it on purpose."""
+    unconfirmed: str | None = None
+    """A setting that `predict` had to take from the manifest, and that leaves the member unverified."""
 
 
 def spell_classes(labels: Iterable[Any]) -> tuple[str, ...]:
