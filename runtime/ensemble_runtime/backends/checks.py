@@ -13,7 +13,13 @@ from numpy.typing import NDArray
 from ensemble_runtime.backends.base import Array, Model, dtype_of
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.devices.cuda import is_gpu_unavailable, shorten_cuda_message
-from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
+from ensemble_runtime.errors import (
+    DataError,
+    DeviceUnavailableError,
+    EnsembleError,
+    ModelInvalidError,
+    OutOfMemoryError,
+)
 from ensemble_runtime.tables.synthetic_tables import make_synthetic_rows
 
 _OUTPUT_SHAPE_HINT = "; change its `shape`, or name another output in the member's `outputs`"
@@ -226,6 +232,17 @@ def is_out_of_memory(error: BaseException) -> bool:
     """Return whether an exception means out of memory; torch and ONNX Runtime have no common class for it."""
     text = f"{type(error).__name__} {error}".lower()
     return isinstance(error, MemoryError) or any(phrase in text for phrase in _OUT_OF_MEMORY_PHRASES)
+
+
+def is_bad_value(error: BaseException) -> bool:
+    """Return whether a model that has passed its warm-up rejects an input value, such as an unknown category."""
+    # CatBoost and ONNX Runtime have classes of their own, and torch reports an unknown token only in the message.
+    is_value_error = isinstance(error, ValueError | DataError) or type(error).__name__ in (
+        "CatBoostError",
+        "InvalidArgument",
+    )
+    is_unknown_token = "index out of range in self" in str(error)
+    return (is_value_error or is_unknown_token) and not is_out_of_memory(error)
 
 
 def summarize_error(error: BaseException) -> str:

@@ -17,6 +17,7 @@ from ensemble_runtime.shm.arena import SERVICES, Arena
 from ensemble_runtime.shm.codes import (
     ARRIVED,
     BAD_SHAPE,
+    BAD_VALUE,
     DIED,
     DONE_PARTIAL,
     FAILED,
@@ -37,7 +38,7 @@ FILLING, WAITING, ENDED = range(3)
 UNSENT = -1
 """The generation of a lease that has not been sent; no completion matches it."""
 _COMBINER = SERVICES.index("combiner")
-_CODES_WITH_MESSAGE = (RAISED, BAD_SHAPE, DIED, UNREACHABLE)
+_CODES_WITH_MESSAGE = (RAISED, BAD_VALUE, BAD_SHAPE, DIED, UNREACHABLE)
 """Codes for which the cell has an error message."""
 
 

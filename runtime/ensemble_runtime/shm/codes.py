@@ -11,9 +11,11 @@ CODE = ATTEMPTS
 MEMBER_SHIFT, CODE_MASK = 16, 0xFFFF
 
 # Report codes: the result of a member for some rows. 0 in `status` means that they have not arrived.
-ARRIVED, RAISED, BAD_SHAPE, NOT_FINITE, DIED, SKIPPED, UNREACHABLE = range(1, 8)
+ARRIVED, RAISED, BAD_SHAPE, NOT_FINITE, DIED, SKIPPED, UNREACHABLE, BAD_VALUE = range(1, 9)
 REASONS = {
     0: "did not answer in time",
+    # Readers take the first text that a reason starts with, so a head of an earlier release reads this as RAISED.
+    BAD_VALUE: "raised an error on an input value",
     RAISED: "raised an error",
     BAD_SHAPE: "returned a wrong shape",
     NOT_FINITE: "returned NaN or infinity",

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.checks import exclude_nan_inputs, find_non_finite_rows, summarize_error
+from ensemble_runtime.backends.checks import exclude_nan_inputs, find_non_finite_rows, is_bad_value, summarize_error
 from ensemble_runtime.combine.combiner import InlineCombiner
 from ensemble_runtime.config import DeviceKind, TensorSpec
 from ensemble_runtime.config.fusion import summed_groups
@@ -25,6 +25,7 @@ from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
     ARRIVED,
     BAD_SHAPE,
+    BAD_VALUE,
     BATCHES,
     BUSY_NANOSECONDS,
     CANCELLED,
@@ -371,7 +372,8 @@ class Worker:
             return
         bad_shape = isinstance(error, ModelInvalidError)
         message = str(error) if bad_shape else f"member '{self._name}': {summarize_error(error)}"
-        self._mark(entries, part, BAD_SHAPE if bad_shape else RAISED)
+        code = BAD_VALUE if is_bad_value(error) else RAISED
+        self._mark(entries, part, BAD_SHAPE if bad_shape else code)
         self._count_errors(part)
         self._set_error(message)
         logger.warning("prediction failed", extra={"member": self._name, "error": message})

@@ -65,8 +65,9 @@ def test_python_member_is_batched_and_restarted(serve, config, weights, tmp_path
         list(pool.map(server.infer, [np.full((1, 4), 15, "f4")] * 24))
     assert server.log.read_text()[start:].count("batch of") < 24
 
-    with pytest.raises(InferenceServerException, match="fourteen"):
+    with pytest.raises(InferenceServerException, match="fourteen") as rejected:
         server.infer(np.full((1, 4), 14, "f4"))
+    assert rejected.value.status() == "400"
     before = server.pid("m1@cpu")
     with pytest.raises(InferenceServerException, match="m1"):
         server.infer(np.full((1, 4), 13, "f4"))

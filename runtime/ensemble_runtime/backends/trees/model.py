@@ -177,7 +177,7 @@ class TabularModel:
         else:
             values = self.table.map_frames(self._predict_frame, inputs)
         if len(values) != len(inputs[0]):
-            raise ValueError(f"the model returned {len(values)} predictions for {len(inputs[0])} rows")
+            raise RuntimeError(f"the model returned {len(values)} predictions for {len(inputs[0])} rows")
         values = values.reshape(len(values), -1)
         if self.is_classifier and values.shape[1] <= 2:
             if self._output.shape in ((), (1,)):

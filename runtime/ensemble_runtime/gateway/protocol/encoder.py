@@ -28,6 +28,7 @@ from ensemble_runtime.gateway.response import (
     join_buffers,
     serialize_headers,
 )
+from ensemble_runtime.shm.codes import BAD_VALUE, REASONS
 from ensemble_runtime.shm.unknown_categories import UnknownRows
 from ensemble_runtime.tables.unknown_categories import RESPONSE_PARAMETER
 from ensemble_runtime.util.wire_elements import (
@@ -319,7 +320,9 @@ def outcome_error(outcome: Outcome) -> RequestError:
     if outcome.verdict is Verdict.TIMED_OUT:
         cause = outcome.message or "the transforms did not finish"
         return RequestError(504, f"timed out; {cause}", FailureReason.TIMED_OUT)
-    return RequestError(500, f"members failed: {members}", FailureReason.MEMBER_FAILED)
+    # A 400 counts as a member's failure too, so that the alerts notice a model that rejects every request.
+    is_bad_value = any(reason.startswith(REASONS[BAD_VALUE]) for reason in outcome.missing.values())
+    return RequestError(400 if is_bad_value else 500, f"members failed: {members}", FailureReason.MEMBER_FAILED)
 
 
 def _describe_missing(outcome: Outcome) -> str:
