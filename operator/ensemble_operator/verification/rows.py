@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -18,17 +19,20 @@ from ensemble_operator.data.files import STDIN, find_sources, read_selected
 from ensemble_operator.data.images import ImageFolder
 from ensemble_operator.data.inputs import DataOptions, to_inputs
 from ensemble_operator.data.items import list_items, to_file_inputs
+from ensemble_operator.data.readers.values import convert_values
 from ensemble_operator.errors import ServerRefusedError
 from ensemble_operator.messages import note
 from ensemble_operator.scoring.prediction import show_row_progress
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.column_values import ColumnValueError
-from ensemble_runtime.tables.columns import match_columns
+from ensemble_runtime.tables.columns import match_columns, text_columns_for
 from ensemble_runtime.tables.table_schema import TableSchema
 from ensemble_runtime.util.bisection import bisect_failures
 
 Arrays = Mapping[str, NDArray[Any]]
 ResultT = TypeVar("ResultT")
+
+_FIRST_ROW = re.compile(r" in row 0\b|row 0, ")
+"""A row that is converted alone has the number 0 in its error."""
 
 
 @dataclass(frozen=True)
@@ -69,7 +73,7 @@ class SelectedRows:
             self,
             inputs=take_rows(self.inputs, kept),
             indices=self.indices[kept],
-            items=[self.items[position] for position in kept] if self.items else (),
+            items=[self.items[position] for position in kept.tolist()] if self.items else (),
             rejected={**self.rejected, **errors},
         )
 
@@ -99,28 +103,34 @@ def select_rows(source: RowSource, server: ServedModel) -> SelectedRows:
     if source.labels is not None:
         ignored = match_columns([source.labels], parsed)
         parsed = {name: values for name, values in parsed.items() if name not in ignored}
-    return _convert_rows(parsed, schema, server, source.max_rows)
+    return _convert_rows(parsed, schema, server, source)
 
 
-def _convert_rows(columns: Arrays, schema: TableSchema, server: ServedModel, max_rows: int) -> SelectedRows:
+def _convert_rows(columns: Arrays, schema: TableSchema, server: ServedModel, source: RowSource) -> SelectedRows:
     """Convert a sample of a table into inputs, except for the rows with a value that does not fit its column."""
+    is_text = text_columns_for(server.inputs)
+    decimal = source.options.text_format.decimal or "."
 
     def convert(indices: NDArray[np.intp]) -> Arrays:
-        return validate_inputs(server, schema.to_inputs(take_rows(columns, indices)))[0]
+        part = dict(take_rows(columns, indices))
+        for name, values in part.items():
+            if values.dtype == object and not is_text(name):  # one bad cell has kept the whole column from being parsed
+                part[name] = convert_values(values.tolist(), decimal=decimal)
+        return validate_inputs(server, schema.to_inputs(part))[0]
 
     try:
         inputs, total = validate_inputs(server, schema.to_inputs(columns))
     except DataError:
         lengths = {len(values) if values.ndim else 0 for values in columns.values()}
         total = lengths.pop() if len(lengths) == 1 else 0
-        indices = _choose_indices(total, max_rows)
+        indices = _choose_indices(total, source.max_rows)
         parts, errors = bisect_failures(convert, indices, DataError)
         if not parts:
             raise
         kept = indices[~np.isin(indices, list(errors))]
-        rejected = {row: x.reason if isinstance(x, ColumnValueError) else str(x) for row, x in errors.items()}
+        rejected = {row: _FIRST_ROW.sub("", str(error)) for row, error in errors.items()}
         return SelectedRows(convert(kept), kept, total, rejected=rejected)
-    indices = _choose_indices(total, max_rows)
+    indices = _choose_indices(total, source.max_rows)
     return SelectedRows(take_rows(inputs, indices), indices, total)
 
 

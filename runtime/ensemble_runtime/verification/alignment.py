@@ -50,10 +50,18 @@ class Alignment:
         return ordered
 
     def has_unconfirmed_order(self, spec: TensorSpec) -> bool:
-        """Return whether the manifest reorders the classes by names that the model does not have."""
+        """Return whether the manifest reorders the classes, or renames some, by names that the model does not have."""
         declared = self.member.classes
         is_reordered = bool(spec.classes) and declared != tuple(name for name in spec.classes if name in declared)
-        return is_reordered and not self._find_library_names(spec.classes)
+        return (is_reordered or self._is_partly_renamed(spec)) and not self._find_library_names(spec.classes)
+
+    def _is_partly_renamed(self, spec: TensorSpec) -> bool:
+        """Return whether only some names are the model's. `init` itself renames indices, duplicates and synonyms."""
+        names = {name.partition(",")[0].casefold() for name in self.library_classes}
+        if len(names) < len(self.library_classes) or names == set(map(str, range(len(names)))):
+            return False
+        kept = names & {name.partition(",")[0].casefold() for name in spec.classes}
+        return 0 < len(kept) < len(names)
 
     def _find_library_names(self, wanted: Sequence[str]) -> Sequence[str]:
         """Return the model's own class names as the output spells them, or none if the user has renamed them."""

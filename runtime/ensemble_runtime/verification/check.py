@@ -188,7 +188,7 @@ class _Checker:
             elif candidate.values.are_probabilities and candidate.values.expected.ndim == 2:
                 self._compare_labels(spec, candidate, result.positions, findings)
             if self._align(member, reference).has_unconfirmed_order(spec):
-                findings.unconfirmed.append("its `classes` reorder the outputs by names that the model does not store")
+                findings.unconfirmed.append("`classes` maps its outputs by names that the model does not store")
         return MemberCheck(
             member=member.name,
             library=reference.library,

@@ -7,10 +7,12 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
+import joblib
 import lightgbm
 import numpy as np
 import pandas as pd
 import pytest
+from sklearn.linear_model import LogisticRegression
 from typer.testing import CliRunner
 
 from ensemble_operator.cli.main import app
@@ -18,11 +20,14 @@ from ensemble_operator.inference import Ensemble
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.verification.members import start_server
 from ensemble_runtime.compare.samples import Samples, read_samples, write_samples
-from ensemble_runtime.errors import DataError, EnsembleError
+from ensemble_runtime.errors import DataError, EnsembleError, StartupError
+from support.file_server import serve_folder
+from support.fixed_profiles import add_fixed_profiles
 
 pytestmark = pytest.mark.extended
 
 MISMATCH_EXIT_CODE = 79
+UNVERIFIED_EXIT_CODE = 80
 TABLE = pd.DataFrame(np.random.default_rng(0).normal(size=(300, 3)).round(2), columns=["age", "debt", "rent"])
 
 
@@ -153,3 +158,36 @@ def test_running_ensemble_is_compared_with_a_file_or_another_ensemble(folder: Pa
         ]
     assert codes == [0, 0, MISMATCH_EXIT_CODE, DataError.exit_code]
     assert run(*command)[0] == 2
+
+
+def test_rejected_rows_of_a_remote_model_are_reported_and_the_others_compared(folder: Path) -> None:
+    joblib.dump(LogisticRegression().fit(TABLE, TABLE["age"] > 0), "linear.joblib")
+    rows = TABLE[:20].astype(object)
+    rows.loc[3, "age"] = None
+    rows.loc[7, "debt"] = "much"
+    rows.to_csv("bad.csv", index=False)
+    with serve_folder(folder) as url:
+        _, manifest, _ = run("init", f"{url}linear.joblib", "--allow-pickle")
+        Path("remote.yaml").write_text(manifest)
+        add_fixed_profiles(Path("remote.yaml"))
+        code, report, messages = run("verify", "remote.yaml", "--data", "bad.csv", "--strict", "-o", "json")
+
+    assert code == 0, messages
+    document = json.loads(report)
+    assert document["summary"] == {"match": 1, "mismatch": 0, "unverified": 0, "comparedRows": 18}
+    errors = {entry["row"]: entry["error"] for entry in document["rejectedRows"]}
+    assert errors.keys() == {3, 7}
+    assert errors[3].startswith("400 ") and "NaN" in errors[3]
+    assert "'debt'" in errors[7]
+
+
+def test_strict_init_fails_if_the_server_does_not_start(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(manifest):
+        raise StartupError("the runtime ended")
+
+    monkeypatch.setattr("ensemble_operator.verification.run.start_server", fail)
+
+    code, manifest, messages = run("init", "lgb.txt", "--data", "rows.csv", "--strict")
+
+    assert (code, manifest) == (UNVERIFIED_EXIT_CODE, "")
+    assert "the runtime ended" in messages

@@ -12,6 +12,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+import xgboost
 from sklearn.compose import make_column_transformer
 from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.linear_model import LogisticRegression
@@ -19,7 +20,13 @@ from sklearn.model_selection import FixedThresholdClassifier
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
 
-from ensemble_runtime.commands.library_check import DataFile, LibraryCheckRequest, MemberCheck
+from ensemble_runtime.commands.library_check import (
+    DataFile,
+    LibraryCheckRequest,
+    MemberCheck,
+    Outcome,
+    UnverifiedReason,
+)
 from ensemble_runtime.config import Combination, Member, TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.errors import ModelInvalidError
@@ -51,7 +58,7 @@ def check(
 
 
 def is_match(result: MemberCheck) -> bool:
-    return bool(result.comparisons) and not result.is_mismatch
+    return result.outcome is Outcome.VERIFIED
 
 
 def write_csv(table: pd.DataFrame, folder: Path, **options) -> Path:
@@ -149,7 +156,7 @@ def test_ignored_threshold_is_a_mismatch(tmp_path):
 
 
 def test_text_pipeline_gets_a_list_of_texts(tmp_path):
-    texts = ["a good film", "a bad film", "very good", "very bad"]
+    texts = ["a good film", "a bad film", "very good", "None"]
     model = make_pipeline(TfidfVectorizer(), LogisticRegression()).fit(texts, [1, 0, 1, 0])
     data = write_csv(pd.DataFrame({"id": range(4), "review": texts}), tmp_path)
     inputs = [TensorSpec(name="text", datatype="BYTES", shape=(1,))]
@@ -190,6 +197,7 @@ def test_python_member_has_no_independent_reference(tmp_path):
     result = check(tmp_path / "member.py", "Python", tmp_path / "rows.csv", np.zeros((2, 2)), source=source)
     assert not result.comparisons
     assert "--expected" in result.cause
+    assert result.reason is UnverifiedReason.NO_REFERENCE
 
 
 def test_file_that_pandas_reads_differently_is_not_compared(tmp_path):
@@ -200,3 +208,130 @@ def test_file_that_pandas_reads_differently_is_not_compared(tmp_path):
     )
     assert not result.comparisons
     assert "pandas reads 49 rows" in result.cause
+    assert result.reason is UnverifiedReason.REFERENCE_FAILED
+
+
+@pytest.mark.parametrize("is_pickled", [False, True])
+def test_early_stopping_is_named_with_its_size(tmp_path, is_pickled):
+    table = make_table(100, categories=False)
+    matrix = xgboost.DMatrix(table, make_target(table))
+    noise = [(xgboost.DMatrix(table, 1 - make_target(table)), "noise")]
+    settings = {"objective": "binary:logistic", "nthread": 1}
+    booster = xgboost.train(settings, matrix, 20, evals=noise, early_stopping_rounds=4, verbose_eval=False)
+    served = booster.predict(matrix, iteration_range=(0, booster.best_iteration + 1))
+    model = (dump(booster, tmp_path), "SKLearn") if is_pickled else (save(booster, tmp_path), "XGBoost")
+
+    result = check(*model, write_csv(table, tmp_path), served)
+
+    assert is_match(result)
+    (difference,) = result.deliberate_differences
+    assert "early stopping" in difference.cause
+    assert difference.comparison.largest_difference == pytest.approx(np.abs(booster.predict(matrix) - served).max())
+
+
+def test_early_stopping_of_an_estimator_is_its_default(tmp_path):
+    table = make_table(100, categories=False)
+    model = xgboost.XGBClassifier(n_jobs=1, early_stopping_rounds=4)
+    model.fit(table, make_target(table), eval_set=[(table, 1 - make_target(table))], verbose=False)
+    result = check(save(model, tmp_path), "XGBoost", write_csv(table, tmp_path), model.predict_proba(table))
+    assert is_match(result)
+    assert not result.deliberate_differences
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_known_category_is_not_missing_whatever_the_manifest_says(library, tmp_path):
+    table = make_table(200, categories=False)
+    table["garage"] = pd.Categorical(np.where(make_target(table), "None", np.resize(["Attached", "Shed"], 200)))
+    if library != "CatBoost":
+        table.loc[table["garage"] == "Shed", "garage"] = np.nan
+    model = train(library, table)
+    arguments = save(model, tmp_path), library, write_csv(table, tmp_path, na_rep="NA")
+
+    result = check(*arguments, model.predict_proba(table))
+    assert is_match(result)
+    assert not result.rejected_rows
+    lost = table["garage"].mask(table["garage"] == "None", "Shed" if library == "CatBoost" else np.nan)
+    assert check(*arguments, model.predict_proba(table.assign(garage=lost))).is_mismatch
+
+
+@pytest.mark.parametrize("library", ["XGBoost", "LightGBM"])
+def test_blank_cell_among_numbers_rejects_only_its_row(library, tmp_path):
+    table = make_table(60)
+    model = train(library, table)
+    with_blank = table.assign(debt=table["debt"].astype(str).mask(table.index == 5, " "))
+    result = check(save(model, tmp_path), library, write_csv(with_blank, tmp_path), model.predict_proba(table))
+    assert is_match(result)
+    assert [entry.row for entry in result.rejected_rows] == [5]
+
+
+def test_names_that_lightgbm_rewrites_are_found_in_a_parquet_file_with_another_suffix(tmp_path):
+    table = make_table(60, categories=False)
+    table[" length (cm)"] = make_target(table)
+    model = train("LightGBM", table)
+    table.iloc[:, ::-1].to_parquet(tmp_path / "rows.csv")
+    assert is_match(check(save(model, tmp_path), "LightGBM", tmp_path / "rows.csv", model.predict_proba(table)))
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_manifest_cannot_declare_probabilities_to_be_logits(library, tmp_path):
+    table = make_table(60, categories=False)
+    model = train(library, table)
+    scores = np.exp(model.predict_proba(table) * ([0, 1] if library == "LightGBM" else 1))
+    served = scores / scores.sum(axis=1, keepdims=True)
+    assert check(save(model, tmp_path), library, write_csv(table, tmp_path), served, predictions="Logits").is_mismatch
+
+
+def declare_label(**fields) -> list[TensorSpec]:
+    return [BINARY, TensorSpec(name="label", datatype="INT64", shape=(1,), kind="Label", of="y", **fields)]
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_labels_are_compared_with_predict(library, tmp_path):
+    table = make_table(100, categories=False)
+    model = train(library, table)
+    arguments = save(model, tmp_path), library, write_csv(table, tmp_path)
+    probabilities = model.predict_proba(table)
+    moved = {"y": probabilities, "label": (probabilities[:, 1] > 0.9).astype(int)}
+
+    assert is_match(check(*arguments, {"y": probabilities, "label": model.predict(table)}, outputs=declare_label()))
+    assert check(*arguments, moved, outputs=declare_label()).is_mismatch
+    result = check(*arguments, moved, outputs=declare_label(threshold=0.9))
+    assert result.outcome is Outcome.UNVERIFIED
+    assert "`threshold`" in result.cause
+
+
+@pytest.mark.parametrize("classes", [[False, True], [1.0, 2.0], ["no", "yes"]])
+def test_stored_threshold_of_catboost_decides_the_labels(tmp_path, classes):
+    table = make_table(100, categories=False)
+    model = train("CatBoost", table).fit(table, np.array(classes)[make_target(table)])
+    model.set_probability_threshold(0.8)
+    result = check(save(model, tmp_path), "CatBoost", write_csv(table, tmp_path), model.predict_proba(table))
+    assert is_match(result)
+    assert "does not return the most probable class" in result.notes[0]
+
+
+def test_orders_that_only_the_manifest_states_are_unverified(tmp_path):
+    table = make_table(60, categories=False).fillna(0)
+    model = LogisticRegression().fit(table.to_numpy(), make_target(table))
+    arguments = dump(model, tmp_path), "SKLearn", write_csv(table, tmp_path)
+    right = model.predict_proba(table.to_numpy())
+    assert is_match(check(*arguments, right, columns=list(table)))
+
+    result = check(*arguments, model.predict_proba(table.to_numpy()[:, ::-1]), columns=list(table)[::-1])
+    assert result.outcome is Outcome.UNVERIFIED
+    named = [BINARY.model_copy(update={"classes": ("no", "yes")})]
+    assert is_match(check(*arguments, right, outputs=named))
+    assert check(*arguments, right[:, ::-1], outputs=named, classes=("yes", "no")).outcome is Outcome.UNVERIFIED
+
+
+def test_class_name_that_the_model_lacks_is_unverified(tmp_path):
+    table = make_table(60, categories=False).fillna(0)
+    model = LogisticRegression().fit(table, np.array(["cat", "dog"])[make_target(table)])
+    outputs = [BINARY.model_copy(update={"classes": ("dog", "owl")})]
+    result = check(
+        dump(model, tmp_path), "SKLearn", write_csv(table, tmp_path), model.predict_proba(table), outputs=outputs
+    )
+    assert result.outcome is Outcome.UNVERIFIED

@@ -18,15 +18,17 @@ from ensemble_runtime.config.model_description import EXPORT_SOURCE_KEY
 from ensemble_runtime.verification.libraries.base import (
     Array,
     Hypothesis,
-    NoReferenceError,
     Outputs,
     Reference,
+    ReferenceFailedError,
     Subject,
 )
 from ensemble_runtime.verification.libraries.networks import open_session, run_session
 from ensemble_runtime.verification.libraries.rows import UserRows, select_texts
 
 _COMMON_LENGTHS = (64, 128, 256, 384, 512, 1024)
+_WEIGHT_FILES = ("model.safetensors", "pytorch_model.bin")
+_SETTINGS_FILES = ("config.json", "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "modules.json")
 _UNSET_LENGTH = 10**9
 """transformers stores a huge `model_max_length` if a tokenizer has none."""
 
@@ -40,6 +42,8 @@ class _Repository:
 
     name: str
     revision: str | None = None
+    is_copy: bool = False
+    """Whether the folder holds only the main files of a remote one."""
 
     def load(self, loader: Any, **options: Any) -> Any:
         return loader.from_pretrained(self.name, revision=self.revision, trust_remote_code=False, **options)
@@ -112,15 +116,14 @@ def open_text_reference(subject: Subject, rows: UserRows) -> Reference:
     """Load the model from which a member was exported, or else only its tokenizer.
 
     Raises:
-        NoReferenceError: transformers cannot load from the member's location.
+        ReferenceFailedError: transformers cannot load from the member's location.
     """
     import transformers
 
     transformers.utils.logging.disable_progress_bar()
     transformers.utils.logging.set_verbosity_error()
-    assert subject.member.prepare is not None
     texts = select_texts(subject, rows)
-    exported = _locate(subject.member.prepare)
+    exported = _locate_tokenizer(subject)
     config = exported.read_json("config.json")
     notes = []
     try:
@@ -129,7 +132,7 @@ def open_text_reference(subject: Subject, rows: UserRows) -> Reference:
             return _open_sentence_transformer(original, texts)
         network = _load_network(original, config)
         library = f"transformers {transformers.__version__}"
-    except (OSError, ValueError, ImportError, AttributeError, NoReferenceError) as error:
+    except (OSError, ValueError, ImportError, AttributeError, ReferenceFailedError) as error:
         original = exported
         network = _load_onnx_network(subject)
         library = f"transformers {transformers.__version__} (tokenizer only)"
@@ -149,13 +152,19 @@ def open_text_reference(subject: Subject, rows: UserRows) -> Reference:
     )
 
 
-def _locate(source: ModelSource) -> _Repository:
-    """Return the folder or the repository that holds a tokenizer's file."""
+def _locate_tokenizer(subject: Subject) -> _Repository:
+    """Prefer the tokenizer that was saved with the model, since the manifest may name a wrong one."""
+    assert subject.member.prepare is not None
+    beside_model = _locate(subject, subject.member.model)
+    return beside_model if beside_model.find("tokenizer.json") else _locate(subject, subject.member.prepare)
+
+
+def _locate(subject: Subject, source: ModelSource) -> _Repository:
+    """Return the folder or the repository that holds a file."""
     address = urlsplit(source.uri)
-    if address.scheme == "file":
-        return _Repository(str(Path(unquote(address.netloc + address.path)).parent))
     if address.scheme != "hf":
-        raise NoReferenceError("transformers loads only from a folder or the Hub; verify a manifest with local files")
+        folder = subject.fetch_folder(source.uri, (*_SETTINGS_FILES, *_WEIGHT_FILES))
+        return _Repository(str(folder), is_copy=address.scheme != "file")
     name, _, revision = address.path.split("/")[1].partition("@")
     return _Repository(f"{address.netloc}/{name}", unquote(revision) or None)
 
@@ -164,14 +173,16 @@ def _find_original(exported: _Repository, config: Mapping[str, Any]) -> _Reposit
     """Return the model that `ensemblectl export` has recorded, or the repository itself if it has weights."""
     source = config.get(EXPORT_SOURCE_KEY)
     if source is None:
-        if not any(map(exported.find, ("model.safetensors", "model.safetensors.index.json", "pytorch_model.bin"))):
-            raise NoReferenceError("no weights are beside the tokenizer, and config.json names no source")
+        if not any(map(exported.find, (*_WEIGHT_FILES, "model.safetensors.index.json"))):
+            raise ReferenceFailedError("no weights are beside the tokenizer, and config.json names no source")
         return replace(exported)
     if "folder" not in source:
         return _Repository(source["repository"], source.get("revision"))
+    if exported.is_copy:
+        raise ReferenceFailedError(f"it was in the local folder {source['folder']}")
     folder = Path(exported.name, source["folder"]).resolve()
     if not folder.is_dir():
-        raise NoReferenceError(f"{folder} does not exist")
+        raise ReferenceFailedError(f"{folder} does not exist")
     return _Repository(str(folder))
 
 
@@ -193,7 +204,7 @@ def _load_network(repository: _Repository, config: Mapping[str, Any]) -> Network
 
 def _load_onnx_network(subject: Subject) -> Network:
     if subject.member.model.format != ModelFormat.ONNX:
-        raise NoReferenceError("the original transformers model is unavailable")
+        raise ReferenceFailedError("the original transformers model is unavailable")
     session = open_session(subject.path)
 
     def run(tokens: Mapping[str, Array]) -> Outputs:
@@ -231,6 +242,8 @@ def _choose_length(tokenizer: Any, config: Mapping[str, Any]) -> int | None:
 
 
 def _open_sentence_transformer(repository: _Repository, texts: Array) -> Reference:
+    if repository.is_copy:
+        raise ReferenceFailedError("sentence-transformers loads only from a local folder or the Hub")
     import sentence_transformers
 
     model = sentence_transformers.SentenceTransformer(

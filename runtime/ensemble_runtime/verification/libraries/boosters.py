@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,8 @@ from ensemble_runtime.verification.libraries.base import Array, Outputs, spell_c
 from ensemble_runtime.verification.libraries.frames import Frame, to_training_dtype
 
 _CATBOOST_CLASSIFIERS = ("Logloss", "CrossEntropy", "Focal", "MultiClass", "MultiLogloss", "MultiCrossEntropy")
+_XGBOOST_PROBABILITIES = ("binary:logistic", "reg:logistic", "multi:softprob", "multi:softmax")
+_LIGHTGBM_PROBABILITIES = ("binary", "multiclass", "multiclassova", "cross_entropy")
 
 
 @dataclass(frozen=True)
@@ -32,32 +35,79 @@ class TableModel:
     predict_labels: Callable[[Frame], Array] | None = None
     features_without_categories: Sequence[int] = ()
     """The categorical features whose dtype of training the library cannot provide."""
+    default_calls: Mapping[str, Callable[[Frame], Outputs]] = field(default_factory=dict)
+    """See `Reference.default_calls`."""
+
+
+def make_label_predictor(model: Any, to_table: Callable[[Frame], Any]) -> Callable[[Frame], Array] | None:
+    """Return a function that gives the class indices of a classifier's `predict`; None for other models."""
+    classes = getattr(model, "classes_", None)
+    if classes is None or not len(classes) or np.ndim(classes[0]):
+        return None
+    indices = {name: index for index, name in enumerate(spell_classes(classes))}
+    indices = {"False": 0, "True": 1} | indices  # CatBoost predicts Booleans as strings
+
+    def predict_labels(frame: Frame) -> Array:
+        return np.array([indices[name] for name in spell_classes(np.ravel(model.predict(to_table(frame))))])
+
+    return predict_labels
 
 
 def load_xgboost(path: Path) -> TableModel:
-    """Load a file into the scikit-learn estimator that fits its objective."""
+    """Load a file that an estimator or a booster has saved."""
     import xgboost
 
     content = bytearray(path.read_bytes())  # a file in the cache has no suffix that names its format
-    booster = xgboost.Booster(model_file=content)
-    objective = json.loads(booster.save_config())["learner"]["objective"]["name"]
+    return wrap_xgboost(xgboost.Booster(model_file=content))
+
+
+def _read_objective(booster: Any) -> str:
+    return str(json.loads(booster.save_config())["learner"]["objective"]["name"])
+
+
+def _to_estimator(booster: Any) -> Any:
+    """Return the scikit-learn estimator that fits a booster's objective."""
+    import xgboost
+
+    objective = _read_objective(booster)
     is_classifier = objective.startswith(("binary:", "multi:")) and objective != "binary:logitraw"
+    booster = booster.copy()
     booster.set_attr(scikit_learn=None)  # otherwise only the class that saved the file could load it
     model = xgboost.XGBClassifier() if is_classifier else xgboost.XGBRegressor()
     model.load_model(booster.save_raw())
     model.set_params(enable_categorical=True)
-    return wrap_xgboost(model)
+    return model
+
+
+def _list_booster_calls(booster: Any, to_table: Callable[[Frame], Any]) -> dict[str, Callable[[Frame], Outputs]]:
+    """Return `Booster.predict`, if the model is from `xgboost.train` and has rounds after its best iteration."""
+    import xgboost
+
+    rounds = booster.num_boosted_rounds()
+    best = booster.attr("best_iteration")
+    if booster.attr("scikit_learn") is not None or best is None or int(best) + 1 >= rounds:
+        return {}
+    if _read_objective(booster) == "multi:softmax":  # the same model, but with probabilities in place of labels
+        booster = booster.copy()
+        booster.set_param("objective", "multi:softprob")
+
+    def predict(frame: Frame) -> Outputs:
+        return {"prediction": booster.predict(xgboost.DMatrix(to_table(frame), enable_categorical=True))}
+
+    return {f"early stopping: the server uses {int(best) + 1} rounds, and `Booster.predict` all {rounds}": predict}
 
 
 def wrap_xgboost(model: Any) -> TableModel:
     """Describe an estimator or a booster."""
     import xgboost
 
-    booster = model.get_booster() if hasattr(model, "get_booster") else model
+    is_booster = isinstance(model, xgboost.Booster)
+    booster = model if is_booster else model.get_booster()
+    estimator = _to_estimator(booster) if is_booster else model
     categories = _read_xgboost_categories(booster)
     categorical = [i for i, kind in enumerate(booster.feature_types or ()) if kind == "c"]
 
-    def predict(frame: Frame) -> Outputs:
+    def to_table(frame: Frame) -> Any:
         frame = frame.copy()
         for i in categorical:
             # XGBoost rejects a category that it has not seen, so users keep the dtype of training.
@@ -65,18 +115,19 @@ def wrap_xgboost(model: Any) -> TableModel:
             frame.isetitem(
                 i, to_training_dtype(column, categories[i]) if i in categories else column.astype("category")
             )
-        table = frame.set_axis(booster.feature_names, axis=1) if booster.feature_names else frame.to_numpy(float)
-        if model is booster:
-            return {"prediction": booster.predict(xgboost.DMatrix(table, enable_categorical=True))}
-        return _call_estimator(model, table)
+        return frame.set_axis(booster.feature_names, axis=1) if booster.feature_names else frame.to_numpy(float)
 
+    returns_probabilities = _read_objective(booster) in _XGBOOST_PROBABILITIES
     return TableModel(
         f"xgboost {xgboost.__version__}",
-        predict,
+        partial(_call_estimator, estimator, to_table),
         booster.feature_names or (),
         _collect_strings(categories.values()),
         features_without_categories=[i for i in categorical if i not in categories],
-        classes=spell_classes(getattr(model, "classes_", ())),
+        classes=spell_classes(getattr(estimator, "classes_", ())),
+        returns_logits=False if returns_probabilities else None,
+        predict_labels=make_label_predictor(estimator, to_table),
+        default_calls=_list_booster_calls(booster, to_table) if is_booster else {},
     )
 
 
@@ -117,21 +168,23 @@ def wrap_lightgbm(model: Any) -> TableModel:
     names = booster.feature_name()
     declared = booster.params.get("categorical_feature") or booster.params.get("categorical_column") or ()
 
-    def predict(frame: Frame) -> Outputs:
+    def to_table(frame: Frame) -> Any:
         frame = frame.set_axis(names, axis=1)
         for name in _find_category_columns(frame, category_lists, declared):
             frame[name] = frame[name].astype("category")
         # pandas reads a Boolean column with gaps as objects, which LightGBM rejects.
-        frame = frame.astype(dict.fromkeys(frame.columns[frame.dtypes == "object"], float))
-        return _call_estimator(model, frame)
+        return frame.astype(dict.fromkeys(frame.columns[frame.dtypes == "object"], float))
 
+    returns_probabilities = booster.params.get("objective") in _LIGHTGBM_PROBABILITIES
     has_names = names != [f"Column_{i}" for i in range(len(names))]
     return TableModel(
         f"lightgbm {lightgbm.__version__}",
-        predict,
+        partial(_call_estimator, model, to_table),
         names if has_names else (),
         _collect_strings(category_lists),
         classes=spell_classes(getattr(model, "classes_", ())),
+        returns_logits=False if returns_probabilities else None,
+        predict_labels=make_label_predictor(model, to_table) if returns_probabilities else None,
     )
 
 
@@ -173,26 +226,30 @@ def wrap_catboost(model: Any) -> TableModel:
     names = model.feature_names_
     categorical = model.get_cat_feature_indices()
 
-    def predict(frame: Frame) -> Outputs:
+    def to_table(frame: Frame) -> Any:
         frame = frame.set_axis(names, axis=1)
         for i in categorical:
             # One gap in the file turns integers into floats, and Booleans into objects.
             column = frame.iloc[:, i].astype(object).infer_objects()
             is_integral = column.dtype.kind == "f" and (column % 1 == 0).all()
             frame.isetitem(i, column.astype(np.int64) if is_integral else column)
-        return _call_estimator(model, frame)
+        return frame
 
+    is_classifier = hasattr(model, "predict_proba")
     has_names = names != [str(i) for i in range(len(names))]
     return TableModel(
         f"catboost {catboost.__version__}",
-        predict,
+        partial(_call_estimator, model, to_table),
         names if has_names else (),
         text_features=[*categorical, *model.get_text_feature_indices()],
-        classes=spell_classes(model.classes_) if hasattr(model, "predict_proba") else (),
+        classes=spell_classes(model.classes_) if is_classifier else (),
+        returns_logits=False if is_classifier else None,
+        predict_labels=make_label_predictor(model, to_table) if is_classifier else None,
     )
 
 
-def _call_estimator(model: Any, table: Any) -> Outputs:
+def _call_estimator(model: Any, to_table: Callable[[Frame], Any], frame: Frame) -> Outputs:
+    table = to_table(frame)
     if hasattr(model, "predict_proba"):
         return {"probabilities": model.predict_proba(table)}
     return {"prediction": model.predict(table)}

@@ -13,8 +13,14 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.util.optional_dependencies import import_library
-from ensemble_runtime.verification.libraries.base import Array, NoReferenceError, Outputs, spell_classes
-from ensemble_runtime.verification.libraries.boosters import TableModel, wrap_catboost, wrap_lightgbm, wrap_xgboost
+from ensemble_runtime.verification.libraries.base import Outputs, ReferenceFailedError, spell_classes
+from ensemble_runtime.verification.libraries.boosters import (
+    TableModel,
+    make_label_predictor,
+    wrap_catboost,
+    wrap_lightgbm,
+    wrap_xgboost,
+)
 
 _BOOSTERS = {"xgboost": wrap_xgboost, "lightgbm": wrap_lightgbm, "catboost": wrap_catboost}
 
@@ -23,13 +29,13 @@ def load_estimator(path: Path, *, allow_pickle: bool) -> Any:
     """Load a pickle, or a skops file whose types the server has accepted.
 
     Raises:
-        NoReferenceError: The file is a pickle, and the manifest does not allow that.
+        ReferenceFailedError: The file is a pickle, and the manifest does not allow that.
     """
     if zipfile.is_zipfile(path):
         skops_io = import_library("skops.io")
         return skops_io.load(path, trusted=skops_io.get_untrusted_types(file=path))
     if not allow_pickle:
-        raise NoReferenceError("the file is a pickle, which needs `allowPickle`")
+        raise ReferenceFailedError("the file is a pickle, which needs `allowPickle`")
     import joblib
 
     with _importing_from(path.parent):
@@ -52,29 +58,28 @@ def _importing_from(folder: Path) -> Iterator[None]:
                 del sys.modules[name]
 
 
-def takes_texts(model: Any) -> bool:
-    """Return whether an estimator was fitted on a list of texts, which have no features to count."""
+def may_take_texts(model: Any) -> bool:
+    """Return whether an estimator may have been fitted on a list of texts, which have no features to count."""
     return _find_library(model) not in _BOOSTERS and not hasattr(model, "n_features_in_")
 
 
-def wrap_estimator(model: Any) -> TableModel:
+def wrap_estimator(model: Any, *, takes_texts: bool) -> TableModel:
     """Describe a loaded estimator."""
     if _find_library(model) in _BOOSTERS:
         return _BOOSTERS[_find_library(model)](model)
     import sklearn
 
-    names = list(getattr(model, "feature_names_in_", ()))
-    classes = getattr(model, "classes_", ())
-    has_one_target = not isinstance(classes, list)
-    has_threshold = type(model).__name__ in ("FixedThresholdClassifier", "TunedThresholdClassifierCV")
+    names = _read_list(model, "feature_names_in_")
+    classes = _read_list(model, "classes_")
+    has_one_target = not any(map(np.ndim, classes))
 
     def to_table(frame: Any) -> Any:
-        if takes_texts(model):
+        if takes_texts:
             return frame.iloc[:, 0].reset_index(drop=True)
-        return frame.set_axis(names, axis=1) if names else frame.to_numpy()
-
-    def predict_labels(frame: Any) -> Array:
-        return np.asarray(np.searchsorted(classes, model.predict(to_table(frame))))
+        if names:
+            return frame.set_axis(names, axis=1)
+        # A first step of the user's own records no features, and may select columns by name.
+        return frame.to_numpy() if hasattr(model, "n_features_in_") else frame
 
     return TableModel(
         f"scikit-learn {sklearn.__version__}",
@@ -83,8 +88,13 @@ def wrap_estimator(model: Any) -> TableModel:
         set(_find_string_categories(model, set())),
         classes=spell_classes(classes) if has_one_target else (),
         returns_logits=not hasattr(model, "predict_proba"),
-        predict_labels=predict_labels if has_threshold else None,
+        predict_labels=make_label_predictor(model, to_table),
     )
+
+
+def _read_list(model: Any, attribute: str) -> list[Any]:
+    values = getattr(model, attribute, None)
+    return [] if values is None else list(values)
 
 
 def _find_library(model: Any) -> str:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -14,6 +16,8 @@ from ensemble_runtime.verification.libraries.rows import ColumnOrder, UserRows
 
 Frame = Any
 """A pandas DataFrame."""
+Word = tuple[str, str]
+"""A column, and a word such as None in it."""
 
 _MAX_SUSPECTS = 256
 """The number of columns that are tried as the cause of a mismatch."""
@@ -34,6 +38,41 @@ def restore_strings(rows: UserRows, columns: Sequence[str], known_strings: Colle
         if cells.isin(known_strings).mean() > 0.5:
             frame[name] = rows.cells[name]
     return frame
+
+
+def find_literal_values(rows: UserRows, inputs: Sequence[TensorSpec]) -> set[Word]:
+    """Return the words that the manifest declares to be values."""
+    words: set[Word] = set()
+    for spec in inputs:
+        for name, values in (getattr(spec, "literal_values", None) or {}).items():
+            words.update(product(rows.find_columns([name]) or (), values))
+    return words
+
+
+def list_null_words(rows: UserRows, columns: Collection[str]) -> Iterator[Word]:
+    """Yield the words in some columns of a CSV file that pandas reads as missing."""
+    for name in () if rows.raw_cells is None else rows.raw_cells.columns.intersection(columns):
+        yield from product([name], rows.raw_cells[name][rows.cells[name].isna()].dropna().unique())
+
+
+def keep_words(rows: UserRows, words: Collection[Word]) -> UserRows:
+    """Return the rows of a CSV file as pandas reads them if these words are not among its `na_values`."""
+    if rows.raw_cells is None or not words:
+        return rows
+    frame = rows.frame.copy()
+    cells = rows.cells.copy()
+    for name, word in words:
+        cells[name] = cells[name].mask(rows.raw_cells[name] == word, word)
+        frame[name] = cells[name]
+    return replace(rows, frame=frame, cells=cells)
+
+
+def find_numbers_in_texts(frame: Frame) -> list[str]:
+    """Return the columns of numbers that pandas has read as text because of a few cells, such as blank ones."""
+    import pandas
+
+    texts = frame.select_dtypes(["object", "string"])
+    return [name for name in texts if pandas.to_numeric(texts[name].dropna(), errors="coerce").notna().mean() > 0.5]
 
 
 def find_declared_columns(rows: UserRows, inputs: Sequence[TensorSpec], *types: ColumnType) -> list[str]:

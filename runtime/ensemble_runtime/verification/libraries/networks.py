@@ -12,7 +12,13 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config import ModelFormat
-from ensemble_runtime.verification.libraries.base import Array, NoReferenceError, Outputs, Reference, Subject
+from ensemble_runtime.verification.libraries.base import (
+    Array,
+    Outputs,
+    Reference,
+    ReferenceFailedError,
+    Subject,
+)
 from ensemble_runtime.verification.libraries.frames import list_column_hypotheses, list_column_traits
 from ensemble_runtime.verification.libraries.rows import UserRows, choose_columns
 
@@ -111,7 +117,7 @@ def _build_reference(
     if arrays is not None:
         return Reference(library, lambda indices: run({name: values[indices] for name, values in arrays.items()}))
     if len(input_names) > 1:
-        raise NoReferenceError("its inputs are not named in the data; pass an .npz file with one array for each input")
+        raise ReferenceFailedError("its inputs are not named in the data; pass an .npz file with an array for each")
     order = choose_columns(subject, rows, feature_names)
     frame = rows.frame[order.columns]
 
@@ -123,6 +129,7 @@ def _build_reference(
         lambda indices: predict(frame.iloc[indices]),
         list_hypotheses=partial(list_column_hypotheses, frame, order, predict),
         list_traits=partial(list_column_traits, frame),
+        unconfirmed=order.unconfirmed,
     )
 
 

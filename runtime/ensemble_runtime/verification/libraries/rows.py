@@ -15,9 +15,10 @@ import numpy as np
 from ensemble_runtime.commands.library_check import DataFile
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.util.npz import load_numpy_file
-from ensemble_runtime.verification.libraries.base import Array, NoReferenceError, Subject
+from ensemble_runtime.verification.libraries.base import Array, NoReferenceError, ReferenceFailedError, Subject
 
 _COMPRESSION_SUFFIXES = (".gz", ".zst", ".zstd")
+_SUFFIXES_BY_MAGIC = {b"PAR1": ".parquet", b"\x93NUM": ".npy", b"PK\x03\x04": ".npz"}
 _DELIMITERS = ",;\t|"
 _REMEDY = "pass a plain CSV or Parquet file"
 
@@ -33,24 +34,27 @@ class UserRows:
     """For a CSV file, which has no types, the same table with every cell as a string."""
     arrays: dict[str, Array] = field(default_factory=dict)
     """The arrays of a NumPy file. The array of a .npy file has the name of the first input."""
+    raw_cells: Any = None
+    """Like `cells`, but words such as None and NA are not missing."""
 
     def require_frame(self) -> Any:
         """Return the table.
 
         Raises:
-            NoReferenceError: The file has only arrays without column names.
+            ReferenceFailedError: The file has only arrays without column names.
         """
         if self.frame is None:
-            raise NoReferenceError(f"the data has no named columns; {_REMEDY}")
+            raise ReferenceFailedError(f"the data has no named columns; {_REMEDY}")
         return self.frame
 
     def find_columns(self, names: Iterable[str]) -> list[str] | None:
         """Return the table's spelling of each name, or None if one is missing."""
         header = [] if self.frame is None else list(self.frame.columns)
         by_key = {_simplify_name(column): column for column in header}
+        by_lightgbm_name = {column.replace(" ", "_"): column for column in header}
         columns = []
         for name in names:
-            column = name if name in header else by_key.get(_simplify_name(name))
+            column = name if name in header else by_lightgbm_name.get(name, by_key.get(_simplify_name(name)))
             if column is None:
                 return None
             columns.append(column)
@@ -64,6 +68,8 @@ class ColumnOrder:
     columns: list[str]
     in_manifest: list[str]
     """The same columns in the manifest's order. It differs only if the model has no feature names."""
+    unconfirmed: str | None = None
+    """Why only the manifest vouches for the order."""
 
     def describe_conflict(self) -> str | None:
         """Describe where the orders of the manifest and of the data differ, if they do."""
@@ -80,18 +86,18 @@ def read_user_rows(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
     """Read a file.
 
     Raises:
-        NoReferenceError: pandas cannot read the file, or finds another number of rows than the server's reader.
+        ReferenceFailedError: pandas cannot read the file, or finds another number of rows than the server's reader.
     """
     try:
         rows = _read(file, inputs)
     except NoReferenceError:
         raise
     except ImportError as error:
-        raise NoReferenceError(f"reading the data needs {error.name or error}; install it") from error
+        raise ReferenceFailedError(f"reading the data needs {error.name or error}; install it") from error
     except Exception as error:  # pandas and its parsers raise many types
-        raise NoReferenceError(f"pandas cannot read {file.path.name} ({str(error).strip()}); {_REMEDY}") from error
+        raise ReferenceFailedError(f"pandas cannot read {file.path.name} ({str(error).strip()}); {_REMEDY}") from error
     if rows.frame is not None and len(rows.frame) != file.row_count:
-        raise NoReferenceError(
+        raise ReferenceFailedError(
             f"pandas reads {len(rows.frame)} rows from {file.path.name}, and the server {file.row_count}; {_REMEDY}"
         )
     return rows
@@ -103,7 +109,7 @@ def _read(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
     suffixes = [suffix.lower() for suffix in file.path.suffixes]
     while suffixes and suffixes[-1] in _COMPRESSION_SUFFIXES:
         suffixes.pop()
-    suffix = suffixes[-1] if suffixes else ""
+    suffix = _SUFFIXES_BY_MAGIC.get(_read_magic(file.path), suffixes[-1] if suffixes else "")
     if suffix in (".npy", ".npz"):
         return _read_numpy(file, inputs)
     import pandas
@@ -146,18 +152,20 @@ def _read_csv(file: DataFile) -> UserRows:
         for mark in decimal_marks
     ]
     frame = max(frames, key=lambda candidate: candidate.select_dtypes("number").shape[1])
-    return UserRows(file, frame, pandas.read_csv(file.path, dtype=str, **options))
+    cells = pandas.read_csv(file.path, dtype=str, **options)
+    raw_cells = pandas.read_csv(file.path, dtype=str, keep_default_na=False, na_values=[""], **options)
+    return UserRows(file, frame, cells, raw_cells=raw_cells)
 
 
 def _choose_encoding(file: DataFile) -> str:
-    if _starts_with(file.path, (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+    if _read_magic(file.path).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return "utf-16"
     return file.encoding or "utf-8-sig"
 
 
-def _starts_with(path: Path, prefixes: tuple[bytes, ...]) -> bool:
+def _read_magic(path: Path) -> bytes:
     with path.open("rb") as opened:
-        return opened.read(4).startswith(prefixes)
+        return opened.read(4)
 
 
 def _simplify_name(name: str) -> str:
@@ -172,32 +180,44 @@ def choose_columns(subject: Subject, rows: UserRows, feature_names: Sequence[str
     unless `--columns` or the member's `columns` states another.
 
     Raises:
-        NoReferenceError: The data lacks a column.
+        ReferenceFailedError: The data lacks a column.
     """
     frame = rows.require_frame()
     for names in (feature_names, subject.member.columns, rows.file.columns):
         stated = rows.find_columns(names) if names else None
         if stated is not None:
-            return ColumnOrder(stated, stated)
+            return ColumnOrder(
+                stated, stated, None if names is feature_names else _question_order(subject, rows, stated)
+            )
     declared = [name for spec in subject.inputs for name in spec.columns or (spec.name,)]
     in_manifest = rows.find_columns(declared)
     if in_manifest is not None:
         return ColumnOrder([name for name in frame.columns if name in in_manifest], in_manifest)
     numeric = [name for name in frame.select_dtypes(["number", "bool"]).columns if name != rows.file.labels]
     if not numeric:
-        raise NoReferenceError("pandas finds none of the model's columns in the data")
+        raise ReferenceFailedError("pandas finds none of the model's columns in the data")
     return ColumnOrder(numeric, numeric)
+
+
+def _question_order(subject: Subject, rows: UserRows, stated: Sequence[str]) -> str | None:
+    """Return a reservation if a member's `columns` contradict the order of the data, or that of `--columns`."""
+    stacked = {name for spec in subject.inputs if spec.stack is not None for name in spec.columns or ()}
+    from_data = [name for name in stated if name not in stacked]
+    header = rows.find_columns(rows.file.columns) or rows.frame.columns
+    if from_data == [name for name in header if name in from_data]:
+        return None
+    return "its `columns` are in another order than the data's, and no feature names confirm that"
 
 
 def select_texts(subject: Subject, rows: UserRows) -> Array:
     """Return the texts of a text model, with the shape (rows, 1), or (rows, 2) for pairs.
 
     Raises:
-        NoReferenceError: The column with the texts is unknown.
+        ReferenceFailedError: The column with the texts is unknown.
     """
     spec = next((spec for spec in subject.inputs if spec.text), None)
     if spec is None:
-        raise NoReferenceError("the model takes texts, but the manifest has no text input")
+        raise ReferenceFailedError("the model takes texts, but the manifest has no text input")
     if spec.name in rows.arrays:
         return rows.arrays[spec.name].astype(str).astype(object).reshape(rows.file.row_count, -1)
     frame = rows.require_frame()
@@ -206,7 +226,7 @@ def select_texts(subject: Subject, rows: UserRows) -> Array:
     for names in (rows.file.columns, spec.columns or (spec.name,), has_text):
         columns = rows.find_columns(names)
         if columns is not None and len(columns) == width:
-            table = frame if rows.cells is None else rows.cells
+            table = frame if rows.raw_cells is None else rows.raw_cells
             texts: Array = table[columns].astype(object).fillna("").astype(str).to_numpy(object)
             return texts
-    raise NoReferenceError("the column with the texts is ambiguous; name it with --columns")
+    raise ReferenceFailedError("the column with the texts is ambiguous; name it with --columns")

@@ -12,6 +12,7 @@ import transformers
 from typer.testing import CliRunner
 
 from ensemble_operator.cli.main import app
+from support.file_server import serve_folder
 
 pytestmark = pytest.mark.extended
 
@@ -48,3 +49,8 @@ def test_wrong_truncation_side_is_found_and_named(export, tmp_path, monkeypatch)
     assert wrong["library"].endswith("(tokenizer only)")
     assert wrong["comparisons"][0]["mismatchedRows"] == [1, 3]
     assert "truncates long texts on the right, and transformers on the left" in wrong["cause"]
+
+    with serve_folder(Path.cwd()) as url:
+        assert "file://./" in manifest
+        remote = verify(manifest.replace("side: Left", "side: Right").replace("file://./", url))
+    assert (remote["result"], remote["cause"]) == (wrong["result"], wrong["cause"])
