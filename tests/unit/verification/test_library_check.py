@@ -5,10 +5,13 @@ The served outputs are computed here from a changed table, so that each fault is
 
 from __future__ import annotations
 
+import importlib
+import sys
 from pathlib import Path
 
 import joblib
 import numpy as np
+import onnx
 import pandas as pd
 import pytest
 import torch
@@ -31,6 +34,7 @@ from ensemble_runtime.config import Combination, Member, TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.verification.check import check_members
+from support.file_server import serve_folder
 from support.trees import make_table, make_target, save, train
 
 LIBRARIES = ["XGBoost", "LightGBM", "CatBoost", "SKLearn"]
@@ -335,3 +339,38 @@ def test_class_name_that_the_model_lacks_is_unverified(tmp_path):
         dump(model, tmp_path), "SKLearn", write_csv(table, tmp_path), model.predict_proba(table), outputs=outputs
     )
     assert result.outcome is Outcome.UNVERIFIED
+
+
+@pytest.mark.lengthy
+def test_remote_onnx_model_finds_its_external_weights(tmp_path):
+    graph = '<ir_version: 8, opset_import: ["": 17]> g (float[n,600] x) => (float[n,2] y) { y = MatMul(x, w) }'
+    model = onnx.parser.parse_model(graph)
+    weights = np.random.default_rng(0).random((600, 2), "f4")
+    model.graph.initializer.append(onnx.numpy_helper.from_array(weights, "w"))
+    onnx.save(model, tmp_path / "m.onnx", save_as_external_data=True, location="m.data")
+    np.save(tmp_path / "rows.npy", np.eye(4, 600, dtype="f4"))
+    arguments = tmp_path / "m.onnx", "ONNX", tmp_path / "rows.npy", weights[:4]
+
+    assert is_match(check(*arguments))
+    with serve_folder(tmp_path) as url:
+        assert is_match(check(*arguments, source={"uri": f"{url}m.onnx"}))
+
+
+@pytest.mark.lengthy
+def test_remote_pickle_finds_its_modules_and_gets_named_columns(tmp_path, monkeypatch):
+    (tmp_path / "own_steps.py").write_text(
+        "class Select:\n"
+        "    def fit(self, table, target): return self\n"
+        "    def transform(self, table): return table[['debt', 'age']]\n"
+    )
+    table = make_table(40, categories=False)
+    with monkeypatch.context() as patch:
+        patch.syspath_prepend(tmp_path)
+        model = make_pipeline(importlib.import_module("own_steps").Select(), LogisticRegression())
+        file = dump(model.fit(table, make_target(table)), tmp_path)
+        del sys.modules["own_steps"]
+
+    with serve_folder(tmp_path) as url:
+        source = {"uri": url + file.name, "modules": ["own_steps.py"]}
+        result = check(file, "SKLearn", write_csv(table, tmp_path), model.predict_proba(table), source=source)
+    assert is_match(result), result.cause

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.storage.external_data import external_data_folder
 from ensemble_runtime.util.optional_dependencies import import_library
 from ensemble_runtime.verification.libraries.base import Outputs, ReferenceFailedError, spell_classes
 from ensemble_runtime.verification.libraries.boosters import (
@@ -38,7 +39,7 @@ def load_estimator(path: Path, *, allow_pickle: bool) -> Any:
         raise ReferenceFailedError("the file is a pickle, which needs `allowPickle`")
     import joblib
 
-    with _importing_from(path.parent):
+    with _importing_from(external_data_folder(path)):
         return joblib.load(path)
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config import ModelFormat
+from ensemble_runtime.storage.external_data import attach_external_data
 from ensemble_runtime.verification.libraries.base import (
     Array,
     Outputs,
@@ -38,7 +39,8 @@ def open_session(path: Path) -> Any:
     options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
     options.add_session_config_entry("session.x64quantprecision", "1")
     options.log_severity_level = 4
-    return onnxruntime.InferenceSession(str(path), options, providers=["CPUExecutionProvider"])
+    with attach_external_data(path, options):  # the cache does not keep the weights beside the graph
+        return onnxruntime.InferenceSession(str(path), options, providers=["CPUExecutionProvider"])
 
 
 def run_session(session: Any, arrays: Mapping[str, Array]) -> Outputs:
