@@ -65,7 +65,7 @@ class VerificationReport:
     def to_document(self) -> dict[str, Any]:
         """Return the report as plain values."""
         counts = self._count_members()
-        document = {
+        document: dict[str, Any] = {
             "result": self.outcome.value,
             "summary": {outcome.value: counts[outcome] for outcome in Outcome} | {"comparedRows": self._count_rows()},
             "rows": self.rows,

@@ -12,7 +12,8 @@ from pathlib import Path
 import numpy as np
 
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.backends.registry import read_signature
+from ensemble_runtime.backends.registry import get_backend, read_signature
+from ensemble_runtime.backends.trees.backend import TabularBackend
 from ensemble_runtime.commands.library_check import (
     DeliberateDifference,
     LibraryCheckRequest,
@@ -22,7 +23,7 @@ from ensemble_runtime.commands.library_check import (
 )
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.differences import summarize_differences
-from ensemble_runtime.config import Member, ModelFormat, OutputKind, TensorSpec
+from ensemble_runtime.config import Member, ModelFormat, ModelSource, OutputKind, TensorSpec
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.tools.hooks import load_hooks
@@ -94,6 +95,17 @@ def _choose_reference(member: Member) -> OpenReference:
     raise NoReferenceError(f"only the server can run {subject}; use --expected")
 
 
+def _reject_unsafe_file(source: ModelSource, path: Path) -> None:
+    """Have the backend reject code without the opt-in, since the libraries load whatever a file contains."""
+    if source.format == ModelFormat.ONNX:
+        return
+    backend = get_backend(source.format)
+    if isinstance(backend, TabularBackend):
+        backend.check_file(path, source)
+    else:
+        read_signature(path, source.format, source)
+
+
 @dataclass(frozen=True)
 class _LibraryResult:
     """The outputs for the rows that a library accepts."""
@@ -158,9 +170,7 @@ class _Checker:
         open_reference = _choose_reference(member)
         rows = add_stacked_columns(self._user_rows, self._request, member, self._served)
         model = fetch(member.model, self._cache)
-        if member.model.format != ModelFormat.ONNX:
-            # The libraries load whatever a file contains. The backend rejects code without the opt-in.
-            read_signature(model.path, member.model.format, member.model)
+        _reject_unsafe_file(member.model, model.path)
         inputs = list_member_inputs(self._request, member)
         subject = Subject(member, model.path, inputs, partial(fetch_folder, self._cache, self._cleanup))
         try:

@@ -68,6 +68,10 @@ class TabularBackend(ModelBackend):
     def detect(self, path: Path) -> bool:
         return has_magic(path, self.name) or super().detect(path)
 
+    def check_file(self, path: Path, source: ModelSource) -> None:
+        """Reject a file that is corrupt or needs an opt-in. Unlike `read_signature`, this needs no sample table."""
+        self._open(path, source)
+
     def read_signature(self, path: Path) -> Signature:
         """See `ModelBackend.read_signature`. The only input stands for the whole table, and lists its `features`."""
         return self.read_source_signature(path, None)
