@@ -52,6 +52,7 @@ nav:
       - how-to/nnunet.md
       - how-to/text.md
       - how-to/tree-models.md
+      - how-to/training-versions.md
       - how-to/verify.md
       - how-to/send-requests.md
       - how-to/score-a-dataset.md

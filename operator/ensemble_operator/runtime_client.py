@@ -23,6 +23,8 @@ from ensemble_runtime.util.process import crash_hint, describe_exit
 
 _ERROR_PREFIX = "ensemble-runtime: "
 
+_default_python: Path | None = None
+
 
 class RuntimeCommandError(EnsembleError):
     """A runtime command failed. The error carries the runtime's exit code."""
@@ -32,11 +34,24 @@ class RuntimeCommandError(EnsembleError):
         self.exit_code = exit_code
 
 
+def set_default_python(python: Path) -> None:
+    """Run all later commands of this process in another interpreter."""
+    global _default_python  # profiling threads need it too, so it is no context variable
+    _default_python = python
+
+
 def build_command_line(
     command: Command[Any, Any], *arguments: str, python: Path | None = None, log_level: str = "WARNING"
 ) -> list[str]:
     """Return the command line of a subcommand. It reads its request from stdin, so that no file is left behind."""
-    program = [str(python or sys.executable), "-P", "-m", "ensemble_runtime", "--log-level", log_level]
+    program = [
+        str(python or _default_python or sys.executable),
+        "-P",
+        "-m",
+        "ensemble_runtime",
+        "--log-level",
+        log_level,
+    ]
     document = [] if command.request is NoneType else ["/dev/stdin"]
     return [*program, *command.name.split(), *document, *arguments]
 
@@ -54,7 +69,7 @@ def run_runtime_command(
 
     Args:
         arguments: The command's options.
-        python: The interpreter; by default, this one.
+        python: The interpreter; by default, that of `set_default_python`, or else this one.
         tell: Receives each warning of a command that succeeds.
 
     Raises:

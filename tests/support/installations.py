@@ -71,7 +71,7 @@ def install_project(folder: Path, wheel: Path, extras: Sequence[str], *, python:
         resolution: uv's strategy, `lowest-direct` or `highest`.
     """
     programs = folder / "venv" / "bin"
-    run(UV, "venv", "--no-project", "--python", _provide_python(python), programs.parent)
+    run(UV, "venv", "--no-project", "--python", provide_python(python), programs.parent)
 
     # uv counts only what the command names as direct, and would give the wheel's requirements their newest versions.
     requirements = [f"{wheel}[{','.join(extras)}]", *list_requirements(extras)]
@@ -83,7 +83,7 @@ def install_project(folder: Path, wheel: Path, extras: Sequence[str], *, python:
     return Installation(programs, work)
 
 
-def _provide_python(version: str) -> Path:
+def provide_python(version: str) -> Path:
     """Return an interpreter of this version from the PATH, from conda-forge, or else from uv."""
     name = f"python{version}"
     on_path = shutil.which(name)

@@ -35,6 +35,7 @@ from ensemble_operator.choices import Normalization
 from ensemble_operator.data.files import TextFormat, read_typed_rows
 from ensemble_operator.integration_registry import load_hook
 from ensemble_operator.local.models import fetch_digests
+from ensemble_operator.local.training.selection import warn_about_versions
 from ensemble_operator.messages import format_names, note, progress
 from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.commands.table import DESCRIBE, RESOLVE
@@ -47,6 +48,7 @@ from ensemble_runtime.config.model_description import (
 from ensemble_runtime.config.rules import DEFAULT_RULE, installed_rules, rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.tables.columns import match_columns
+from ensemble_runtime.versions.pins import Pins, restore_versions
 
 _GENERIC_FOLDER = re.compile(
     r"(models?|weights|checkpoints?|ckpts?|exports?|exported|onnx|folds?|build|dist|out|outputs?|artifacts|tmp|src|data)"
@@ -189,6 +191,7 @@ def generate_manifest(
         _report_decisions(draft.decisions, strict=strict)
         loaded = load_manifest(draft.text, folder=str(folder), source="the manifest")  # the rule may not fit
         write_graphs(draft.graphs, folder)
+        warn_about_versions(loaded.ensemble.spec)
         verify(loaded)
         if shrinks_photos(loaded.ensemble.spec) and can_reduce_decoding(loaded):
             return enable_reduced_decoding(draft.text, loaded.ensemble.spec)
@@ -259,7 +262,7 @@ def _infer_manifest(
     decisions.guesses += [*imports.decisions.guesses, *source_guesses]
     _report_file_findings(files, models, hints, decisions, has_image_input=bool(images or graphs))
 
-    members = _build_members(files, models, signature, graphs, truncations, folder)
+    members = _build_members(files, models, signature, graphs, truncations, folder, imports.original_versions)
     name = name or derive_ensemble_name(list(map(_naming_path, files)))
     manifest = render_manifest(name, signature, members, hints.rule, _count_shared_architectures(models))
     if imported.edit_spec is not None:
@@ -308,6 +311,7 @@ def _build_members(
     graphs: Sequence[ImageGraph],
     truncations: Sequence[Truncation],
     folder: Path,
+    original_versions: Mapping[Path, Pins],
 ) -> list[MemberEntry]:
     """Return the members of a manifest in `folder`. Either all have an image graph, or all a truncation, or none."""
     preprocessors = [(file_uri(folder / graph.file, folder), graph_digest(graph), ModelFormat.ONNX) for graph in graphs]
@@ -325,6 +329,7 @@ def _build_members(
             model.signature.is_pickled,
             truncation,
             model.signature.modules,
+            restore_versions(model.signature.trained_with, original_versions.get(file.path, ())),
         )
         for model, file, overrides, prepare, truncation in zip_longest(
             models, files, signature.overrides, preprocessors, truncations

@@ -15,6 +15,7 @@ from ensemble_operator.authoring.evidence import Hints
 from ensemble_operator.authoring.importers.base import ImportedEnsemble, ImportedMembers, ImportRequest
 from ensemble_operator.authoring.importers.registry import check_requirements, find_importer
 from ensemble_runtime.errors import ManifestError, ModelUnavailableError
+from ensemble_runtime.versions.pins import Pins
 
 
 @dataclass
@@ -28,6 +29,8 @@ class Imports:
     """The result of the import, if its files are all the arguments."""
     sources: list[Path] = field(default_factory=list)
     """The paths that were imported."""
+    original_versions: dict[Path, Pins] = field(default_factory=dict)
+    """For each written model file, the versions that trained the ensemble that it is from."""
     decisions: Decisions = field(default_factory=Decisions)
 
 
@@ -44,7 +47,7 @@ def import_ensembles(arguments: Sequence[str], folder: Path, hints: Hints, optio
     Raises:
         EnsembleError: An import fails, or a complete ensemble is not the only argument.
     """
-    expanded = [text for argument in arguments for text in _expand_argument(argument)]
+    expanded = [text for argument in arguments for text in expand_argument(argument)]
     is_only_argument = len(expanded) == 1
     imports = Imports()
     with ExitStack() as export_folders:
@@ -63,6 +66,7 @@ def import_ensembles(arguments: Sequence[str], folder: Path, hints: Hints, optio
                 imports.decisions.add(f"{path}: {importer.description}; its members are in {export_folder}")
             if not isinstance(imported, ImportedEnsemble):
                 imports.arguments += map(str, imported.files)
+                imports.original_versions |= dict.fromkeys(imported.files, importer.read_versions(path))
                 imports.members = imported if is_only_argument else None
             elif is_only_argument:
                 imports.ensemble = imported
@@ -71,7 +75,7 @@ def import_ensembles(arguments: Sequence[str], folder: Path, hints: Hints, optio
         yield imports
 
 
-def _expand_argument(argument: str) -> list[str]:
+def expand_argument(argument: str) -> list[str]:
     """Expand a glob that matches a saved ensemble, and leave any other argument as it is."""
     paths = [] if "://" in argument else expand_pattern(argument)
     return list(map(str, paths)) if any(map(find_importer, paths)) else [argument]

@@ -38,6 +38,7 @@ class MemberEntry:
     is_pickled: bool = False
     truncation: Truncation | None = None
     modules: tuple[str, ...] = ()
+    trained_with: tuple[str, ...] = ()
 
 
 def render_manifest(
@@ -143,6 +144,8 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
     yield f"        sha256: {_format_digest(member.sha256)}"
     if member.is_pickled:
         yield "        allowPickle: true"
+    if member.trained_with:
+        yield f"        trainedWith: {_format_list(member.trained_with)}"
     if member.modules:
         yield f"        modules: {_format_list(member.modules)}"
     if format_info(member.format).is_tabular:

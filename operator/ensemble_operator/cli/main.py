@@ -31,6 +31,7 @@ from ensemble_operator.cli.options import (
     ProfilesOption,
     ResizeOption,
     SampleOption,
+    TrainingEnvOption,
     parse_assignments,
     parse_device_changes,
     parse_image_size,
@@ -98,6 +99,18 @@ def _data_options(
         raise typer.BadParameter(f"got '{decimal}', expected . or ,", param_hint="--decimal")
     chosen = tuple(name.strip() for name in columns.split(",") if name.strip())
     return DataOptions(chosen, TextFormat(encoding, decimal), pixels, resize)
+
+
+def _select_environment(manifest: Path | None, training_env: bool) -> None:
+    """Apply --training-env, before any process of the runtime starts."""
+    if not training_env:
+        return
+    if manifest is None:
+        raise typer.BadParameter("needs a manifest", param_hint="--training-env")
+    from ensemble_operator.local.training.selection import list_trained_models, use_training_environment
+    from ensemble_operator.manifest_file import read_manifest
+
+    use_training_environment(list_trained_models(read_manifest(manifest, to_evaluate=True).ensemble.spec))
 
 
 def _print_version(requested: bool) -> None:
@@ -224,6 +237,7 @@ def init(
     model: Annotated[
         str | None, typer.Option(metavar="NAME", help="For an AutoGluon predictor: the model. Default: the best.")
     ] = None,
+    training_env: TrainingEnvOption = False,
 ) -> None:
     """Generate an ensemble manifest from model files.
 
@@ -274,6 +288,11 @@ def init(
         model=model,
     )
     shapes = parse_shapes(shape or [])
+    if training_env:
+        from ensemble_operator.authoring.training_versions import find_trained_models
+        from ensemble_operator.local.training.selection import use_training_environment
+
+        use_training_environment(find_trained_models(files, allow_pickle=allow_pickle))
 
     def verify(manifest: Manifest) -> None:
         if data is None or no_verify:
@@ -404,6 +423,7 @@ def verify(
     pixels: PixelsOption = None,
     resize: ResizeOption = False,
     output: OutputOption = OutputFormat.TABLE,
+    training_env: TrainingEnvOption = False,
 ) -> None:
     """Compare the served predictions with those of each member's own library.
 
@@ -429,6 +449,7 @@ def verify(
     if is_url and write:
         raise typer.BadParameter("needs a manifest, and not a URL", param_hint="--write")
     source = RowSource(data, _data_options(columns, decimal, encoding, pixels, resize=resize), max_rows, labels)
+    _select_environment(None if is_url else Path(address), training_env)
     show_verification(address, VerifyOptions(source, expected, tolerance, write, strict), output)
 
 
@@ -455,6 +476,7 @@ def up(
     pixels: PixelsOption = None,
     resize: ResizeOption = False,
     output: OutputOption = OutputFormat.TABLE,
+    training_env: TrainingEnvOption = False,
 ) -> None:
     """Serve an ensemble on this machine until Ctrl-C.
 
@@ -477,6 +499,7 @@ def up(
 
     sample = _sample_file(data, _data_options(columns, decimal, encoding, pixels, resize=resize))
     quick = not wait_for_profiles
+    _select_environment(file, training_env)
     serve(file, host, port, profiles or [], verbose=verbose, quick=quick, watch=watch, data=sample, output=output)
 
 
@@ -511,6 +534,7 @@ def plan(
     pixels: PixelsOption = None,
     resize: ResizeOption = False,
     output: OutputOption = OutputFormat.TABLE,
+    training_env: TrainingEnvOption = False,
 ) -> None:
     """Show the placement of members on devices, their batch sizes, and the predicted throughput.
 
@@ -539,6 +563,7 @@ def plan(
         raise typer.BadParameter("hypothetical devices cannot be measured; omit --measure", param_hint="--what-if")
     limit = math.inf if seconds is None else seconds
     sample = _sample_file(data, _data_options(columns, decimal, encoding, pixels, resize=resize))
+    _select_environment(file, training_env)
     show_plan(
         file, profiles or [], measure=measure, seconds=limit, change=change, page=html, data=sample, output=output
     )
@@ -560,6 +585,7 @@ def profile(
     pixels: PixelsOption = None,
     resize: ResizeOption = False,
     output: OutputOption = OutputFormat.TABLE,
+    training_env: TrainingEnvOption = False,
 ) -> None:
     """Measure each member's latency and memory for every local device type and batch size.
 
@@ -579,6 +605,7 @@ def profile(
     from ensemble_operator.cli.commands.profile import show_profiles
 
     sample = _sample_file(data, _data_options(columns, decimal, encoding, pixels, resize=resize))
+    _select_environment(file, training_env)
     show_profiles(file, profiles or [], refresh=refresh, pairs=pairs, data=sample, output=output)
 
 
@@ -588,6 +615,7 @@ def doctor(
         Path | None, typer.Argument(metavar="[MANIFEST]", help="Also compare its engines with the reference models.")
     ] = None,
     output: OutputOption = OutputFormat.TABLE,
+    training_env: TrainingEnvOption = False,
 ) -> None:
     """Check this machine's platform, GPU driver, libraries and shared memory.
 
@@ -601,6 +629,7 @@ def doctor(
     """
     from ensemble_operator.cli.commands.doctor import run_doctor
 
+    _select_environment(file, training_env)
     raise typer.Exit(run_doctor(file, output))
 
 
@@ -777,6 +806,7 @@ def score(
     dry_run: Annotated[bool, _job_option("Print the Job instead of creating it.", "--dry-run")] = False,
     namespace: NamespaceOption = None,
     context: ContextOption = None,
+    training_env: TrainingEnvOption = False,
 ) -> None:
     """Batch inference: run a whole dataset through an ensemble, and write the outputs to a folder.
 
@@ -797,6 +827,8 @@ def score(
         reading, tuple(ids or ()), members, disagreement, file_format, max_errors, tuple(include or ())
     )
     job = parallelism, cores, gpus, memory_mib, queue, priority_class, secret, image, device_class
+    if cluster and training_env:
+        raise typer.BadParameter("a Job runs the versions of its image; pass --image", param_hint="--training-env")
     if cluster:
         from ensemble_operator.cli.commands.score_job import score_on_cluster
         from ensemble_operator.manifests.scoring_job import JobOptions
@@ -806,6 +838,7 @@ def score(
         sys.exit(score_on_cluster(file, options.to_args(), data, out, profiles or [], where, output))
     if dry_run or any(value is not None for value in (*job, namespace, context)):
         raise typer.BadParameter("the options of a Kubernetes Job require --cluster")
+    _select_environment(file, training_env)
     sys.exit(score_locally(file, data, out, options=options, profiles=profiles or [], shard=shard, output=output))
 
 
@@ -868,6 +901,7 @@ def evaluate(
     pixels: PixelsOption = None,
     resize: ResizeOption = False,
     output: OutputOption = OutputFormat.TABLE,
+    training_env: TrainingEnvOption = False,
 ) -> None:
     """Measure the accuracy of each member, and of the ensemble without it, on held-out data.
 
@@ -899,6 +933,7 @@ def evaluate(
         )
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
     options = EvaluateOptions(source, labels, reading, profiles or [], agreement, metric, target, write)
+    _select_environment(file, training_env)
     show_evaluation(file, options, html, output)
 
 
@@ -944,6 +979,7 @@ def optimize(
     pixels: PixelsOption = None,
     resize: ResizeOption = False,
     output: OutputOption = OutputFormat.TABLE,
+    training_env: TrainingEnvOption = False,
 ) -> None:
     """Find the cheapest way to serve that still agrees with FP32.
 
@@ -961,6 +997,7 @@ def optimize(
 
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
     options = OptimizeOptions(data, labels, target, reading, agreement, tolerance, max_rows, _parse_search(search))
+    _select_environment(file, training_env)
     show_optimization(file, options, html, output, write=write)
 
 

@@ -54,6 +54,13 @@ PixelsOption = Annotated[
     PixelRange | None,
     typer.Option("--pixels", case_sensitive=False, help="Pixel range of images for an ensemble with a float input."),
 ]
+TrainingEnvOption = Annotated[
+    bool,
+    typer.Option(
+        "--training-env",
+        help="Run the models with the library versions of their training, in a cached environment that uv builds.",
+    ),
+]
 ResizeOption = Annotated[bool, typer.Option("--resize", help="Resize images to the ensemble's input size.")]
 IncludeOption = Annotated[
     list[str] | None,

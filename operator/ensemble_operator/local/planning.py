@@ -30,6 +30,7 @@ from ensemble_operator.local.models import (
     warn_about_spec,
 )
 from ensemble_operator.local.profiling import Profiler
+from ensemble_operator.local.training.selection import warn_about_versions
 from ensemble_operator.local.transform_profiling import load_transform_profile
 from ensemble_operator.manifest_file import read_manifest, read_profiles
 from ensemble_operator.manifests.fusion import add_missing_fusion_costs
@@ -295,6 +296,7 @@ def resolve_digests(spec: EnsembleSpec) -> tuple[EnsembleSpec, dict[str, str]]:
     If the profile digest covers more than the file, the file's own digest is pinned in the spec, because it cannot be
     recovered from the profile digest.
     """
+    warn_about_versions(spec)  # every command that loads models passes through here
     unpinned = [member for member in spec.members if member.digest is None]
     fetched = fetch_digests(unpinned)
     pinned = {m.name: pin_digest(m, fetched[m.name]) for m in unpinned}

@@ -33,6 +33,7 @@ from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.config.sizes import shared_memory_bound
 from ensemble_runtime.errors import EnsembleError, PortTakenError
 from ensemble_runtime.util.process import die_with_parent
+from ensemble_runtime.versions.installed import REPORTED_VARIABLE
 
 _POLL_SECONDS = 0.05
 _GRACE_SECONDS = 10.0
@@ -55,7 +56,7 @@ def _spawn_runtime(
         stdin=subprocess.PIPE,
         stdout=log,  # in a notebook, `sys.stderr` may have no descriptor
         stderr=log,
-        env=os.environ | ({PROVISIONAL_VARIABLE: "1"} if postpones_tuning else {}),
+        env=os.environ | {REPORTED_VARIABLE: "1"} | ({PROVISIONAL_VARIABLE: "1"} if postpones_tuning else {}),
         process_group=0,
         preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGTERM),
     )

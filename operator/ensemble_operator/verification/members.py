@@ -52,9 +52,14 @@ def _choose_tolerance(member: Member, device_kind: DeviceKind) -> Tolerance:
     return get_tolerance(member.precision, device_kind)
 
 
+def find_member_tolerance(server: OfflineServer, member: Member) -> Tolerance:
+    """Return the tolerance of a member's outputs on this server."""
+    return _choose_tolerance(member, _find_device_kind(server))
+
+
 def find_loosest_tolerance(server: OfflineServer) -> Tolerance:
     """Return the tolerance of the combined outputs, which is that of the least exact member."""
-    tolerances = [_choose_tolerance(member, _find_device_kind(server)) for member in server.spec.members]
+    tolerances = [find_member_tolerance(server, member) for member in server.spec.members]
     return max(tolerances, key=lambda tolerance: tolerance.relative)
 
 

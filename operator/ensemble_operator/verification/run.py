@@ -38,6 +38,7 @@ from ensemble_operator.verification.rows import (
 )
 from ensemble_operator.verification.samples import record_samples, store_samples
 from ensemble_operator.verification.served_items import ServedItems, find_reference
+from ensemble_operator.verification.training import apply_training_versions
 from ensemble_operator.verification.transforms import (
     check_members_on_rows,
     report_unverified_transforms,
@@ -108,8 +109,12 @@ def update_samples(file: Path, source: RowSource) -> Path:
 
 
 def _verify(manifest: Manifest, options: VerifyOptions) -> Verification:
-    if manifest.ensemble.spec.transforms:
-        return _verify_items(manifest, options)
+    verify = _verify_items if manifest.ensemble.spec.transforms else _verify_rows
+    installed = verify(manifest, options)
+    return Verification(*apply_training_versions(manifest, installed.report, installed.samples))
+
+
+def _verify_rows(manifest: Manifest, options: VerifyOptions) -> Verification:
     with start_server(manifest) as server:
         served = serve_rows(server, options.source)
         loosest = find_loosest_tolerance(server)

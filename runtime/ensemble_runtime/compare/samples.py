@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, Field, ValidationError
 
 from ensemble_runtime.compare.member_digests import MemberDigests
 from ensemble_runtime.errors import ManifestError
@@ -55,6 +55,8 @@ class Samples:
 
     members: Mapping[str, MemberDigests]
     batches: Sequence[SampleBatch]
+    as_trained: tuple[str, ...] = ()
+    """The members whose outputs are known to be those of their versions of training."""
 
 
 class _Version(BaseModel):
@@ -71,6 +73,7 @@ class _BatchEntries(BaseModel):
 class _Header(_Version):
     members: dict[str, MemberDigests]
     batches: list[_BatchEntries]
+    as_trained: tuple[str, ...] = Field((), exclude_if=lambda names: not names)
 
 
 def write_samples(path: Path, samples: Samples) -> str:
@@ -133,7 +136,9 @@ def _encode_entries(samples: Samples) -> dict[str, bytes]:
         inputs = add_tensors(batch.inputs)
         outputs = {member: add_tensors(tensors) for member, tensors in batch.outputs.items()}
         batches.append(_BatchEntries(inputs=inputs, outputs=outputs))
-    header = _Header(version=FORMAT_VERSION, members=dict(samples.members), batches=batches)
+    header = _Header(
+        version=FORMAT_VERSION, members=dict(samples.members), batches=batches, as_trained=samples.as_trained
+    )
     return {_HEADER: header.model_dump_json().encode(), **entries}
 
 
@@ -165,7 +170,7 @@ def _decode_entries(archive: zipfile.ZipFile) -> Samples:
     for batch in header.batches:
         outputs = {member: read_tensors(entries) for member, entries in batch.outputs.items()}
         batches.append(SampleBatch(read_tensors(batch.inputs), outputs))
-    return Samples(header.members, batches)
+    return Samples(header.members, batches, header.as_trained)
 
 
 def _read_entry(archive: zipfile.ZipFile, name: str) -> bytes:

@@ -35,6 +35,7 @@ from ensemble_runtime.config.base import (
 )
 from ensemble_runtime.config.calibration import MAX_CALIBRATION_LENGTH, Calibration
 from ensemble_runtime.config.formats import FormatName, format_info
+from ensemble_runtime.versions import pins
 
 ModelTensorName = Annotated[str, StringConstraints(min_length=1, max_length=256)]
 """A model's own name for a tensor; any characters are allowed."""
@@ -49,6 +50,7 @@ Classes = Annotated[
 ]
 
 _ClassName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z_][A-Za-z0-9_]*$", max_length=128)]
+_Pin = Annotated[str, StringConstraints(pattern=pins.PIN_PATTERN, max_length=pins.MAX_PIN_LENGTH)]
 _ModuleFile = Annotated[str, StringConstraints(pattern=r"^([A-Za-z0-9_]+/)*[A-Za-z0-9_]+\.py$", max_length=256)]
 _Categories = Annotated[tuple[Annotated[str, StringConstraints(max_length=256)], ...], Field(max_length=65536)]
 
@@ -100,6 +102,12 @@ class ModelSource(Schema):
         max_length=256,
     )
     truncation: Truncation | None = optional("For format Tokenizer, the length and the side of its truncation.")
+    trained_with: tuple[_Pin, ...] | None = optional(
+        "The versions of training, such as `scikit-learn==1.5.2` or `python==3.12`. `init` records them, commands warn "
+        "if the installed ones are incompatible, and `--training-env` installs them.",
+        min_length=1,
+        max_length=pins.MAX_PINS,
+    )
 
     @property
     def identity(self) -> tuple[str | None, str | None, Truncation | None]:

@@ -114,6 +114,7 @@ class Signature(Schema):
     guesses: tuple[str, ...] = Field((), description="Doubts about the file that `ensemblectl init` warns about.")
     modules: tuple[str, ...] = Field((), description="The Python files beside a pickle that it imports.")
     is_pickled: bool = Field(False, description="Loading the file needs `allowPickle`.")
+    trained_with: tuple[str, ...] = Field((), description="The versions of training, as `name==version`.")
     inputs: tuple[TensorSignature, ...]
     outputs: tuple[TensorSignature, ...] | None = Field(None, description="None if only a run reveals them.")
     class_name: str | None = Field(None, description="The class that declares the signature, if the file is code.")
@@ -241,6 +242,7 @@ class ResolvedModel(Schema):
     is_optional: bool = Field(False, description="Whether the file is skipped if it is not a usable model.")
     inputs: tuple[TensorSignature, ...] = Field((), description="Used where the file records no shapes.")
     metadata: dict[str, str] = Field({}, description="Defaults for the entries of `ModelEvidence.metadata`.")
+    trained_with: tuple[str, ...] = Field((), description="The versions of training, as `name==version`.")
     notes: tuple[str, ...] = ()
     guesses: tuple[str, ...] = ()
 

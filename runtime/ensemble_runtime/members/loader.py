@@ -60,6 +60,8 @@ from ensemble_runtime.members.validation import (
 )
 from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.storage.external_data import total_model_bytes
+from ensemble_runtime.versions.files import read_model_versions
+from ensemble_runtime.versions.installed import explain_load_error
 
 logger = logging.getLogger(__name__)
 
@@ -160,7 +162,10 @@ def load_member(
         model = limit_length(member.name, model, inputs) if predictions else model
         probe_cache = _select_probe_cache(member, path, device, artifacts)
         return add_postprocessing(predictions, member, model, inputs, outputs, probe_cache)
-    except (ModelInvalidError, OutOfMemoryError, DeviceUnavailableError) as error:
+    except ModelInvalidError as error:
+        message = explain_load_error(str(error), read_model_versions(member.model.trained_with, path))
+        raise type(error)(f"member '{member.name}': {message}") from error
+    except (OutOfMemoryError, DeviceUnavailableError) as error:
         raise type(error)(f"member '{member.name}': {error}") from error
     except ImportError as error:
         message = describe_missing_package(member.model.format, error)

@@ -57,6 +57,8 @@ from ensemble_runtime.supervise.transform_workers import (
 )
 from ensemble_runtime.supervise.updates import UpdateFile, Updater, fetch_samples
 from ensemble_runtime.util.process import adopt_orphans
+from ensemble_runtime.versions.files import read_model_versions
+from ensemble_runtime.versions.installed import REMEDY, REPORTED_VARIABLE, describe_mismatch
 from ensemble_runtime.workers.prediction_process import run_prediction
 from ensemble_runtime.workers.remote.process import run_remote
 from ensemble_runtime.workers.remote.wire import read_authorization
@@ -84,7 +86,25 @@ def fetch_models(config: RuntimeConfig, cache: Path) -> dict[str, FetchedModel]:
         models[SAMPLES_KEY] = fetch_samples(config.verification, cache)
     for key, source in list_transform_files(config.transforms).items():
         models[key] = fetch(source, cache)
+    _warn_about_versions(config, models)
     return models
+
+
+def _warn_about_versions(config: RuntimeConfig, models: dict[str, FetchedModel]) -> None:
+    """Log one warning for each unsupported difference from the versions of training."""
+    sources = {member.name: member.model for member in config.members} | {COMBINATION_MODEL: config.combination.model}
+    members_by_mismatch: dict[str, list[str]] = {}
+    for name, source in sources.items():
+        if source is None or name not in models:
+            continue
+        is_known_to_parent = source.trained_with is not None or source.uri.startswith("file://")
+        if REPORTED_VARIABLE in os.environ and is_known_to_parent:
+            continue
+        mismatch = describe_mismatch(read_model_versions(source.trained_with, models[name].path))
+        if mismatch is not None:
+            members_by_mismatch.setdefault(mismatch, []).append(name)
+    for mismatch, names in members_by_mismatch.items():
+        logger.warning("%s: %s, so the predictions may be wrong; %s", ", ".join(names), mismatch, REMEDY)
 
 
 def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain, updates: Path | None = None) -> int:

@@ -45,6 +45,8 @@ from ensemble_runtime.tools.sample_rows import keep_first_rows, make_rows, with_
 from ensemble_runtime.tools.sibling_files import SiblingFiles
 from ensemble_runtime.tools.tokenizer_files import find_tokenizer
 from ensemble_runtime.util.registry import PluginError
+from ensemble_runtime.versions.files import read_file_versions
+from ensemble_runtime.versions.installed import explain_load_error
 
 logger = logging.getLogger(__name__)
 
@@ -77,7 +79,7 @@ def _describe_files(request: DescriptionRequest, cache: Path) -> Iterator[Descri
     known = [signature for signature in found if isinstance(signature, Signature)]
     for file, path, signature in zip(request.files, paths, found, strict=True):
         if not isinstance(signature, Signature):
-            yield DescribedModel(file=file, refused=signature)
+            yield _reject_file(file, path, signature, request)
             continue
         if format_info(signature.format).runs_code and not request.allow_code:
             yield DescribedModel(file=file, refused="inspecting it runs its code; if you trust it, pass --allow-code")
@@ -87,7 +89,12 @@ def _describe_files(request: DescriptionRequest, cache: Path) -> Iterator[Descri
         except PluginError as error:  # a rejected file in a folder would only be skipped
             raise PluginError(f"{path.name}: {error}") from error
         except EnsembleError as error:
-            yield DescribedModel(file=file, refused=str(error))
+            yield _reject_file(file, path, str(error), request)
+
+
+def _reject_file(file: str, path: Path, error: str, request: DescriptionRequest) -> DescribedModel:
+    pins = read_file_versions(path, request.resolved.get(file, ResolvedModel()).trained_with)
+    return DescribedModel(file=file, refused=explain_load_error(error, pins))
 
 
 def _describe_file(
@@ -109,12 +116,13 @@ def _describe_file(
     observed = _with_operators(observed, evidence)
     if any(x.datatype is Datatype.FP64 for x in observed.outputs):
         complete = _with_float64_inputs(complete, signature)
+    pins = read_file_versions(path, (*resolved.trained_with, *signature.trained_with))
     wanted = request.tokenizers or any(x.name == "input_ids" for x in complete.inputs)
     return DescribedModel(
         file=file,
         sha256=digest,
         architecture=architecture_hash(path, signature.format),
-        signature=complete,
+        signature=complete.model_copy(update={"trained_with": pins}),
         sample=with_classes(observed, metadata.classes),
         images=metadata.images,
         ultralytics=metadata.ultralytics,

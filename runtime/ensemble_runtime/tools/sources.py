@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import reprlib
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path, PurePosixPath
@@ -28,6 +29,15 @@ from ensemble_runtime.storage.download import (
 from ensemble_runtime.storage.hub import pin_revision
 from ensemble_runtime.storage.oci import Artifact
 from ensemble_runtime.tools.mlflow_tracking import locate_model
+from ensemble_runtime.versions.pins import (
+    MAX_PINS,
+    PYTHON,
+    SCIKIT_LEARN,
+    Pins,
+    make_pins,
+    parse_requirements,
+    to_versions,
+)
 
 
 def resolve_source(source: str) -> list[ResolvedModel]:
@@ -97,7 +107,9 @@ def resolve_mlflow_uri(uri: str) -> ResolvedModel:
     """
     location = locate_model(uri)
     model = resolve_mlflow_folder(location.folder, location.name)
-    return model.model_copy(update={"notes": (f"{uri} is {location.identity}, in {redact_uri(location.folder)}",)})
+    return model.model_copy(
+        update={"notes": (f"{uri} is {location.identity}, in {redact_uri(location.folder)}", *model.notes)}
+    )
 
 
 def _to_stem(name: str) -> str:
@@ -117,9 +129,7 @@ def resolve_mlflow_folder(folder: str, name: str) -> ResolvedModel:
     folder = folder.rstrip("/")
     path, is_remote = f"{folder}/{MODEL_FILE}", "://" in folder
     where = redact_uri(path) if is_remote else path
-    with contextlib.ExitStack() as stack:
-        opened = stack.enter_context(open_remote(path))[0] if is_remote else stack.enter_context(Path(path).open("rb"))
-        text = read_document(opened, where)
+    text = _read_file(path)
     try:
         document = yaml.safe_load(text)
         flavors = document["flavors"]
@@ -137,12 +147,43 @@ def resolve_mlflow_folder(folder: str, name: str) -> ResolvedModel:
         raise ModelInvalidError(f"{where}: the model's file is outside its folder; save the model again")
     if flavor == "pytorch":
         file /= "model.pt2" if _exists(f"{folder}/{file}/model.pt2") else "model.pth"
+    # The files of the other flavors are stable across versions.
+    pins, notes = _read_mlflow_versions(folder, flavors) if flavor == "sklearn" else ((), ())
     return ResolvedModel(
+        trained_with=pins,
+        notes=notes,
         file=f"{folder}/{quote(str(file)) if folder.startswith(('http://', 'https://')) else file}",
         name=_to_stem(name),
         inputs=inputs,
         metadata={"feature_names": json.dumps(list(map(str, names)))} if names else {},
     )
+
+
+def _read_file(location: str) -> bytes:
+    if "://" not in location:
+        with Path(location).open("rb") as file:
+            return read_document(file, location)
+    with open_remote(location) as (stream, *_):
+        return read_document(stream, redact_uri(location))
+
+
+def _read_mlflow_versions(folder: str, flavors: dict[str, Any]) -> tuple[Pins, tuple[str, ...]]:
+    """Return the versions that MLmodel and requirements.txt declare, and a note on the lines that are not pins."""
+    location = f"{folder}/requirements.txt"
+    text = _read_file(location).decode("utf-8-sig", errors="replace") if _exists(location) else ""
+    pins, ignored_lines = parse_requirements(text)
+    versions = {name: version for name, version in to_versions(pins).items() if not name.startswith("mlflow")}
+    versions.setdefault(SCIKIT_LEARN, flavors["sklearn"].get("sklearn_version"))
+    if isinstance(flavors.get("python_function"), dict):
+        versions[PYTHON] = flavors["python_function"].get("python_version")
+
+    notes = []
+    where = redact_uri(location) if "://" in location else location
+    if ignored_lines:  # only their numbers, because a URL may hold a password
+        notes.append(f"{where}: ignored the lines that are not `name==version`: {reprlib.repr(ignored_lines)}")
+    if len(versions) > MAX_PINS:
+        notes.append(f"{where}: got {len(versions)} packages, of which only {MAX_PINS} are recorded")
+    return make_pins(versions), tuple(notes)
 
 
 def _parse_mlflow_tensor(tensor: Any) -> TensorSignature:

@@ -15,6 +15,8 @@ from ensemble_runtime.backends.trees.sklearn import is_zip, load_estimator
 from ensemble_runtime.commands.unpacking import UnpackedEnsemble, UnpackRequest
 from ensemble_runtime.config import MAX_MEMBERS, Rule
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
+from ensemble_runtime.versions.files import read_file_versions
+from ensemble_runtime.versions.installed import explain_load_error
 
 NamedModels = Sequence[tuple[str, Any]]
 
@@ -33,7 +35,8 @@ def unpack_ensemble(request: UnpackRequest) -> UnpackedEnsemble:
             # The user's modules stay importable until the members have been pickled again.
             ensemble = _unpack(_load(request), request)
     except EnsembleError as error:
-        raise ModelInvalidError(f"{request.file}: {error}") from error
+        message = explain_load_error(str(error), read_file_versions(request.file))
+        raise ModelInvalidError(f"{request.file}: {message}") from error
     if ensemble.files:
         _copy_modules([file for file in finder.files.values() if file], request)
     return ensemble

@@ -31,7 +31,7 @@ def suggest_extras(*extras: str, replacing: Sequence[str] = ()) -> str:
     """
     if _is_image():
         return _suggest_image(extras)
-    arguments = _locate_source(extras) or _list_requirements(extras)
+    arguments = _locate_source(extras) or list_requirements(extras)
     install = _format_pip_command("install", arguments)
     if not replacing:
         return install
@@ -97,7 +97,7 @@ def _locate_source(extras: Sequence[str]) -> list[str] | None:
     return [f"{_PROJECT}{selection} @ {url}"]
 
 
-def _list_requirements(extras: Sequence[str]) -> list[str]:
+def list_requirements(extras: Sequence[str]) -> list[str]:
     """Return the third-party requirements of the extras, and of the extras that they include."""
     requirements = []
     for line in re.findall(r"^Requires-Dist: (.+)$", _read_metadata("METADATA"), re.MULTILINE):
@@ -106,7 +106,7 @@ def _list_requirements(extras: Sequence[str]) -> list[str]:
             continue
         included = re.fullmatch(rf"{_PROJECT}\[(.+)\]", match["requirement"])
         if included:
-            requirements += _list_requirements(included[1].split(","))
+            requirements += list_requirements(included[1].split(","))
         else:
             requirements.append(match["requirement"])
     # Without metadata, the code runs from a checkout that was never installed.

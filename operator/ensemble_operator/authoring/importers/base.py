@@ -11,6 +11,7 @@ from typing import Any
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.evidence import Hints
 from ensemble_operator.authoring.uris import file_uri
+from ensemble_runtime.versions.files import read_file_versions
 
 
 @dataclass(frozen=True)
@@ -72,3 +73,5 @@ class Importer:
     """The options that it applies, of those that override evidence, such as `--rule`. None allows all of them."""
     is_optional: bool = False
     """Whether such a file may also be an ordinary model or no model at all, so that a folder with it can be read."""
+    read_versions: Callable[[Path], tuple[str, ...]] = read_file_versions
+    """Returns the versions of training as `name==version`, for `--training-env`. It must not unpickle or import."""

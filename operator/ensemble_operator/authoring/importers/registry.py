@@ -11,6 +11,7 @@ from ensemble_operator.authoring.evidence import Hints
 from ensemble_operator.authoring.importers import lightgbm_cv, scikit_learn
 from ensemble_operator.authoring.importers.base import Importer
 from ensemble_operator.integration_registry import list_hooks
+from ensemble_operator.local.training.selection import is_in_training_environment
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.util.installation import suggest_extras, suggest_packages
 
@@ -51,6 +52,8 @@ def check_requirements(importer: Importer, path: Path, hints: Hints, options: Se
             raise ManifestError(f"{option}: does not apply to {path}, which is {importer.description}; remove it")
     if importer.needs_pickle and not hints.allow_pickle:
         raise ModelInvalidError(f"{subject}, whose pickles can run code; if you trust it, pass --allow-pickle")
+    if is_in_training_environment():  # the library is installed there
+        return
     if importer.module is not None and find_spec(importer.module) is None:
         remedy = suggest_extras(importer.extra) if importer.extra else suggest_packages(importer.module)
         raise ModelInvalidError(f"{subject}, but {importer.module} is not installed; {remedy}")

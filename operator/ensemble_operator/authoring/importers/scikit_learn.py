@@ -22,6 +22,8 @@ from ensemble_runtime.commands.unpacking import UnpackedEnsemble
 from ensemble_runtime.config import Rule
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.tables.columns import match_columns
+from ensemble_runtime.versions.files import read_file_versions
+from ensemble_runtime.versions.pins import restore_versions
 
 Spec = dict[str, Any]
 
@@ -109,6 +111,8 @@ def _describe_source(file: Path, request: ImportRequest) -> Spec:
         source["allowPickle"] = True
     if model.signature.modules:
         source["modules"] = model.signature.modules
+    if model.signature.trained_with:
+        source["trainedWith"] = restore_versions(model.signature.trained_with, read_file_versions(request.path))
     return source
 
 

@@ -10,6 +10,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +39,8 @@ from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.storage.external_data import external_data_folder
 from ensemble_runtime.util.optional_dependencies import import_library
 from ensemble_runtime.util.process import describe_exit
+from ensemble_runtime.versions.installed import collect_version_warnings
+from ensemble_runtime.versions.pins import make_pins
 
 MAX_FEATURES = 65536
 _MAX_MESSAGE_BYTES = 1024
@@ -104,6 +107,7 @@ class TabularBackend(ModelBackend):
             notes=tuple(estimator.notes),
             guesses=tuple(estimator.guesses),
             modules=modules,
+            trained_with=estimator.trained_with,
             is_pickled=self.is_pickled(path),
         )
 
@@ -164,11 +168,12 @@ class TabularBackend(ModelBackend):
         allowed = None if is_pickled and source is None else (source and source.modules) or ()
         status = path.stat()
         key = (path, status.st_size, status.st_mtime_ns, allowed)
-        with import_from(external_data_folder(path), allowed) as finder:
+        with import_from(external_data_folder(path), allowed) as finder, collect_version_warnings() as versions:
             if key not in self._tried:
                 self._try_once(path, is_pickled=is_pickled)
                 self._tried.add(key)
             estimator = self.parse(path, threads)
+        estimator = replace(estimator, trained_with=make_pins(versions))
         return estimator, tuple(sorted(filter(None, finder.files.values())))
 
     def _try_once(self, path: Path, *, is_pickled: bool) -> None:

@@ -120,6 +120,8 @@ class Estimator:
     notes: Sequence[str] = ()
     """Facts that `ensemblectl init` reports."""
     guesses: Sequence[str] = ()
+    trained_with: tuple[str, ...] = ()
+    """The versions that the library has warned about while it loaded the file."""
     output_name: str = ""
     alternative: Estimator | None = None
     """The same model with another output, which a manifest selects by that output's name."""

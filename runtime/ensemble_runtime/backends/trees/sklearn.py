@@ -23,6 +23,7 @@ from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tables.synthetic_tables import DEFAULT_EXAMPLES
 from ensemble_runtime.util.optional_dependencies import import_library
+from ensemble_runtime.versions.pins import parse_release
 
 _TREE = "sklearn.tree._tree.Tree"
 _HISTOGRAM_TREE = "sklearn.ensemble._hist_gradient_boosting.predictor.TreePredictor"
@@ -43,6 +44,8 @@ _TRUSTED = (
 _HEADER_BYTES = 256
 _FIRST_MODULE = re.compile(rb"(?s)\x80(?:[\x02\x03]c|[\x04\x05]\x95.{8}\x8c.)(\w+)")
 """The start of a pickled instance, up to the package of its class."""
+_OLDEST_FORESTS, _NEWEST_FORESTS = (1, 5), (1, 9)
+"""The versions whose private attributes `_read_forest` knows. In 1.3, for example, leaves hold counts."""
 _AVERAGED = ("DecisionTree", "ExtraTree", "RandomForest", "ExtraTrees")
 _THRESHOLD_CLASSIFIERS = ("FixedThresholdClassifier", "TunedThresholdClassifierCV")
 
@@ -376,6 +379,10 @@ def _walk(value: Any, seen: set[int]) -> Iterator[Any]:
 
 def _is_forest(model: Any) -> bool:
     """Return whether `_read_forest` supports an estimator."""
+    import sklearn
+
+    if not _OLDEST_FORESTS <= parse_release(sklearn.__version__)[:2] <= _NEWEST_FORESTS:
+        return False
     kind = type(model).__name__.removesuffix("Classifier").removesuffix("Regressor")
     if not _type_name(model).startswith("sklearn."):
         return False

@@ -1,0 +1,104 @@
+"""Merges the versions that trained several models into those of one environment. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.versions.pins import (
+    PYTHON,
+    SCIKIT_LEARN,
+    XGBOOST,
+    Pins,
+    parse_release,
+    select_required,
+    split_pin,
+)
+
+OLDEST_VERSIONS = {PYTHON: "3.11", SCIKIT_LEARN: "1.3", XGBOOST: "2.0", "autogluon-tabular": "1.4"}
+PROJECT = "ensemblectl"
+
+_TRUSTED_PACKAGES = {PYTHON, SCIKIT_LEARN, XGBOOST, "catboost", "joblib", "lightgbm", "numpy", "pandas", "scipy"}
+"""What a model may name without the opt-in for code. skops is left out: its older versions trust too much."""
+_UNDECLARED_LIMITS = (
+    (SCIKIT_LEARN, "1.4.2", "numpy<2"),
+    (SCIKIT_LEARN, "1.5", "scipy<1.14"),
+    (SCIKIT_LEARN, "1.8", "pandas<3"),
+    (XGBOOST, "2.1", "numpy<2"),
+    (XGBOOST, "3.2", "pandas<3"),
+)
+"""Releases of a library before this version predate a breaking release of a dependency, and do not exclude it."""
+
+
+@dataclass(frozen=True)
+class TrainedModel:
+    """A member or a file, and its versions of training."""
+
+    name: str
+    pins: Pins
+    may_run_code: bool
+    """Whether the user trusts it. A package can run code just as a pickle can."""
+
+
+@dataclass
+class TrainingVersions:
+    """The versions of an environment, by name."""
+
+    required: dict[str, str] = field(default_factory=dict)
+    preferred: dict[str, str] = field(default_factory=dict)
+    """These give way if the runtime or a required version needs another one."""
+    untrusted: set[str] = field(default_factory=set)
+    """The pins that are not installed, because their models have no opt-in for code."""
+
+    def list_limits(self) -> list[str]:
+        """Return the upper bounds that the required libraries need."""
+        return [limit for name, version, limit in _UNDECLARED_LIMITS if self.is_older(name, version)]
+
+    def is_older(self, name: str, version: str) -> bool:
+        """Return whether a library is required in a version before this one."""
+        return name in self.required and parse_release(self.required[name]) < parse_release(version)
+
+
+def merge_versions(models: Iterable[TrainedModel]) -> TrainingVersions:
+    """Return the versions of an environment that suits all models.
+
+    Raises:
+        ModelInvalidError: Two required versions conflict, or one is not supported.
+    """
+    versions = TrainingVersions()
+    owners: dict[str, str] = {}
+    for model in models:
+        required = select_required(model.pins)
+        for pin in model.pins:
+            name, version = split_pin(pin)
+            if name == PROJECT:  # on an index, this name may belong to someone else
+                continue
+            if name not in _TRUSTED_PACKAGES and not model.may_run_code:
+                versions.untrusted.add(pin)
+            elif pin in required:
+                _require_version(versions, pin, model.name, owners.setdefault(name, model.name))
+            elif name != PYTHON:
+                # Newer versions read the files of older ones more often than the reverse.
+                versions.preferred[name] = max(version, versions.preferred.get(name, version), key=parse_release)
+    return versions
+
+
+def _require_version(versions: TrainingVersions, pin: str, model: str, first_owner: str) -> None:
+    name, version = split_pin(pin)
+    other = versions.required.setdefault(name, version)
+    if other != version and first_owner == model:
+        raise ModelInvalidError(
+            f"--training-env: `trainedWith` and the file of '{model}' disagree on {name} ({other} and {version}); "
+            "run `ensemblectl init --training-env` on the original files"
+        )
+    if other != version:
+        raise ModelInvalidError(
+            f"--training-env: '{first_owner}' needs {name} {other}, but '{model}' needs {version}, and all members "
+            "share one environment; train them with the same version, or export one of them to ONNX"
+        )
+    if versions.is_older(name, OLDEST_VERSIONS.get(name, "0")):
+        raise ModelInvalidError(
+            f"--training-env: '{model}' needs {name} {version}, expected {OLDEST_VERSIONS[name]} or later; "
+            "train it with a supported version, or export it to ONNX"
+        )
