@@ -237,6 +237,16 @@ spec:
                               - Left
                               - Right
                               type: string
+                        trainedWith:
+                          description: The versions of training, such as `scikit-learn==1.5.2` or `python==3.12`. `init` records
+                            them, commands warn if the installed ones are incompatible, and `--training-env` installs them.
+                          maxItems: 64
+                          minItems: 1
+                          type: array
+                          items:
+                            maxLength: 100
+                            pattern: ^[a-z0-9]+(-[a-z0-9]+)*==[0-9]+(\.[0-9]+)*((a|b|rc)[0-9]+)?(\.post[0-9]+)?(\.dev[0-9]+)?$
+                            type: string
                       required:
                       - uri
                       - format
@@ -517,6 +527,16 @@ spec:
                               - Left
                               - Right
                               type: string
+                        trainedWith:
+                          description: The versions of training, such as `scikit-learn==1.5.2` or `python==3.12`. `init` records
+                            them, commands warn if the installed ones are incompatible, and `--training-env` installs them.
+                          maxItems: 64
+                          minItems: 1
+                          type: array
+                          items:
+                            maxLength: 100
+                            pattern: ^[a-z0-9]+(-[a-z0-9]+)*==[0-9]+(\.[0-9]+)*((a|b|rc)[0-9]+)?(\.post[0-9]+)?(\.dev[0-9]+)?$
+                            type: string
                       required:
                       - uri
                       - format
@@ -1341,6 +1361,16 @@ spec:
                             - Left
                             - Right
                             type: string
+                      trainedWith:
+                        description: The versions of training, such as `scikit-learn==1.5.2` or `python==3.12`. `init` records
+                          them, commands warn if the installed ones are incompatible, and `--training-env` installs them.
+                        maxItems: 64
+                        minItems: 1
+                        type: array
+                        items:
+                          maxLength: 100
+                          pattern: ^[a-z0-9]+(-[a-z0-9]+)*==[0-9]+(\.[0-9]+)*((a|b|rc)[0-9]+)?(\.post[0-9]+)?(\.dev[0-9]+)?$
+                          type: string
                     required:
                     - uri
                     - format

@@ -162,14 +162,17 @@ def load_member(
         model = limit_length(member.name, model, inputs) if predictions else model
         probe_cache = _select_probe_cache(member, path, device, artifacts)
         return add_postprocessing(predictions, member, model, inputs, outputs, probe_cache)
-    except ModelInvalidError as error:
-        message = explain_load_error(str(error), read_model_versions(member.model.trained_with, path))
-        raise type(error)(f"member '{member.name}': {message}") from error
-    except (OutOfMemoryError, DeviceUnavailableError) as error:
-        raise type(error)(f"member '{member.name}': {error}") from error
+    except (ModelInvalidError, OutOfMemoryError, DeviceUnavailableError) as error:
+        raise type(error)(f"member '{member.name}': {_describe_load_error(error, member, path)}") from error
     except ImportError as error:
         message = describe_missing_package(member.model.format, error)
         raise ModelInvalidError(f"member '{member.name}': `model.format` {message}") from error
+
+
+def _describe_load_error(error: EnsembleError, member: Member, path: Path) -> str:
+    if not isinstance(error, ModelInvalidError):
+        return str(error)
+    return explain_load_error(str(error), read_model_versions(member.model.trained_with, path))
 
 
 def _select_probe_cache(

@@ -170,15 +170,20 @@ def _read_file(location: str) -> bytes:
 def _read_mlflow_versions(folder: str, flavors: dict[str, Any]) -> tuple[Pins, tuple[str, ...]]:
     """Return the versions that MLmodel and requirements.txt declare, and a note on the lines that are not pins."""
     location = f"{folder}/requirements.txt"
-    text = _read_file(location).decode("utf-8-sig", errors="replace") if _exists(location) else ""
+    where = redact_uri(location) if "://" in location else location
+    notes = []
+    text = ""
+    try:
+        text = _read_file(location).decode("utf-8-sig", errors="replace")
+    except (OSError, ModelUnavailableError):
+        notes.append(f"{where} is missing or unreadable, so the versions in it are not recorded")
+
     pins, ignored_lines = parse_requirements(text)
     versions = {name: version for name, version in to_versions(pins).items() if not name.startswith("mlflow")}
     versions.setdefault(SCIKIT_LEARN, flavors["sklearn"].get("sklearn_version"))
     if isinstance(flavors.get("python_function"), dict):
         versions[PYTHON] = flavors["python_function"].get("python_version")
 
-    notes = []
-    where = redact_uri(location) if "://" in location else location
     if ignored_lines:  # only their numbers, because a URL may hold a password
         notes.append(f"{where}: ignored the lines that are not `name==version`: {reprlib.repr(ignored_lines)}")
     if len(versions) > MAX_PINS:

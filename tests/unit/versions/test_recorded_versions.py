@@ -19,8 +19,11 @@ from pydantic import ValidationError
 from sklearn.linear_model import LinearRegression
 from sklearn.preprocessing import FunctionTransformer
 
-from ensemble_runtime.config import ModelSource
+from ensemble_runtime.config import Cell, Device, Member, ModelSource, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.model_description import DescriptionRequest
+from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.supervise.supervisor import fetch_models
 from ensemble_runtime.tools.describe import describe
 from ensemble_runtime.tools.sources import resolve_source
 from ensemble_runtime.util.optional_dependencies import import_library
@@ -31,6 +34,7 @@ from ensemble_runtime.versions.pins import parse_requirements
 
 INSTALLED = (f"scikit-learn=={sklearn.__version__}",)
 ROWS = np.random.default_rng(0).random((20, 2))
+CPU = Device(name="cpu0", kind="CPU", type="cpu-1", memory_bytes=2**30, cores=(0,))
 NOT_PINS = [
     "numpy>=1.26",
     "numpy==1.*",
@@ -154,6 +158,31 @@ def test_load_error_names_both_versions(file: Path) -> None:
     (described,) = describe(DescriptionRequest(files=(str(file),), allow_pickle=True), file.parent / "cache")
 
     assert re.search(f"1.5.2.*{sklearn.__version__}.*--training-env.*_gone", described.refused)
+
+    member = Member(name="old", model=ModelSource(uri=file.as_uri(), format="SKLearn", allow_pickle=True))
+    tensors = (TensorSpec(name="x", datatype="FP32", shape=(2,)),)
+    with pytest.raises(ModelInvalidError, match=f"'old'.*1.5.2.*{sklearn.__version__}"):
+        load_member(member, file, tensors, tensors, CPU)
+
+
+def test_runtime_warns_once_for_members_without_a_record(file: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sklearn.base, "__version__", "1.5.2")
+        joblib.dump(fit_model(), file)
+    source = ModelSource(uri=file.as_uri(), format="SKLearn", allow_pickle=True)
+    config = RuntimeConfig(
+        name="old",
+        members=[Member(name=name, model=source) for name in "ab"],
+        inputs=[TensorSpec(name="x", datatype="FP32", shape=(2,))],
+        outputs=[TensorSpec(name="y", datatype="FP32", shape=(1,))],
+        devices=[CPU],
+        cells=[Cell(device=CPU.name, member=name, batch_size=1) for name in "ab"],
+    )
+
+    fetch_models(config, file.parent / "cache")
+
+    (warning,) = [message for message in caplog.messages if "1.5.2" in message]
+    assert warning.startswith("a, b:") and sklearn.__version__ in warning
 
 
 @pytest.mark.parametrize("line", NOT_PINS)
