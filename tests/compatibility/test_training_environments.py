@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+from collections.abc import Sequence
 from importlib.metadata import version as find_version
 from pathlib import Path
 
@@ -17,11 +18,13 @@ from support.main_job import run, serve
 
 pytestmark = pytest.mark.timeout(900)
 
-IN_CI = ("1.3.2", "stacker")
+MODELS = ("pipeline", "forest", "stacker")
 CASES = [
-    pytest.param(version, model, marks=() if (version, model) == IN_CI else pytest.mark.hub)
-    for version in ("1.3.2", "1.5.2", "1.7.2")
-    for model in ("pipeline", "forest", "stacker")
+    pytest.param("1.3.2", ("forest",), id="forest-1.3.2"),
+    *(
+        pytest.param(version, MODELS, id=f"all-{version}", marks=pytest.mark.hub)
+        for version in ("1.3.2", "1.5.2", "1.7.2")
+    ),
 ]
 
 
@@ -38,21 +41,15 @@ def train_models(version: str, folder: Path) -> None:
     run(UV, "run", "--no-project", "--isolated", "--python", PYTHON_VERSIONS[0], *packages, script, cwd=folder)
 
 
-def run_init(installation: Installation, model: str, *options: str) -> subprocess.CompletedProcess[str]:
-    command = [
-        installation.programs / "ensemblectl",
-        "init",
-        f"{model}.pkl",
-        "--allow-pickle",
-        "--data",
-        f"{model}.csv",
-    ]
-    return subprocess.run([*command, "--strict", *options], capture_output=True, text=True, **installation.options)
+def run_init(installation: Installation, models: Sequence[str], *options: str) -> subprocess.CompletedProcess[str]:
+    files = [f"{model}.pkl" for model in models]
+    command = [installation.programs / "ensemblectl", "init", *files, "--allow-pickle", "--data", f"{models[0]}.csv"]
+    return subprocess.run([*command, *options], capture_output=True, text=True, **installation.options)
 
 
-def assert_served_as_trained(installation: Installation, version: str, model: str) -> None:
+def assert_served_as_trained(installation: Installation, version: str, models: Sequence[str]) -> None:
     folder = installation.folder
-    generated = run_init(installation, model, "--training-env")
+    generated = run_init(installation, models, "--strict", "--training-env")
     assert generated.returncode == 0, generated.stderr
     assert re.search(f"installing .*scikit-learn=={version}", generated.stderr)
     assert "may be wrong" not in generated.stderr
@@ -60,24 +57,31 @@ def assert_served_as_trained(installation: Installation, version: str, model: st
     (folder / "ensemble.yaml").write_text(generated.stdout)
 
     options = installation.options
-    options["env"]["UV_REQUIRE_HASHES"] = "true"  # fails any installation, so the environment must be cached
+    options["env"]["UV_CONFIG_FILE"] = str(
+        folder / "absent.toml"
+    )  # fails any call of uv, so the environment must be cached
     with serve(installation.programs / "ensemblectl", "ensemble.yaml", "--training-env", **options) as url:
-        installation.run("ensemblectl", "predict", url, "--data", f"{model}.csv", "--save", "served.npz")
+        installation.run(
+            "ensemblectl", "predict", url, "--data", f"{models[0]}.csv", "--members", "--save", "served.npz"
+        )
     with np.load(folder / "served.npz") as served:
-        np.testing.assert_allclose(served["probabilities"], np.load(folder / f"{model}.npy"), atol=1e-6)
+        for model in models:
+            np.testing.assert_allclose(served[f"probabilities@{model}"], np.load(folder / f"{model}.npy"), atol=1e-6)
 
 
-@pytest.mark.parametrize(("version", "model"), CASES)
-def test_only_the_training_environment_verifies_a_model(version: str, model: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("version", "models"), CASES)
+def test_only_the_training_environment_verifies_a_model(version: str, models: Sequence[str], tmp_path: Path) -> None:
     checkout = Installation(Path(sys.executable).parent, tmp_path)
     train_models(version, tmp_path)
 
-    rejected = run_init(checkout, model)
-    assert rejected.returncode != 0
-    assert re.search(f"{version}.*{find_version('scikit-learn')}.*--training-env", rejected.stderr), rejected.stderr
-    assert not re.search(r"(?m)^verified", rejected.stderr)
+    for model in models:
+        rejected = run_init(checkout, [model], "--strict")
+        assert rejected.returncode != 0
+        assert re.search(f"{version}.*{find_version('scikit-learn')}.*--training-env", rejected.stderr), rejected.stderr
+        assert not re.search(r"(?m)^verified", rejected.stderr)
+        assert "InconsistentVersionWarning" not in rejected.stderr
 
-    assert_served_as_trained(checkout, version, model)
+    assert_served_as_trained(checkout, version, models)
 
 
 @pytest.mark.hub
@@ -87,4 +91,4 @@ def test_wheel_without_the_library_serves_it_on_an_older_python(wheel: Path, tmp
     installation = install_project(tmp_path, wheel, extras, python=PYTHON_VERSIONS[-1], resolution="highest")
     train_models("1.3.2", installation.folder)
 
-    assert_served_as_trained(installation, "1.3.2", "pipeline")
+    assert_served_as_trained(installation, "1.3.2", ["pipeline"])

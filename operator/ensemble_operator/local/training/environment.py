@@ -103,8 +103,7 @@ def _build_environment(folder: Path, versions: TrainingVersions) -> dict[str, st
     note(f"installing for Python {python} into {folder}: {', '.join(missing) or 'nothing'}")
     _run_uv("venv", "--no-project", "--python", sys.executable if shares_packages else python, str(folder))
     if missing:
-        options = ["--no-deps", "--only-binary", ":all:", "--compile-bytecode"]
-        _run_uv("pip", "install", "--python", str(folder), *options, *missing)
+        _run_uv("pip", "install", "--python", str(folder), "--no-deps", "--only-binary", ":all:", *missing)
 
     (site_packages,) = folder.glob("lib/python*/site-packages")
     _link_project(site_packages)
