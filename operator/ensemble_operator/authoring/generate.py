@@ -35,7 +35,8 @@ from ensemble_operator.choices import Normalization
 from ensemble_operator.data.files import TextFormat, read_typed_rows
 from ensemble_operator.integration_registry import load_hook
 from ensemble_operator.local.models import fetch_digests
-from ensemble_operator.local.training.selection import warn_about_versions
+from ensemble_operator.local.training.requirements import TrainedModel
+from ensemble_operator.local.training.selection import warn_about_models, warn_about_versions
 from ensemble_operator.messages import format_names, note, progress
 from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.commands.table import DESCRIBE, RESOLVE
@@ -244,6 +245,12 @@ def _infer_manifest(
     imported = imports.members or ImportedMembers(files=())
     hints = imported.hints or hints
     files, models, source_guesses = _collect_models(imports.arguments, shapes, text, hints)
+    versions = [
+        restore_versions(model.signature.trained_with, imports.original_versions.get(file.path, ()))
+        for file, model in zip(files, models, strict=True)
+    ]
+    # Another version can distort the sample outputs, and so cause the guesses and the errors below.
+    warn_about_models([TrainedModel(model.name, pins) for model, pins in zip(models, versions, strict=True)])
 
     graphs: tuple[ImageGraph, ...] = ()
     truncations: list[Truncation] = []
@@ -262,7 +269,7 @@ def _infer_manifest(
     decisions.guesses += [*imports.decisions.guesses, *source_guesses]
     _report_file_findings(files, models, hints, decisions, has_image_input=bool(images or graphs))
 
-    members = _build_members(files, models, signature, graphs, truncations, folder, imports.original_versions)
+    members = _build_members(files, models, signature, graphs, truncations, folder, versions)
     name = name or derive_ensemble_name(list(map(_naming_path, files)))
     manifest = render_manifest(name, signature, members, hints.rule, _count_shared_architectures(models))
     if imported.edit_spec is not None:
@@ -311,7 +318,7 @@ def _build_members(
     graphs: Sequence[ImageGraph],
     truncations: Sequence[Truncation],
     folder: Path,
-    original_versions: Mapping[Path, Pins],
+    versions: Sequence[Pins],
 ) -> list[MemberEntry]:
     """Return the members of a manifest in `folder`. Either all have an image graph, or all a truncation, or none."""
     preprocessors = [(file_uri(folder / graph.file, folder), graph_digest(graph), ModelFormat.ONNX) for graph in graphs]
@@ -329,10 +336,10 @@ def _build_members(
             model.signature.is_pickled,
             truncation,
             model.signature.modules,
-            restore_versions(model.signature.trained_with, original_versions.get(file.path, ())),
+            pins,
         )
-        for model, file, overrides, prepare, truncation in zip_longest(
-            models, files, signature.overrides, preprocessors, truncations
+        for model, file, overrides, prepare, truncation, pins in zip_longest(
+            models, files, signature.overrides, preprocessors, truncations, versions
         )
     ]
 

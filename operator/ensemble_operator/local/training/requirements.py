@@ -37,7 +37,7 @@ class TrainedModel:
 
     name: str
     pins: Pins
-    may_run_code: bool
+    may_run_code: bool = False
     """Whether the user trusts it. A package can run code just as a pickle can."""
 
 

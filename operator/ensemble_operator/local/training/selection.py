@@ -85,8 +85,13 @@ def find_mismatches(models: Sequence[TrainedModel]) -> dict[str, str]:
 
 
 def warn_about_versions(spec: EnsembleSpec) -> None:
+    """Warn about the models of an ensemble, without downloading any."""
+    warn_about_models(list_trained_models(spec, fetch=False))
+
+
+def warn_about_models(models: Sequence[TrainedModel]) -> None:
     """Warn about each unsupported difference from the versions of training, once in this process."""
-    mismatches = find_mismatches(list_trained_models(spec, fetch=False))
+    mismatches = find_mismatches(models)
     for mismatch in sorted(set(mismatches.values()) - _reported_mismatches):
         _reported_mismatches.add(mismatch)
         names = format_names(name for name in mismatches if mismatches[name] == mismatch)
