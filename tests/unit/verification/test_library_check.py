@@ -374,3 +374,13 @@ def test_remote_pickle_finds_its_modules_and_gets_named_columns(tmp_path, monkey
         source = {"uri": url + file.name, "modules": ["own_steps.py"]}
         result = check(file, "SKLearn", write_csv(table, tmp_path), model.predict_proba(table), source=source)
     assert is_match(result), result.cause
+
+
+def test_catboost_gets_the_texts_that_astype_str_gave_it(tmp_path):
+    table = make_table(120, categories=False)
+    table["rooms"] = np.array([1, np.nan, 3])[make_target(table, 3)]
+    trained_on = table.assign(rooms=pd.Categorical(table["rooms"].map(str)))
+    model = train("CatBoost", trained_on)
+    result = check(save(model, tmp_path), "CatBoost", write_csv(table, tmp_path), model.predict_proba(trained_on))
+    assert is_match(result)
+    assert not result.rejected_rows

@@ -51,12 +51,20 @@ def _importing_from(folder: Path) -> Iterator[None]:
     try:
         yield
     finally:
+        own_modules = [name for name in sys.modules.keys() - loaded if _is_in_folder(name, folder)]
         sys.path.remove(str(folder))
-        for name in sys.modules.keys() - loaded:
-            file = Path(getattr(sys.modules[name], "__file__", None) or "/")
-            top_level = name.partition(".")[0]
-            if file == folder / f"{top_level}.py" or file.is_relative_to(folder / top_level):
-                del sys.modules[name]
+        for name in own_modules:
+            del sys.modules[name]
+
+
+def _is_in_folder(module: str, folder: Path) -> bool:
+    top_level = module.partition(".")[0]
+    spec = getattr(sys.modules.get(top_level), "__spec__", None)
+    if spec is None:
+        return False
+    # A package without `__init__.py` has no origin.
+    is_own_package = str(folder / top_level) in (spec.submodule_search_locations or ())
+    return is_own_package or spec.origin == str(folder / f"{top_level}.py")
 
 
 def may_take_texts(model: Any) -> bool:

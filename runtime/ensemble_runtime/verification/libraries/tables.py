@@ -67,7 +67,7 @@ def open_table_reference(subject: Subject, rows: UserRows) -> Reference:
     else:
         estimator = load_estimator(subject.path, allow_pickle=source.allow_pickle)
         has_one_column = len(subject.member.columns or ()) == 1 or [math.prod(x.shape) for x in subject.inputs] == [1]
-        is_text_model = may_take_texts(estimator) and has_one_column
+        is_text_model = may_take_texts(estimator) and has_one_column and any(spec.text for spec in subject.inputs)
         model = wrap_estimator(estimator, takes_texts=is_text_model)
     if is_text_model:
         frame = pandas.DataFrame({"text": select_texts(subject, rows)[:, 0]})
@@ -150,6 +150,7 @@ def _list_tables(subject: Subject, rows: UserRows, model: TableModel, order: Col
     for i in model.text_features:
         if _has_lost_leading_zeros(rows, order.columns[i]):
             frame.isetitem(i, rows.cells[order.columns[i]])
+    frame = _spell_as_in_training(model, frame)
     # A text file cannot say which columns are dates, so the user does.
     frame = parse_dates(frame, find_declared_columns(rows, subject.inputs, ColumnType.DATE, ColumnType.TIMESTAMP))
     declared = find_declared_columns(rows, subject.inputs, ColumnType.CATEGORY)
@@ -166,6 +167,23 @@ def _list_tables(subject: Subject, rows: UserRows, model: TableModel, order: Col
     if rows.cells is not None:
         strings = find_declared_columns(rows, subject.inputs, ColumnType.STRING)
         yield _Table(frame.assign(**{name: rows.cells[name] for name in frame.columns if name in strings}))
+
+
+def _spell_as_in_training(model: TableModel, frame: Frame) -> Frame:
+    """Apply `astype(str)` or `fillna("")` to the hashed columns in which the model knows the resulting texts."""
+    texts = {name: frame[name].astype(object).map(str) for name in frame.columns[list(model.text_features)]}
+    probe = _Table(frame.assign(**texts))
+    frame = frame.copy()
+    for name, spelled in texts.items():
+        is_present = frame[name].notna()
+        may_be_converted = frame[name].dropna().infer_objects().dtype.kind in "bf"
+        commonest = spelled[is_present].value_counts().index[:2]
+        if may_be_converted and any(_is_known_word(model, probe, name, text) for text in commonest):
+            frame[name] = spelled.where(is_present)
+        for null in ("", "nan"):
+            if frame[name].hasnans and _is_known_word(model, probe, name, null):
+                frame[name] = frame[name].convert_dtypes().astype(object).mask(~is_present, null)
+    return frame
 
 
 def _has_lost_leading_zeros(rows: UserRows, name: str) -> bool:
