@@ -11,6 +11,8 @@ CHECKPOINT_SUFFIXES = (".safetensors", ".pth", ".pt", ".ckpt", ".bin", ".pth.tar
 HUB_CONFIGS = ("config.json", "adapter_config.json", "modules.json")
 """A folder with one of these files is a single Hugging Face model."""
 HUB_WEIGHTS = re.compile(r"(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)")
+MLFLOW_CODE = "code"
+"""The folder beside a pickle to which MLflow copies its `code_paths`."""
 
 _HEADER_BYTES = 4096
 _EXPORT = "convert it with `ensemblectl export FILE --arch timm:NAME`, or torchvision:NAME or MODULE:FUNCTION"
@@ -24,7 +26,7 @@ _BY_HEADER = (
     (rb'.{4}\0{4}\{"', f"safetensors weights without a graph; {_EXPORT}"),
     (rb"\x89HDF", f"an HDF5 file; if it is a Keras model, {_TF2ONNX.format('--keras FILE')}"),
     (rb".{4}TFL3", f"a TensorFlow Lite model; {_TF2ONNX.format('--tflite FILE')}"),
-    (rb"binf", "a binary model of XGBoost 1; load it with xgboost<3.1 and call `save_model('model.json')`"),
+    (rb"binf", "a binary model of XGBoost 1 or 2.0; load it with xgboost<3.1 and call `save_model('model.json')`"),
     (rb'\s*\{.*"(features_info|oblivious_trees)"', "a CatBoost JSON export; save it with `save_model('model.cbm')`"),
     (rb'\s*\{.*"num_tree_per_iteration"', "a LightGBM JSON dump; save the model with `save_model('model.txt')`"),
     (rb"GGUF", f"a GGUF model for llama.cpp, {_FROM_SOURCE}"),

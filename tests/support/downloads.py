@@ -46,6 +46,7 @@ SLOW: Providers = {
     "ray": third_party.provide_ray,
     "spark": third_party.provide_spark,
     "mlflow": third_party.provide_mlflow,
+    "xgboost-2": third_party.provide_xgboost_2,
     "azurite": third_party.provide_azurite,
     "go-client": third_party.provide_go_client,
     "node-client": third_party.provide_node_client,

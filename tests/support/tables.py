@@ -18,17 +18,19 @@ from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.authoring import generate as init_command
 from ensemble_operator.authoring.importers import scikit_learn, unpacking
 from ensemble_operator.cli.main import app
-from ensemble_operator.data.files import read_rows
+from ensemble_operator.data.files import TextFormat, find_sources, read_selected
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.backends.base import Model, default_cpu_device
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.combine.outputs import combine_outputs
-from ensemble_runtime.commands.table import UNPACK
+from ensemble_runtime.commands.table import RESOLVE, UNPACK
 from ensemble_runtime.config import Engines
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.members.postprocess import read_outputs
-from ensemble_runtime.tables.columns import map_columns, text_columns_for
+from ensemble_runtime.tables.columns import map_columns
+from ensemble_runtime.tables.table_schema import TableSchema
 from ensemble_runtime.tools.describe import describe
+from ensemble_runtime.tools.sources import resolve_source
 from ensemble_runtime.tools.unpacking import unpack_ensemble
 
 
@@ -68,7 +70,7 @@ class ServedTable:
         """Return the inputs that a worker gets for a DataFrame or a file."""
         inputs = self.spec.inputs
         if isinstance(rows, Path):
-            columns: Any = read_rows(rows, is_text=text_columns_for(inputs))
+            columns: Any = read_selected(find_sources(rows), TableSchema(inputs), TextFormat())
         else:
             columns = {name: np.array(column.astype(object).tolist(), object) for name, column in rows.items()}
             if not any(spec.column_types for spec in inputs):
@@ -95,7 +97,9 @@ class ServedTable:
 def init_table(*arguments: object) -> ServedTable:
     """Run `ensemblectl init` in the working directory, without its verification and without a subprocess."""
 
-    def run_here(command: Any, request: Any) -> list[Any]:
+    def run_here(command: Any, request: Any, *flags: str) -> list[Any]:
+        if command is RESOLVE:
+            return [resolve_source(source) for source in flags[1:]]
         if command is UNPACK:
             return [unpack_ensemble(request)]
         return list(describe(request, Path(".cache").absolute()))

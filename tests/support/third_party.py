@@ -34,6 +34,11 @@ def provide_spark() -> Path:
     return provide_environment(SPARK) / "python"
 
 
+def provide_xgboost_2() -> Path:
+    """Return the `bin` folder of an environment with the oldest supported XGBoost."""
+    return provide_environment("xgboost==2.0.3", "numpy==1.26.4")  # it uses `np.NaN`
+
+
 def provide_mlflow() -> Path:
     """Return a Python that has MLflow."""
     folder = CACHE.parent / "servers" / MLFLOW

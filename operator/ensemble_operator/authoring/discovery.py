@@ -19,6 +19,7 @@ from ensemble_runtime.config.formats import is_model_file, model_suffixes
 from ensemble_runtime.config.model_description import METADATA_FILES, ResolvedModel
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.model_files import identify_unsupported
+from ensemble_runtime.tables.saved_objects import may_hold_estimator
 
 _SOURCE_FILES = frozenset({"MLmodel", "config.pbtxt"})
 """Files that make their folder an MLflow model or a Triton model."""
@@ -114,7 +115,7 @@ def _search_folder(folder: Path, skipped: SkippedFiles) -> list[ModelFile]:
         importer = find_importer(path)
         if importer is not None and not importer.is_optional:
             raise ModelInvalidError(f"{path}: {importer.description}; pass it as an argument, and not its folder")
-    models = sorted([*filter(is_model_file, entries), *sources], key=natural_key)
+    models = sorted([*filter(_may_be_model, entries), *sources], key=natural_key)
     output = find_redirected_stdout()
     others = [path for path in entries if not _belongs_to_model(path, models) and path.resolve() != output]
     kinds = {path: identify_unsupported(path) for path in others[:_MAX_SKIPPED_NAMES] if path.is_file()}
@@ -123,6 +124,10 @@ def _search_folder(folder: Path, skipped: SkippedFiles) -> list[ModelFile]:
     for path in others:
         skipped[kinds.get(path) or f"not a supported model file: {', '.join(model_suffixes())}"].append(path)
     return [ModelFile(path, None, path != folder, str(path) if path in sources else None) for path in models]
+
+
+def _may_be_model(path: Path) -> bool:
+    return is_model_file(path) or may_hold_estimator(path)
 
 
 def _reject_ancestors(path: Path) -> None:

@@ -30,6 +30,7 @@ from ensemble_operator.authoring.preprocessing.text import infer_text_signature
 from ensemble_operator.authoring.preprocessing.truncation import limit_texts
 from ensemble_operator.authoring.signature import EnsembleSignature, infer_signature
 from ensemble_operator.authoring.tasks import parse_task
+from ensemble_operator.authoring.unused_objects import list_unused_objects
 from ensemble_operator.authoring.uris import file_uri
 from ensemble_operator.choices import Normalization
 from ensemble_operator.data.files import TextFormat, read_typed_rows
@@ -77,7 +78,7 @@ def resolve_sources(files: Sequence[ModelFile]) -> tuple[list[ModelFile], list[s
         for model in records[file.source]:
             for line in model.notes:
                 note(line)
-            if model.guesses and not file.is_from_folder:
+            if model.guesses and model.file is None and not file.is_from_folder:
                 raise ModelInvalidError(model.guesses[0])
             guesses += model.guesses
             if model.file is not None:
@@ -244,7 +245,7 @@ def _infer_manifest(
     """Inspect model files, and render the manifest that their evidence supports."""
     imported = imports.members or ImportedMembers(files=())
     hints = imported.hints or hints
-    files, models, source_guesses = _collect_models(imports.arguments, shapes, text, hints)
+    files, models, source_guesses = _collect_models(imports, shapes, text, hints)
     versions = [
         restore_versions(model.signature.trained_with, imports.original_versions.get(file.path, ()))
         for file, model in zip(files, models, strict=True)
@@ -294,10 +295,10 @@ def _report_decisions(decisions: Decisions, *, strict: bool) -> None:
 
 
 def _collect_models(
-    arguments: Sequence[str], shapes: Mapping[str, Sequence[int]], text: bool, hints: Hints
+    imports: Imports, shapes: Mapping[str, Sequence[int]], text: bool, hints: Hints
 ) -> tuple[list[ModelFile], list[InspectedModel], list[str]]:
-    """Return the usable files, their named descriptions, and the guesses that resolving their sources made."""
-    files, skipped = find_model_files(arguments)
+    """Return the usable files, their named descriptions, and the guesses about their sources and folders."""
+    files, skipped = find_model_files(imports.arguments)
     report_skipped(skipped)
     files, guesses = resolve_sources(files)
     if len(files) > MAX_MEMBERS:
@@ -305,7 +306,10 @@ def _collect_models(
     inspected = list(_inspect_models(files, shapes, text, hints)) if files else []
     if not inspected:
         raise ModelInvalidError("; ".join(["none of these files is a usable model", *guesses]))
-    files = [file for file, _ in inspected]
+    members = [file for file, _ in inspected]
+    unused = [file for file in files if file not in members]
+    guesses += list_unused_objects([*map(ModelFile, imports.sources), *members], unused, skipped, hints)
+    files = members
     names = derive_member_names(list(map(_naming_path, files)))
     models = [model.model_copy(update={"name": name}) for (_, model), name in zip(inspected, names, strict=True)]
     return files, models, guesses

@@ -52,6 +52,8 @@ class TensorMetadata:
     """The type of each column, if reported."""
     media_types: tuple[str, ...] = ()
     """The types of the files that a client may send instead of the tensor. A BYTES input accepts only files."""
+    literal_values: Mapping[str, Sequence[str]] | None = None
+    """By column, the words such as None that are not null in a CSV file."""
 
 
 @dataclass(frozen=True)
@@ -188,6 +190,7 @@ def describe_model(name: str, spec: EnsembleSpec) -> ServedModel:
             tensor.columns or (),
             tensor.column_types or (),
             tensor.media_types or (),
+            tensor.literal_values,
         )
         for tensor in signature.inputs
     ]
@@ -256,8 +259,11 @@ def _parse_tensor(document: Mapping[str, Any], parameters: Mapping[str, str | No
     examples, columns = (tuple(json.loads(parameters.get(f"{key}.{name}") or "[]")) for key in ("examples", "columns"))
     types = tuple(map(ColumnType, json.loads(parameters.get(f"column_types.{name}") or "[]")))
     media_types = tuple(json.loads(parameters.get(f"media_types.{name}") or "[]"))
+    literal_values = json.loads(parameters.get(f"literal_values.{name}") or "null")
     datatype = Datatype(document["datatype"])
-    return TensorMetadata(name, datatype, shape, max_length, max_bytes, examples, columns, types, media_types)
+    return TensorMetadata(
+        name, datatype, shape, max_length, max_bytes, examples, columns, types, media_types, literal_values
+    )
 
 
 def get_json(base: str, path: str, *, own: bool = False) -> Any:

@@ -14,6 +14,7 @@ from ensemble_operator.data.readers.formats import TextFormat
 from ensemble_operator.data.readers.partitions import PartitionedReader
 from ensemble_operator.data.sources import Source, read_all_columns
 from ensemble_runtime.config import ColumnType
+from ensemble_runtime.tables.csv_tables import CsvReader
 from ensemble_runtime.tables.parsing import MISSING_VALUES, Warn, ignore_warning, parse_number
 
 _DATE = re.compile(r"\d{4}-\d{2}-\d{2}")
@@ -29,6 +30,8 @@ class TypedColumn(NamedTuple):
 
     values: NDArray[Any]
     type: ColumnType | None
+    keeps_null_words: bool = False
+    """Whether the format has a null of its own, so that a word such as None is a value."""
 
 
 def read_typed_columns(sources: Sequence[Source], text_format: TextFormat, warn: Warn) -> dict[str, TypedColumn]:
@@ -48,7 +51,9 @@ def read_typed_columns(sources: Sequence[Source], text_format: TextFormat, warn:
         if column_type is ColumnType.STRING and name not in strings:
             _warn_of_doubtful_text(name, values.tolist(), warn)
         is_category = name in categories and column_type in (ColumnType.STRING, ColumnType.INTEGER, ColumnType.FLOAT)
-        typed[name] = TypedColumn(values, ColumnType.CATEGORY if is_category else column_type)
+        typed[name] = TypedColumn(
+            values, ColumnType.CATEGORY if is_category else column_type, not isinstance(file_reader, CsvReader)
+        )
     return typed
 
 

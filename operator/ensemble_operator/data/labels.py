@@ -27,7 +27,7 @@ from ensemble_runtime.config import Combination, Datatype, OutputKind, Predictio
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.tables.columns import find_columns, normalize_name
-from ensemble_runtime.tables.parsing import MISSING_VALUES
+from ensemble_runtime.tables.parsing import MISSING_VALUES, parse_number
 from ensemble_runtime.tables.table_schema import TableSchema
 
 Array = NDArray[Any]
@@ -67,7 +67,7 @@ def split_labels(
         return parsed, read_masks(Path(labels), parsed)
     if not Path(labels).is_file():
         raise DataError(f"--labels: '{labels}' is neither a column nor a file; images have no columns")
-    read = read_rows(Path(labels), text_format)
+    read = read_rows(Path(labels), text_format, partial(_needs_text, classes))
     assert not isinstance(read, ImageFolder)
     if isinstance(parsed, ImageFolder) and len(read) > 1 and any(x.dtype.kind in "OU" for x in read.values()):
         read = _order_by_file_name(parsed.names, read, labels)
@@ -82,6 +82,15 @@ def split_labels(
             "read as a header. If it is a label, add a header line"
         )
     return parsed, column
+
+
+def _needs_text(classes: Sequence[str], column: str | None) -> bool:
+    """Return whether labels such as 1, 2 and None must stay text, because as numbers one class would be missing."""
+    if column is None or column in classes or "," in column:  # there is a column for each class
+        return False
+    numbers = [parse_number(name, ".") for name in classes]
+    are_missing = {math.isnan(number) for number in numbers if number is not None}
+    return are_missing == {True, False}
 
 
 def find_label_columns(labels: str | None, names: Collection[str]) -> list[str]:
@@ -382,7 +391,13 @@ def read_held_out(
         raise DataError(f"--labels: output '{output.name}' is an embedding, which has no labels; omit the option")
     server = describe_model(ensemble.metadata.name, ensemble.spec)
     items = list_items([str(data)], server, options)
-    schema = TableSchema(server.inputs, options.columns, cache(note), find_labels=partial(find_label_columns, labels))
+    schema = TableSchema(
+        server.inputs,
+        options.columns,
+        cache(note),
+        find_labels=partial(find_label_columns, labels),
+        has_text_labels=_needs_text(output.classes, labels),
+    )
     parsed = to_image_folder(items) if items else read_selected(find_sources(data), schema, options.text_format)
     parsed, found = _read_labels(parsed, labels, output, options.text_format)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
@@ -34,6 +35,8 @@ from ensemble_runtime.tables.table_schema import TableSchema
 from ensemble_runtime.util.filesystems import storage_errors
 
 _SNIFF_LINES = 16
+_JSON_OBJECT = re.compile(r'\s*(\[\s*)?\{\s*"[^"]*"\s*:')
+"""The start of JSON records. A bracket alone may also begin a CSV header."""
 _MAX_DECOMPRESSED_BYTES = 2**32
 """The limit on compressed content that is held in memory as a whole."""
 
@@ -91,7 +94,7 @@ class Source:
             decompressed = decompress(stream, codec, self.name)
             head = decompressed.peek(SIGNATURE_BYTES)
             stream = decompressed
-        kind = kind or detect_binary_format(head)
+        kind = detect_binary_format(head) or kind
 
         if kind not in BINARY_FORMATS:
             lines = decode_lines(stream, self.name, text_format.encoding)
@@ -112,6 +115,8 @@ class Source:
         head = list(islice(lines, _SNIFF_LINES))
         lines = chain(head, lines)
         starts_like_json = "".join(head).lstrip().startswith(("{", "["))
+        if kind == "table" and _JSON_OBJECT.match("".join(head)):
+            kind = None
         if kind == "table" or (kind is None and not starts_like_json):
             return CsvReader(lines, self.name, decimal, warn, is_streamed=is_streamed)
         if is_json_lines(head, kind):

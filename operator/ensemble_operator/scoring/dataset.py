@@ -163,7 +163,7 @@ def _split_file(file: DataFile, files: int) -> list[WorkUnit]:
         head = stream.read(SIGNATURE_BYTES)
         if detect_codec(head):
             return [whole]
-        whole = replace(whole, format=whole.format or detect_binary_format(head))
+        whole = replace(whole, format=detect_binary_format(head) or whole.format)
         header = read_npy_header(stream) if whole.format == "npy" else None
         if whole.format == "parquet":
             groups = ParquetReader(stream, file.name).group_rows

@@ -15,6 +15,7 @@ from ensemble_runtime.config.formats import BACKENDS_GROUP, canonical_format, fo
 from ensemble_runtime.config.model_description import Signature
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.model_files import identify_unsupported
+from ensemble_runtime.tables.saved_objects import may_hold_estimator
 from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.optional_dependencies import install_hint
 from ensemble_runtime.util.registry import PluginError, Registry
@@ -61,6 +62,11 @@ def detect_format(path: Path) -> str:
                 return canonical_format(name)
         except Exception as error:  # one broken plug-in must not hide the other formats
             logger.warning("skipping backend '%s' in format detection: %s", name, summarize_error(error))
+    if may_hold_estimator(path):  # after the plug-ins, whose own pickles may contain estimators
+        return ModelFormat.SKLEARN
+    for name in ModelFormat:  # the library explains best what is wrong with a damaged file
+        if format_info(name).is_tabular and path.suffix.lower() in format_info(name).suffixes:
+            return name
     if message := identify_unsupported(path):
         raise ModelInvalidError(message)
     return ModelFormat.ONNX

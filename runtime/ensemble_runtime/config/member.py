@@ -205,6 +205,12 @@ class TensorSpec(Schema):
         min_length=1,
         max_length=65536,
     )
+    literal_values: dict[str, _Categories] | None = optional(
+        "For a BYTES input with `columnTypes`: by column, the words such as None and NA that are values. In a CSV "
+        "file, they would otherwise be null.",
+        min_length=1,
+        max_length=65536,
+    )
     padding_of: TensorName | None = optional(
         "For an INT32 input of shape [4], the image input whose padding it holds: left, top, right and bottom. Each "
         "member's boxes and masks are then cropped to the photo before they are combined. `Letterbox` fills it."
@@ -262,6 +268,12 @@ class TensorSpec(Schema):
             raise ValueError(f"`maxBytes` is for text, and `datatype` is {self.datatype}; remove one of them")
         for example in self.examples:
             self._check_example(example)
+        typed_texts = set(self.columns or ()) if self.text and self.column_types else set()
+        for name in self.literal_values or ():
+            if name not in typed_texts:
+                raise ValueError(
+                    f"`literalValues`: got '{name[:40]}', expected a column of a BYTES input with `columnTypes`"
+                )
         return self
 
     def _check_example(self, example: str) -> None:
@@ -281,9 +293,12 @@ class TensorSpec(Schema):
         width = len(self.columns)
         row_count = math.ceil(len(self.examples) / width)
         examples = self.texts(row_count * width)
+        columns = tuple(self.columns[i] for i in positions)
+        literal_values = {name: words for name, words in (self.literal_values or {}).items() if name in columns}
         fields = {
             "shape": (*self.shape[:-1], len(positions)),
-            "columns": tuple(self.columns[i] for i in positions),
+            "columns": columns,
+            "literal_values": literal_values or None,
             "column_types": self.column_types and tuple(self.column_types[i] for i in positions),
             "examples": tuple(examples[row * width + i] for row in range(row_count) for i in positions),
         }

@@ -43,6 +43,9 @@ class ColumnSignature(Schema):
     is_text: bool = Field(False, description="Whether the model needs the column in a BYTES input.")
     is_guess: bool = Field(False, description="Whether only a trial run supports the type.")
     categories: tuple[str, ...] = Field((), description="The values of training, in the order of their codes.")
+    min_categories: int = Field(0, description="Without `categories`, the number of them that the splits imply.")
+    literal_values: tuple[str, ...] = Field((), description="The words such as None that the model knows as values.")
+    is_free_text: bool = Field(False, description="Whether a step after the user's code splits the value into words.")
     reads_codes: bool = Field(False, description="Whether the user's code depends on the list of all categories.")
     is_damaged: bool = Field(False, description="Whether the file has lost the end of the last `categories`.")
     examples: tuple[str, ...] = Field((), description="Valid values; empty if any value of the type is valid.")
@@ -53,6 +56,7 @@ class SampleColumn(Schema):
 
     name: str
     type: ColumnType
+    is_empty: bool = Field(False, description="Whether all values are null, so that `type` is arbitrary.")
     is_category: bool = Field(False, description="Whether the file stores the values as a pandas `category`.")
     values: tuple[str, ...] = Field((), description="The first rows; null is the empty string.")
     texts: tuple[str, ...] = Field((), description="The same rows as a String column or an untyped input gets them.")
@@ -62,6 +66,7 @@ class SampleColumn(Schema):
     distinct: frozenset[str] = Field(
         frozenset(), exclude=True, description="The strings or the categories of all rows."
     )
+    keeps_null_words: bool = Field(False, exclude=True, description="Whether the format can tell None from null.")
     stray_cell: str = Field("", exclude=True, description="For numbers with some text, a message that names it.")
 
     @property

@@ -28,6 +28,8 @@ class Selection:
     """Selects the columns whose strings are not parsed as numbers."""
     is_typed: TextColumns = no_text_columns
     """Selects the text columns that have a declared type. Their values stay as stored, and are not made strings."""
+    literal_values: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """By typed text column, the words such as None that are not null in a CSV file."""
 
 
 @dataclass(frozen=True)

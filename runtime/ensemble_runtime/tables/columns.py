@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 import re
 import unicodedata
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ensemble_runtime.errors import DataError
@@ -46,6 +48,10 @@ class TableInput(Protocol):
         """The `ColumnType` of each column, if they are declared."""
 
     @property
+    def literal_values(self) -> Mapping[str, Sequence[str]] | None:
+        """By column, the words such as None that are not null in a CSV file."""
+
+    @property
     def max_bytes(self) -> int | None:
         """The size limit of a text element, if it is declared."""
 
@@ -82,24 +88,50 @@ def typed_columns_for(inputs: Sequence[TableInput]) -> Callable[[str], bool]:
 def find_columns(wanted: Sequence[str], found: Collection[str]) -> dict[str, str]:
     """Return the spelling in `found` of each name in `wanted` that has one.
 
-    Names match exactly, or else if they differ only in case, or if one has underscores where the other has spaces or
-    punctuation, as exporters write them. An inexact match must be unique in both directions.
+    Names match exactly, or else if they differ only in case, or if one has underscores in place of some of the other's
+    spaces and punctuation, as LightGBM and exporters write them. An inexact match must be unique in both directions.
     """
     matches = {name: name for name in wanted if name in found}
-    if len(matches) == len(wanted):
-        return matches
-    missing: dict[str, list[str]] = {}
-    spare: dict[str, list[str]] = {}
-    for groups, names in ((missing, dict.fromkeys(wanted)), (spare, found)):
-        for name in names:
-            if name not in matches:
-                groups.setdefault(_sanitize(name), []).append(name)
-    for key, (name, *rivals) in missing.items():
-        if not rivals and len(spare.get(key, ())) == 1:
-            one, other = normalize_name(name), normalize_name(spare[key][0])
-            if one == other or key in (one, other):  # `a+` and `a-` are different columns
-                matches[name] = spare[key][0]
+    for is_match in (is_same_name, _is_padded_name):
+        if len(matches) == len(wanted):
+            break
+        missing = [name for name in dict.fromkeys(wanted) if name not in matches]
+        taken = set(matches.values())
+        matches |= _match_uniquely(missing, [name for name in found if name not in taken], is_match)
     return matches
+
+
+def _match_uniquely(
+    wanted: Sequence[str], found: Sequence[str], is_match: Callable[[str, str], bool]
+) -> dict[str, str]:
+    """Return the pairs of names in which neither has another match."""
+    by_key: dict[str, list[str]] = {}
+    for name in found:
+        by_key.setdefault(_sanitize(name), []).append(name)
+    candidates = {}
+    for name in wanted:
+        candidates[name] = [other for other in by_key.get(_sanitize(name), ()) if is_match(name, other)]
+    claims = Counter(chain.from_iterable(candidates.values()))
+    return {name: others[0] for name, others in candidates.items() if len(others) == 1 and claims[others[0]] == 1}
+
+
+def is_same_name(first: str, second: str) -> bool:
+    """Return whether one name is the other as a library rewrites it. `a+` and `a-` are different columns."""
+    if first.replace(" ", "_") == second.replace(" ", "_"):  # LightGBM also replaces the spaces around a name
+        return True
+    first, second = normalize_name(first), normalize_name(second)
+    return _is_rewritten(first, second) or _is_rewritten(second, first)
+
+
+def _is_rewritten(rewritten: str, original: str) -> bool:
+    if len(rewritten) != len(original):
+        return False
+    return all(new == old or (new == "_" and not old.isalnum()) for new, old in zip(rewritten, original, strict=True))
+
+
+def _is_padded_name(wanted: str, found: str) -> bool:
+    """Match LightGBM's `_age` to a CSV header ` age`, which is read without its space, and skl2onnx's `_1st`."""
+    return wanted != wanted.strip("_") and is_same_name(wanted.strip("_"), found)
 
 
 def match_columns(wanted: Sequence[str], found: Collection[str]) -> list[str]:
@@ -322,7 +354,7 @@ def normalize_name(name: str) -> str:
 
 
 def _sanitize(name: str) -> str:
-    return re.sub(r"\W", "_", normalize_name(name))
+    return re.sub(r"\W", "_", normalize_name(name)).strip("_")
 
 
 def _missing_columns_error(missing: Sequence[str], found: Iterable[str]) -> DataError:

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.tables.batches import Batch, Selection, TableReader, read_columns
 from ensemble_runtime.tables.csv_records import CsvRecords, Record
 from ensemble_runtime.tables.parsing import (
+    NULL_WORDS,
     DecimalMarkDetector,
     TextColumns,
     Warn,
@@ -30,11 +31,6 @@ Array = NDArray[Any]
 
 _BATCH_CELLS = 2**16
 _SAMPLE_ROWS = 100
-_PANDAS_NULLS = frozenset(
-    {"#N/A", "#N/A N/A", "#NA", "<NA>", "N/A", "n/a", "NA", "NULL", "null", "None"}
-    | {"NaN", "-NaN", "nan", "-nan", "1.#IND", "-1.#IND", "1.#QNAN", "-1.#QNAN"}
-)
-"""The default `na_values` of `pandas.read_csv`."""
 _TOTAL = re.compile(r"(grand )?(sub)?totals?:?|sum:?", re.IGNORECASE)
 _TOTAL_TOLERANCE = 1e-3
 """The relative difference that the rounding of displayed numbers can cause in a sum."""
@@ -125,7 +121,8 @@ class CsvReader(TableReader):
         if not (selection.is_text(name) and selection.is_typed(name)):
             return self._get_texts(records, name)
         cells = (self._records.get_exact_cell(record, self._indices[name]) for record in records)
-        return ["" if cell in _PANDAS_NULLS else cell for cell in cells]
+        nulls = NULL_WORDS.difference(selection.literal_values.get(name, ()))
+        return ["" if cell in nulls else cell for cell in cells]
 
     def _number_records(self, records: Sequence[Record], first_row: int) -> tuple[dict[int, Record], dict[int, str]]:
         """Return the complete records, and the reason for each of the others, by row number."""

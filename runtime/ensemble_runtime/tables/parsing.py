@@ -34,6 +34,11 @@ _CODE_FENCE = re.compile(r"\s*```\w*\s*\n(.*)\n\s*```\s*", re.DOTALL)
 _MAX_LINE_CHARACTERS = 2**30
 """A small compressed file can hold a line of any length."""
 
+NULL_WORDS = frozenset(
+    {"#N/A", "#N/A N/A", "#NA", "<NA>", "N/A", "n/a", "NA", "NULL", "null", "None"}
+    | {"NaN", "-NaN", "nan", "-nan", "1.#IND", "-1.#IND", "1.#QNAN", "-1.#QNAN"}
+)
+"""The default `na_values` of `pandas.read_csv`."""
 MISSING_VALUES = frozenset({"", "na", "n/a", "#n/a", "nan", "-nan", "null", "none", "<na>"})
 """Lower-case cell texts that denote a missing value."""
 _MISSING_NUMBERS = MISSING_VALUES | {"nat", "--", "#na", "#n/a n/a", "1.#ind", "-1.#ind", "1.#qnan", "-1.#qnan"}

@@ -37,6 +37,7 @@ class TableSchema:
         *,
         ids: Sequence[str] = (),
         find_labels: LabelFinder = lambda _: (),
+        has_text_labels: bool = False,
         reports_ignored: bool = True,
     ) -> None:
         """Describe what the run needs.
@@ -47,12 +48,14 @@ class TableSchema:
             warn: Receives the columns that are ignored or taken by position.
             ids: The columns to copy. They feed an input only if it or `chosen` names them.
             find_labels: Selects further columns to convert, which follow those of the inputs.
+            has_text_labels: Whether those columns stay text, even if they could be read as numbers and nulls.
             reports_ignored: Whether `warn` receives the ignored columns.
         """
         self._inputs = inputs
         self._chosen = chosen
         self._warn = warn
         self._reports_ignored = reports_ignored
+        self._has_text_labels = has_text_labels
         self._ids = ids
         self._find_labels = find_labels
         self._is_text = text_columns_for(inputs)
@@ -99,7 +102,28 @@ class TableSchema:
         if ignored and self._reports_ignored:
             self._warn(f"ignored columns: {format_names(ignored)}")
         columns = list(dict.fromkeys([*features, *labels]))
-        return Selection(columns, ids, lambda name: name not in labels and self._is_text(name), self._is_typed)
+
+        def is_text(name: str) -> bool:
+            return self._has_text_labels if name in labels else self._is_text(name)
+
+        def is_typed(name: str) -> bool:
+            return name not in labels and self._is_typed(name)
+
+        return Selection(columns, ids, is_text, is_typed, self._match_literal_values(features))
+
+    def _match_literal_values(self, features: Sequence[str]) -> dict[str, Sequence[str]]:
+        """Return the inputs' `literalValues` under the names that the columns have in a file."""
+        words: dict[str, Sequence[str]] = {}
+        for tensor in self._inputs:
+            words.update(tensor.literal_values or {})
+        if not words:
+            return {}
+        declared = [name for tensor in self._inputs for name in tensor.columns or (tensor.name,)]
+        if len(declared) == len(features):  # they are in the inputs' order, also if they are taken by position
+            matches = dict(zip(declared, features, strict=True))
+        else:
+            matches = find_columns(declared, features)
+        return {matches[name]: words[name] for name in words if name in matches}
 
     def _resolve_features(
         self, reader: TableReader, names: Sequence[str], reserved: Collection[str], warn: Warn

@@ -28,6 +28,8 @@ from ensemble_runtime.storage.download import (
 )
 from ensemble_runtime.storage.hub import pin_revision
 from ensemble_runtime.storage.oci import Artifact
+from ensemble_runtime.tables.columns import format_names
+from ensemble_runtime.tables.saved_objects import SAVED_OBJECT_SUFFIXES
 from ensemble_runtime.tools.mlflow_tracking import locate_model
 from ensemble_runtime.versions.pins import (
     MAX_PINS,
@@ -78,7 +80,7 @@ def _resolve_artifact(uri: str) -> Iterator[ResolvedModel]:
         name = PurePosixPath(repository, file.lstrip("/"))
         if name.name in METADATA_FILES and not is_single:
             continue
-        if is_single or name.suffix.lower() in model_suffixes():
+        if is_single or name.suffix.lower() in (*model_suffixes(), *SAVED_OBJECT_SUFFIXES):
             pinned = f"{artifact.pinned_uri}/{file}".removesuffix("/")
             notes = (f"{uri}: using {pinned}",)
             yield ResolvedModel(file=pinned, name=str(name), is_optional=not is_single, notes=notes)
@@ -141,6 +143,8 @@ def resolve_mlflow_folder(folder: str, name: str) -> ResolvedModel:
         columns = json.loads((document.get("signature") or {}).get("inputs") or "[]")
         inputs = tuple(_parse_mlflow_tensor(x) for x in columns if x["type"] == "tensor")
         names = [x["name"] for x in columns if x["type"] != "tensor" and "name" in x]
+        notes = tuple(_list_mlflow_notes(where, document, columns))
+        guesses = tuple(_list_mlflow_guesses(where, document, flavor))
     except (yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
         raise ModelInvalidError(f"{where}: not a valid MLmodel file; save or download the model again") from error
     if file.is_absolute() or ".." in file.parts:
@@ -148,13 +152,14 @@ def resolve_mlflow_folder(folder: str, name: str) -> ResolvedModel:
     if flavor == "pytorch":
         file /= "model.pt2" if _exists(f"{folder}/{file}/model.pt2") else "model.pth"
     # The files of the other flavors are stable across versions.
-    pins, notes = _read_mlflow_versions(folder, flavors) if flavor == "sklearn" else ((), ())
+    pins, version_notes = _read_mlflow_versions(folder, flavors) if flavor == "sklearn" else ((), ())
     return ResolvedModel(
         trained_with=pins,
-        notes=notes,
         file=f"{folder}/{quote(str(file)) if folder.startswith(('http://', 'https://')) else file}",
         name=_to_stem(name),
         inputs=inputs,
+        notes=(*notes, *version_notes),
+        guesses=guesses,
         metadata={"feature_names": json.dumps(list(map(str, names)))} if names else {},
     )
 
@@ -189,6 +194,29 @@ def _read_mlflow_versions(folder: str, flavors: dict[str, Any]) -> tuple[Pins, t
     if len(versions) > MAX_PINS:
         notes.append(f"{where}: got {len(versions)} packages, of which only {MAX_PINS} are recorded")
     return make_pins(versions), tuple(notes)
+
+
+def _list_mlflow_notes(where: str, document: Any, columns: Any) -> Iterator[str]:
+    """Yield what an MLmodel file records that is not applied, and that changes no prediction of MLflow's."""
+    if any(column["type"] not in ("tensor", "double") for column in columns):
+        yield f"{where}: the types of its signature are not enforced; they come from the model and from --data"
+    if document.get("metadata"):
+        yield f"{where}: its metadata {format_names(map(str, document['metadata']))} is not applied"
+
+
+def _list_mlflow_guesses(where: str, document: Any, flavor: str) -> Iterator[str]:
+    """Yield the settings with which `mlflow.pyfunc` may predict something else than the model's file does."""
+    wrapper = document["flavors"].get("python_function") or {}
+    remedy = "port that to a Python member, or pass the model's own file to confirm"
+    loader = wrapper.get("loader_module", f"mlflow.{flavor}")
+    if loader not in [f"mlflow.{name}" for name in _FILE_KEYS]:
+        yield f"{where}: its loader {loader} does not run; {remedy}"
+    function = wrapper.get("predict_fn", "predict")
+    if function not in ("predict", "predict_proba"):
+        yield f"{where}: its predict function `{function}` is not applied; {remedy}"
+    parameters = json.loads((document.get("signature") or {}).get("params") or "[]")
+    if parameters:
+        yield f"{where}: its parameters {format_names(x['name'] for x in parameters)} are not applied; {remedy}"
 
 
 def _parse_mlflow_tensor(tensor: Any) -> TensorSignature:

@@ -5,19 +5,12 @@ The bytes are searched and not parsed, because joblib writes raw arrays between 
 
 from __future__ import annotations
 
-import bz2
-import gzip
-import lzma
 import re
-import zipfile
-import zlib
-from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import IO
 
+from ensemble_runtime.tables.saved_objects import READ_ERRORS, read_chunks
 from ensemble_runtime.versions.pins import (
     CLOUDPICKLE,
     MAX_PINS,
@@ -29,11 +22,10 @@ from ensemble_runtime.versions.pins import (
     to_versions,
 )
 
-_CHUNK_BYTES = 2**20
 _MAX_CHUNKS = 4096
 _OVERLAP_BYTES = 512
 """More than the longest match, so that one across two chunks is found."""
-_READ_ERRORS = (OSError, EOFError, KeyError, ValueError, RuntimeError, zipfile.BadZipFile, zlib.error, lzma.LZMAError)
+
 
 _PICKLED_SKLEARN = re.compile(
     rb"""_sklearn_version
@@ -59,8 +51,8 @@ def read_file_versions(path: Path, declared: Pins = ()) -> Pins:
     recorded: dict[str, str] = {}
     has_code = False
     window = b""
-    with suppress(*_READ_ERRORS):  # loading the file reports the error
-        for chunk in islice(_read_chunks(path), _MAX_CHUNKS):
+    with suppress(*READ_ERRORS):  # loading the file reports the error
+        for chunk in islice(read_chunks(path), _MAX_CHUNKS):
             window = window[-_OVERLAP_BYTES:] + chunk
             recorded = _search_versions(window) | recorded
             has_code = has_code or _PICKLED_CODE in window
@@ -87,38 +79,3 @@ def _search_versions(content: bytes) -> dict[str, str]:
     if match := _PICKLED_XGBOOST.search(content):
         versions[XGBOOST] = ".".join(str(ord(number)) for number in match.groups())
     return versions
-
-
-def _read_chunks(path: Path) -> Iterator[bytes]:
-    """Yield the decompressed content of a pickle, or the schema of a skops file."""
-    if not path.is_file():
-        return
-    with path.open("rb") as file:
-        start = file.read(2)
-        file.seek(0)
-        if start.startswith(b"x"):
-            yield from _inflate(file)
-            return
-        stream: IO[bytes] | gzip.GzipFile
-        if start == b"PK":
-            stream = zipfile.ZipFile(file).open("schema.json")  # noqa: SIM115 - closing `file` is enough
-        elif start == b"\x1f\x8b":
-            stream = gzip.GzipFile(fileobj=file)
-        elif start == b"BZ":
-            stream = bz2.BZ2File(file)
-        elif start in (b"\xfd7", b"]\0"):
-            stream = lzma.LZMAFile(file)  # noqa: SIM115 - closing `file` is enough
-        elif start.startswith((b"\x80", b"cc")):  # protocols 0 and 1 begin with the module copy_reg
-            stream = file
-        else:
-            return
-        yield from iter(partial(stream.read, _CHUNK_BYTES), b"")
-
-
-def _inflate(file: IO[bytes]) -> Iterator[bytes]:
-    decompressor = zlib.decompressobj()
-    while not decompressor.eof:
-        compressed = decompressor.unconsumed_tail or file.read(_CHUNK_BYTES)
-        if not compressed:
-            return
-        yield decompressor.decompress(compressed, _CHUNK_BYTES)

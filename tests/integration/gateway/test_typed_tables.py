@@ -317,3 +317,12 @@ def test_ui_has_a_field_for_each_column(browser: Browser, table: Table, tmp_path
 
     browser.run("document.querySelector('#input1 textarea').value = 'high'")
     predict("column 'price': got 'high'")
+
+
+def test_client_learns_the_literal_values(start: Callable[..., Any]) -> None:
+    words = {"pool": ["None"]}
+    tensor = {"name": "x", "datatype": "BYTES", "shape": [1], "columns": ["pool"], "columnTypes": ["String"]}
+    served = start(
+        tensors=[tensor | {"literalValues": words}], outputs=[{"name": "y", "datatype": "FP32", "shape": [1]}]
+    )
+    assert discover_model(f"http://{served.url}").inputs[0].literal_values == words

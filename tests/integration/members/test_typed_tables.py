@@ -166,8 +166,7 @@ def test_dropped_columns_need_no_type():
     served = init_pickle(model, "--strict")
     assert served.types == {"debt": "Float"}
     assert_served(served, frame, predict(model, frame))
-    types = init_pickle(model, "--data", "rows.csv").types
-    assert list(types.values()) == ["Float", "Float", "Boolean", "Integer", "String", "Timestamp"]
+    assert init_pickle(model, "--data", "rows.csv").types == {"debt": "Float"}
 
 
 def use_month_and_city(frame: pd.DataFrame) -> np.ndarray:

@@ -24,10 +24,10 @@ from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.supervise.supervisor import fetch_models
+from ensemble_runtime.tables import saved_objects
 from ensemble_runtime.tools.describe import describe
 from ensemble_runtime.tools.sources import resolve_source
 from ensemble_runtime.util.optional_dependencies import import_library
-from ensemble_runtime.versions import files
 from ensemble_runtime.versions.files import read_file_versions
 from ensemble_runtime.versions.installed import describe_mismatch
 from ensemble_runtime.versions.pins import parse_requirements
@@ -71,7 +71,7 @@ def test_joblib_is_read_in_any_chunks_and_damage_raises_nothing(
     joblib.dump(fit_model(), file, compress=compression)
     content = file.read_bytes()
     for size in (3, 17, 100, 2**20):
-        monkeypatch.setattr(files, "_CHUNK_BYTES", size)
+        monkeypatch.setattr(saved_objects, "_CHUNK_BYTES", size)
         assert read_file_versions(file) == INSTALLED
 
     generator = random.Random(0)

@@ -698,6 +698,18 @@ spec:
                         - Date
                         - Timestamp
                         type: string
+                    literalValues:
+                      additionalProperties:
+                        maxItems: 65536
+                        type: array
+                        items:
+                          maxLength: 256
+                          type: string
+                      description: 'For a BYTES input with `columnTypes`: by column, the words such as None and NA that are
+                        values. In a CSV file, they would otherwise be null.'
+                      maxProperties: 65536
+                      minProperties: 1
+                      type: object
                     paddingOf:
                       description: 'For an INT32 input of shape [4], the image input whose padding it holds: left, top, right
                         and bottom. Each member''s boxes and masks are then cropped to the photo before they are combined.
@@ -983,6 +995,18 @@ spec:
                         - Date
                         - Timestamp
                         type: string
+                    literalValues:
+                      additionalProperties:
+                        maxItems: 65536
+                        type: array
+                        items:
+                          maxLength: 256
+                          type: string
+                      description: 'For a BYTES input with `columnTypes`: by column, the words such as None and NA that are
+                        values. In a CSV file, they would otherwise be null.'
+                      maxProperties: 65536
+                      minProperties: 1
+                      type: object
                     paddingOf:
                       description: 'For an INT32 input of shape [4], the image input whose padding it holds: left, top, right
                         and bottom. Each member''s boxes and masks are then cropped to the photo before they are combined.

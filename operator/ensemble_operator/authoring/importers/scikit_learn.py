@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import pickletools
 import re
-import zipfile
-import zlib
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -14,64 +10,31 @@ from typing import Any
 
 from ensemble_operator.authoring.evidence import require_runnable
 from ensemble_operator.authoring.importers.base import ImportedMembers, Importer, ImportRequest
-from ensemble_operator.authoring.importers.unpacking import START_BYTES, read_start, unpack_file
+from ensemble_operator.authoring.importers.unpacking import unpack_file
 from ensemble_operator.authoring.uris import file_uri
 from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.commands.table import DESCRIBE
 from ensemble_runtime.commands.unpacking import UnpackedEnsemble
-from ensemble_runtime.config import Rule
+from ensemble_runtime.config import ModelFormat, Rule
+from ensemble_runtime.config.formats import format_info, installed_formats
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.tables.columns import match_columns
+from ensemble_runtime.tables.saved_objects import identify_saved_object
 from ensemble_runtime.versions.files import read_file_versions
 from ensemble_runtime.versions.pins import restore_versions
 
 Spec = dict[str, Any]
 
-_SUFFIXES = (".pkl", ".pickle", ".joblib", ".skops", ".gz", ".z", ".sav", ".bin", ".model", "")
-_ENSEMBLE_CLASS = re.compile(r"(Voting|Stacking)(Classifier|Regressor)|CVBooster|OrderedDict|defaultdict")
-_MODEL_MODULE = re.compile(r"(sklearn|xgboost|lightgbm|catboost)\.\w")
-_SKOPS_CLASS = re.compile(rb'\s*\{\s*"__class__":\s*"(\w+)"')
-_CONTAINER_OPCODES = ("EMPTY_LIST", "EMPTY_DICT")
-_ZLIB_OR_GZIP = zlib.MAX_WBITS | 32
+_ENSEMBLE_CLASS = re.compile(r"(Voting|Stacking)(Classifier|Regressor)|CVBooster|list|dict|OrderedDict|defaultdict")
 
 
 def is_saved_ensemble(path: Path) -> bool:
     """Return whether a pickle or a skops file holds several models. Nothing is unpickled."""
-    start = read_start(path) if path.suffix.lower() in _SUFFIXES else b""
-    if start.startswith(b"PK"):
-        name = _read_skops_class(path)
-        return name in ("list", "dict") or _ENSEMBLE_CLASS.fullmatch(name) is not None
-    with suppress(zlib.error):  # joblib may have compressed it
-        start = zlib.decompressobj(_ZLIB_OR_GZIP).decompress(start, START_BYTES)
-    return start.startswith(b"\x80") and _is_pickled_ensemble(start, path.parent)
-
-
-def _read_skops_class(path: Path) -> str:
-    try:
-        with zipfile.ZipFile(path) as archive, archive.open("schema.json") as schema:
-            match = _SKOPS_CLASS.match(schema.read(START_BYTES))
-    except (OSError, KeyError, zipfile.BadZipFile, zlib.error, RuntimeError):
-        return ""
-    return match[1].decode() if match else ""
-
-
-def _is_pickled_ensemble(start: bytes, folder: Path) -> bool:
-    """Return whether a pickle begins with an ensemble's class or with a container, and names a module of models."""
-    opcodes = []
-    words: list[str] = []
-    with suppress(ValueError):  # the pickle goes on
-        for opcode, argument, _ in pickletools.genops(start):
-            if opcode.name not in ("PROTO", "FRAME"):
-                opcodes.append(opcode.name)
-            if isinstance(argument, str):
-                words += argument.split()
-    if len(words) < 2:
+    plugins = set(installed_formats()).difference(ModelFormat)
+    if any(path.suffix.lower() in format_info(name).suffixes for name in plugins):
         return False
-    is_collection = opcodes[0] in _CONTAINER_OPCODES or _ENSEMBLE_CLASS.fullmatch(words[1]) is not None
-    if not is_collection:
-        return False
-    own_modules = {file.stem for file in folder.glob("*.py")}
-    return any(_MODEL_MODULE.match(word) or word in own_modules for word in words)
+    saved = identify_saved_object(path)
+    return saved is not None and saved.may_hold_estimator and _ENSEMBLE_CLASS.fullmatch(saved.class_name) is not None
 
 
 def import_members(request: ImportRequest) -> ImportedMembers:

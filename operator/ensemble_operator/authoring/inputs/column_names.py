@@ -12,7 +12,7 @@ from ensemble_operator.messages import format_names
 from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse
 from ensemble_runtime.errors import DataError, ManifestError
-from ensemble_runtime.tables.columns import find_columns, match_columns
+from ensemble_runtime.tables.columns import find_columns, is_same_name, match_columns
 
 _NOT_A_FEATURE = re.compile(r"id|index|row_?id|unnamed: 0|column 1|y|target|labels?|class", re.IGNORECASE)
 
@@ -79,7 +79,8 @@ def _unify_spelling(per_model: Sequence[Names]) -> list[Names]:
     spelling: Names = ()
     unified = []
     for names in per_model:
-        known = find_columns(names, spelling)
+        # Models record their names in full, so `_age` and `age` are different columns here.
+        known = {name: other for name, other in find_columns(names, spelling).items() if is_same_name(name, other)}
         unified.append(tuple(known.get(name, name) for name in names))
         spelling += tuple(name for name in names if name not in known)
     return unified

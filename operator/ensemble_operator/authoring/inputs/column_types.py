@@ -7,9 +7,11 @@ from dataclasses import dataclass, replace
 
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.evidence import InspectedModel, Names
+from ensemble_operator.messages import format_names
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, SampleColumn
 from ensemble_runtime.errors import DataError, ModelInvalidError
+from ensemble_runtime.tables.parsing import NULL_WORDS
 from ensemble_runtime.tables.synthetic_tables import DEFAULT_EXAMPLES
 from ensemble_runtime.tables.xgboost_categories import complete_names, list_stored_names
 
@@ -62,6 +64,7 @@ class TypedColumn:
     is_from_sample: bool = False
     """Whether the examples are the user's data, and not categories that a model records."""
     is_guess: bool = False
+    literal_values: Names = ()
 
     def get_example(self, row: int) -> str:
         """Return a valid value."""
@@ -88,12 +91,67 @@ def name_categories(
         if use.column.reads_codes:
             use = _list_sample_categories(name, use, data, decisions)
         if use.column.use is FeatureUse.CODE and not use.column.categories:
-            decisions.add(
-                f"{use.model.file}: WARNING: the file does not name the categories of {name}; send their codes from "
-                "training (`.cat.codes`), or move the column to a BYTES input and list the member's `categories`"
-            )
+            use = _guess_categories(name, use, uses, data, decisions)
         completed.append(use)
     return completed
+
+
+def _guess_categories(
+    name: str, use: ColumnUse, uses: Sequence[ColumnUse], data: SampleColumn | None, decisions: Decisions
+) -> ColumnUse:
+    """Take the categories that XGBoost before 3.1 does not save from another booster, or else from `--data`."""
+    needed = use.column.min_categories
+    donor = next((other for other in uses if _can_supply_categories(other.column, needed)), None)
+    if donor is not None:
+        categories, is_text, source = donor.column.categories, donor.column.is_text, f"those of {donor.model.file}"
+    elif data is not None and not _may_hold_codes(data, use.column):
+        categories, is_text, source = _sort_values(data, needed), not data.is_numeric, "the sorted values of --data"
+    else:
+        decisions.add(
+            f"{use.model.file} does not name the categories of '{name}'; send their codes from training "
+            "(`.cat.codes`), or pass --data with all categories of training",
+            is_guess=bool(use.column.name),  # a model that was trained on an array has only ever seen codes
+        )
+        return use
+    if len(categories) < needed:
+        raise ModelInvalidError(
+            f"{use.model.file} has at least {needed} categories of '{name}', which it does not name, but --data has "
+            f"{len(categories)}; pass rows with all categories of training"
+        )
+    decisions.add(
+        f"{use.model.file} does not name the categories of '{name}', which are taken to be {source}: "
+        f"{format_names(categories)}; override: the member's `categories`",
+        is_guess=True,
+    )
+    column_type = ColumnType.STRING
+    if not is_text:
+        categories = tuple(value.removesuffix(".0") for value in categories)  # pandas makes integers with gaps floats
+        are_integers = all(value.lstrip("-").isdecimal() for value in categories)
+        column_type = ColumnType.INTEGER if are_integers else ColumnType.FLOAT
+    fields = {"type": column_type, "is_text": is_text, "categories": categories, "examples": categories[:_ROWS]}
+    return ColumnUse(use.model, use.column.model_copy(update=fields), categories)
+
+
+def _can_supply_categories(column: ColumnSignature, needed: int) -> bool:
+    return column.use is FeatureUse.CODE and not column.is_damaged and len(column.categories) >= max(needed, 1)
+
+
+def _may_hold_codes(data: SampleColumn, column: ColumnSignature) -> bool:
+    """Return whether a sample suggests that the values are their own codes, or shows no categories at all."""
+    if not data.distinct:
+        return True
+    if not data.is_numeric:
+        return False
+    count = max(len(data.distinct), column.min_categories)
+    return not column.name or all(value.is_integer() and 0 <= value < count for value in map(float, data.distinct))
+
+
+def _sort_values(data: SampleColumn, needed: int = 0) -> Names:
+    """Return the categories that pandas gives a column. Words such as NA count only if there is evidence for it."""
+    values = data.distinct - NULL_WORDS
+    if data.keeps_null_words or len(values) < needed:
+        values = data.distinct
+    return tuple(sorted(values, key=float if data.is_numeric else str))
 
 
 def _list_sample_categories(name: str, use: ColumnUse, data: SampleColumn | None, decisions: Decisions) -> ColumnUse:
@@ -108,7 +166,7 @@ def _list_sample_categories(name: str, use: ColumnUse, data: SampleColumn | None
         "override: the member's `categories`",
         is_guess=True,
     )
-    return replace(use, listed_categories=tuple(sorted(data.distinct, key=float if data.is_numeric else str)))
+    return replace(use, listed_categories=_sort_values(data))
 
 
 def _complete_categories(
@@ -147,7 +205,7 @@ def decide_column(name: str, uses: Sequence[ColumnUse], data: SampleColumn | Non
     deciding = certain if any(use.column.use is not FeatureUse.HASHED for use in certain) else readers
     _require_compatible(name, deciding, data, decisions)
     column = _decide_type(name, deciding, data)
-    column = _decide_encoding(column, uses, data)
+    column = _widen_type(_decide_encoding(column, uses, data), readers)
     is_guess = any(use.column.is_guess for use in deciding)
     takes_text = any(use.column.is_text for use in deciding)
     examples = _choose_examples([use.column for use in readers if use.column.is_text == takes_text])
@@ -222,6 +280,18 @@ def _take_sample_type(name: str, uses: Sequence[ColumnUse], data: SampleColumn |
     return TypedColumn(name, data.type, data.type.needs_text)
 
 
+def _widen_type(column: TypedColumn, uses: Sequence[ColumnUse]) -> TypedColumn:
+    """Accept the fractions and the times of day that the models take, even if the sample has none."""
+    takes_any_number = all(use.takes_numbers and use.column.type is None for use in uses)
+    if takes_any_number and not column.is_text:
+        return replace(column, type=ColumnType.FLOAT)
+    # A Python member declares its types. Any other model gets `datetime64` for both.
+    takes_any_time = all(use.column.type in _DATES and use.model.signature.class_name is None for use in uses)
+    if takes_any_time and column.type is ColumnType.DATE:
+        return replace(column, type=ColumnType.TIMESTAMP)
+    return column
+
+
 def _decide_encoding(column: TypedColumn, uses: Sequence[ColumnUse], data: SampleColumn | None) -> TypedColumn:
     """Choose an input that holds the column's values exactly."""
     known = [value for use in uses for value in (*use.column.categories, *use.column.examples)]
@@ -229,7 +299,7 @@ def _decide_encoding(column: TypedColumn, uses: Sequence[ColumnUse], data: Sampl
         longest = max((len(value.encode()) for value in known), default=0)
         if data is not None and not data.is_numeric:
             longest = max(longest, data.largest)
-        is_free_text = any(use.column.use is FeatureUse.TEXT for use in uses)
+        is_free_text = any(use.column.use is FeatureUse.TEXT or use.column.is_free_text for use in uses)
         return replace(column, longest=longest, is_free_text=is_free_text)
     if column.type not in (ColumnType.INTEGER, ColumnType.CATEGORY):
         return column

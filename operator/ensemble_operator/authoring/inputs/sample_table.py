@@ -18,10 +18,14 @@ _ROWS = 32
 """The rows on which the models are tried."""
 _MAX_CHECKED_ROWS = 10_000
 """The rows whose strings are checked for numbers."""
+_MAX_CATEGORIES = 4096
+"""A numeric column with more distinct values is not taken for a `category`."""
 _TYPE_OF_KIND = {"i": ColumnType.INTEGER, "u": ColumnType.INTEGER, "f": ColumnType.FLOAT}
 
 
-def describe_column(name: str, values: NDArray[Any], found_type: ColumnType | None) -> SampleColumn:
+def describe_column(
+    name: str, values: NDArray[Any], found_type: ColumnType | None, keeps_null_words: bool = False
+) -> SampleColumn:
     """Describe a column as the reader has parsed it. One without a type, such as a nested object, has no values."""
     is_category = found_type is ColumnType.CATEGORY
     column_type = _TYPE_OF_KIND.get(values.dtype.kind) if is_category else found_type
@@ -30,16 +34,24 @@ def describe_column(name: str, values: NDArray[Any], found_type: ColumnType | No
     cells = convert_untyped_texts(name, values[:_ROWS]).tolist() if found_type else spelled
     texts = [str(cell)[:TEXT_BYTES] if own else "" for cell, own in zip(cells, spelled, strict=True)]
     column = SampleColumn(
-        name=name, type=column_type, is_category=is_category, values=tuple(spelled), texts=tuple(texts)
+        name=name,
+        type=column_type,
+        is_category=is_category,
+        values=tuple(spelled),
+        texts=tuple(texts),
+        keeps_null_words=keeps_null_words,
     )
     return column if found_type is None else _summarize_rows(column, values)
 
 
 def _summarize_rows(column: SampleColumn, values: NDArray[Any]) -> SampleColumn:
     """Add the facts that need all rows: the distinct values, and the largest one."""
-    if column.is_numeric and column.is_category:
-        distinct = frozenset(str(value) for value in values.tolist() if value is not None and value == value)
-        column = column.model_copy(update={"distinct": distinct})
+    if column.is_numeric:
+        numbers = {value for value in values.tolist() if value is not None and value == value}
+        may_be_category = column.is_category or len(numbers) <= _MAX_CATEGORIES
+        has_categories = may_be_category and column.type is not ColumnType.BOOLEAN
+        distinct = frozenset(map(str, numbers) if has_categories else ())
+        column = column.model_copy(update={"distinct": distinct, "is_empty": not numbers})
     if column.type is ColumnType.INTEGER:
         largest = max((abs(value) for value in values.tolist() if isinstance(value, int)), default=0)
         return column.model_copy(update={"largest": largest})

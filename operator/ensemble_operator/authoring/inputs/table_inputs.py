@@ -10,6 +10,7 @@ from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.evidence import Hints, InspectedModel, Names, most_common
 from ensemble_operator.authoring.inputs.column_names import ColumnNames, list_features
 from ensemble_operator.authoring.inputs.column_types import ColumnUse, TypedColumn, decide_column, name_categories
+from ensemble_operator.authoring.inputs.null_words import choose_literal_values
 from ensemble_operator.authoring.tensors import EnsembleTensor, merge_tensors, with_fields
 from ensemble_operator.messages import format_names
 from ensemble_runtime.config import ColumnType, Datatype
@@ -48,13 +49,11 @@ def build_table_inputs(
     for name, uses in _collect_uses(models, names.per_model).items():
         data = hints.table.get(name)
         uses = name_categories(name, uses, data, decisions)
-        columns.append(decide_column(name, uses, data, decisions))
+        column = decide_column(name, uses, data, decisions)
+        columns.append(replace(column, literal_values=choose_literal_values(column, uses, data, decisions)))
         for use in uses:
             if use.listed_categories:
                 categories[use.model.file][name] = use.listed_categories
-    if _is_plain_numbers(models, columns):
-        # The gateway would check each integer and Boolean, although no prediction depends on that.
-        columns = [replace(column, type=ColumnType.FLOAT) for column in columns]
     tensors = _build_tensors(models, columns)
     _report_columns(tensors, columns, names.evidence, decisions)
     order = tuple(name for _, own in tensors for name in (column.name for column in own))
@@ -67,13 +66,6 @@ def build_table_inputs(
                 is_guess=model.signature.class_name is None,
             )
     return TableInputs(tuple(tensor for tensor, _ in tensors), subsets, [categories[model.file] for model in models])
-
-
-def _is_plain_numbers(models: Sequence[InspectedModel], columns: Sequence[TypedColumn]) -> bool:
-    """Return whether all columns are numeric, and all models only compute with them."""
-    uses = {feature.use for model in models for feature in list_features(model)}
-    has_python = any(model.signature.class_name for model in models)
-    return uses <= {FeatureUse.NUMBER, FeatureUse.UNUSED} and not has_python and not any(x.is_text for x in columns)
 
 
 def _collect_uses(models: Sequence[InspectedModel], per_model: Sequence[Names]) -> dict[str, list[ColumnUse]]:
@@ -136,6 +128,8 @@ def _build_numeric_tensor(models: Sequence[InspectedModel], columns: Sequence[Ty
 def _with_columns(tensor: EnsembleTensor, columns: Sequence[TypedColumn]) -> EnsembleTensor:
     names = tuple(column.name for column in columns)
     tensor = with_fields(tensor, columns=names, columnTypes=tuple(column.type for column in columns))
+    literal_values = {column.name: column.literal_values for column in columns if column.literal_values}
+    tensor = with_fields(tensor, literalValues=literal_values or None)
     return replace(tensor, examples=list_examples(columns))
 
 

@@ -30,7 +30,8 @@ _UNSUPPORTED = {
     ),
     **dict.fromkeys((".avro", ".orc", ".feather", ".arrow"), "the format is not supported; save the rows as Parquet"),
 }
-_BINARY_SIGNATURES = {b"\x93NUMPY": "npy", b"PK\x03\x04": "npz", b"PAR1": "parquet"}
+_BINARY_SIGNATURES = {b"\x93NUMPY": "npy", b"PK\x03\x04": "npz", b"PAR1\x15": "parquet"}
+"""Parquet's includes the first byte of a Thrift structure, because a CSV header may begin with PAR1."""
 _CODEC_SIGNATURES = {"gzip": rb"\x1f\x8b", "zstd": rb"\x28\xb5\x2f\xfd", "bz2": rb"BZh[1-9](1AY&SY|\x17rE8P\x90)"}
 SIGNATURE_BYTES = 10
 _PART_NAME = re.compile(r"part-[\w-]+|\d+_\d+")

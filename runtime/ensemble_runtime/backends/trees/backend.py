@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import mmap
 import os
 import re
@@ -24,9 +25,10 @@ from ensemble_runtime.backends.trees.features import is_exact_in_float32
 from ensemble_runtime.backends.trees.model import Estimator, TabularModel
 from ensemble_runtime.backends.trees.modules import import_from
 from ensemble_runtime.backends.trees.probing import describe_columns, probe_columns, run_columns
-from ensemble_runtime.config import Datatype, Device, Member, ModelSource, TensorSpec
+from ensemble_runtime.config import ColumnType, Datatype, Device, Member, ModelSource, TensorSpec
 from ensemble_runtime.config.formats import format_info, has_magic
 from ensemble_runtime.config.model_description import (
+    ColumnSignature,
     FeatureUse,
     LastOperator,
     ModelEvidence,
@@ -37,10 +39,13 @@ from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.storage.external_data import external_data_folder
+from ensemble_runtime.tables.columns import format_names
 from ensemble_runtime.util.optional_dependencies import import_library
 from ensemble_runtime.util.process import describe_exit
 from ensemble_runtime.versions.installed import collect_version_warnings
 from ensemble_runtime.versions.pins import make_pins
+
+logger = logging.getLogger(__name__)
 
 MAX_FEATURES = 65536
 _MAX_MESSAGE_BYTES = 1024
@@ -69,7 +74,7 @@ class TabularBackend(ModelBackend):
         """Leave it to `_open`, which rejects a file by `is_pickled` on every path to the library."""
 
     def detect(self, path: Path) -> bool:
-        return has_magic(path, self.name) or super().detect(path)
+        return has_magic(path, self.name)
 
     def check_file(self, path: Path, source: ModelSource) -> None:
         """Reject a file that is corrupt or needs an opt-in. Unlike `read_signature`, this needs no sample table."""
@@ -104,7 +109,7 @@ class TabularBackend(ModelBackend):
             format=self.name,
             inputs=(table,),
             outputs=(output,),
-            notes=tuple(estimator.notes),
+            notes=(*estimator.notes, *_note_unchecked_categories(estimator, columns)),
             guesses=tuple(estimator.guesses),
             modules=modules,
             trained_with=estimator.trained_with,
@@ -120,7 +125,9 @@ class TabularBackend(ModelBackend):
         device: Device,
     ) -> Model:
         estimator, _ = self._open(path, member.model, thread_count(device))
-        return TabularModel(estimator, member, inputs, outputs)
+        model = TabularModel(estimator, member, inputs, outputs)
+        _warn_of_unlisted_values(model, member, inputs)
+        return model
 
     def open_unchecked(self, path: Path, signature: Signature) -> UncheckedModel:
         estimator, _ = self._open(path)
@@ -196,6 +203,32 @@ class TabularBackend(ModelBackend):
         # A pipeline may reject these rows for good reasons. Only a crash shows that its file is corrupt.
         with suppress(Exception) if estimator.takes_frame else nullcontext():
             run_columns(estimator, columns, np.random.default_rng(0).random((8, len(columns))))
+
+
+def _note_unchecked_categories(estimator: Estimator, columns: Sequence[ColumnSignature]) -> list[str]:
+    """Name the categorical columns that the user's code may change before an encoder reads them."""
+    encoded = {feature.name for feature in estimator.features if feature.hint and feature.hint.categories}
+    names = []
+    for column in columns:
+        has_strings = column.type in (ColumnType.STRING, ColumnType.CATEGORY) and not column.is_free_text
+        if column.use is FeatureUse.UNKNOWN and (has_strings or column.name in encoded):
+            names.append(column.name)
+    if not names:
+        return []
+    return [
+        f"unknown categories of {format_names(names)} cannot be reported, because custom code may change them first"
+    ]
+
+
+def _warn_of_unlisted_values(model: TabularModel, member: Member, inputs: Sequence[TensorSpec]) -> None:
+    """Warn if a CSV file could not express a category, as with the manifests of earlier releases."""
+    for reader in model.table.readers:
+        column = reader.column
+        listed = (inputs[column.input].literal_values or {}).get(column.name, ())
+        unlisted = [word for word in reader.feature.literal_values if word not in listed]
+        if unlisted and column.is_text and column.type in (ColumnType.STRING, ColumnType.CATEGORY):
+            message = "member '%s': the category %s of column '%s' is null in CSV files; list it in `literalValues`"
+            logger.warning(message, member.name, format_names(unlisted), column.name)
 
 
 def _needs_float64(estimator: Estimator) -> bool:

@@ -17,6 +17,7 @@ from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.model import Estimator
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.tables.parsing import NULL_WORDS
 
 _ONE_LABEL = ("Logloss", "CrossEntropy", "Focal", "MultiClass")
 _INDEPENDENT_LABELS = ("MultiClassOneVsAll", "MultiLogloss", "MultiCrossEntropy")
@@ -75,8 +76,18 @@ def wrap_model(model: Any, threads: int) -> Estimator:
         None if loss == _UNCERTAINTY else LastOperator.LINEAR if is_raw else operator,
         loss,
         classes=list(model.classes_) if kind == "Probability" else (),
+        threshold=read_threshold(model) if loss in _ONE_LABEL else None,
         output_name="mean_variance" if loss == _UNCERTAINTY else "",
     )
+
+
+def read_threshold(model: Any) -> float | None:
+    """Return the value of `set_probability_threshold`, within the open interval that a label accepts."""
+    stored = dict(model.get_metadata()).get("binclass_probability_threshold")
+    if stored is None:
+        return None
+    limits = np.finfo(np.float32)
+    return min(max(float(stored), float(limits.tiny)), 1 - float(limits.epsneg))
 
 
 def _read_features(model: Any) -> list[Feature]:
@@ -88,7 +99,11 @@ def _read_features(model: Any) -> list[Feature]:
         features[i] = Feature(names[i], FeatureUse.TEXT)
     for i, known in _find_known_spellings(model).items():
         features[i] = Feature(
-            names[i], FeatureUse.HASHED, spellings=_choose_spellings(known), integer_suffix=_choose_suffix(known)
+            names[i],
+            FeatureUse.HASHED,
+            spellings=_choose_spellings(known),
+            integer_suffix=_choose_suffix(known),
+            hashed_values=sorted(known - set(_NULL_SPELLINGS)),
         )
     return features
 
@@ -104,7 +119,7 @@ def _find_known_spellings(model: Any) -> dict[int, set[str]]:
     if not categorical:
         return {}
     texts = model.get_text_feature_indices()
-    candidates = [*_NULL_SPELLINGS, *chain(*_BOOLEAN_SPELLINGS, _INTEGERS, _INTEGRAL_FLOATS)]
+    candidates = [*_NULL_SPELLINGS, *sorted(NULL_WORDS), *chain(*_BOOLEAN_SPELLINGS, _INTEGERS, _INTEGRAL_FLOATS)]
     rows = np.zeros((len(categorical), 1 + len(candidates), len(model.feature_names_)), object)
     rows[:, :, [*categorical, *texts]] = _UNSEEN
     for block, feature in zip(rows, categorical, strict=True):

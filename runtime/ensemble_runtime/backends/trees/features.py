@@ -27,7 +27,7 @@ from ensemble_runtime.config import ColumnType, Datatype, Member, TensorSpec
 from ensemble_runtime.config.model_description import FeatureUse
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tables.columns import find_columns
-from ensemble_runtime.tables.parsing import MISSING_VALUES
+from ensemble_runtime.tables.parsing import MISSING_VALUES, NULL_WORDS
 from ensemble_runtime.tables.unknown_categories import report_unknown_categories
 from ensemble_runtime.tables.xgboost_categories import list_stored_names
 
@@ -60,6 +60,10 @@ class Feature:
     """For hashed categories, how the model knows the Booleans and null."""
     integer_suffix: str | None = None
     """For hashed categories, ".0" if the model knows integers as floats, "" if as integers; None if it is unknown."""
+    hashed_values: Sequence[str] = ()
+    """For hashed categories, some of the values that the model knows."""
+    min_categories: int = 0
+    """For categories that the file does not name, the number of them that its splits imply."""
     hint: Feature | None = None
     """How a column of this name is used after the user's own code, which may have changed it."""
 
@@ -67,6 +71,17 @@ class Feature:
     def has_text_categories(self) -> bool:
         """Whether the categories are known, and are strings."""
         return any(isinstance(value, str) for value in self.categories)
+
+    @property
+    def lacks_categories(self) -> bool:
+        """Whether the model splits on codes, and records nothing about the values that they stand for."""
+        return self.use is FeatureUse.CODE and not self.categories and not self.damaged_categories
+
+    @property
+    def literal_values(self) -> tuple[str, ...]:
+        """The words such as None that the model knows as values."""
+        feature = self.hint or self
+        return tuple(sorted(NULL_WORDS.intersection([*feature.categories, *feature.hashed_values])))
 
     def can_have_categories(self, categories: Sequence[Any]) -> bool:
         """Return whether a list agrees with what the file records about the codes."""
@@ -86,7 +101,8 @@ def is_exact_in_float32(values: Sequence[Any]) -> bool:
 class _CategoryIndex:
     """Finds the code of each element of a column."""
 
-    def __init__(self, categories: Sequence[Any], column: Column, null: Any) -> None:
+    def __init__(self, categories: Sequence[Any], column: Column, feature: Feature) -> None:
+        self._ignores_padding = feature.lacks_categories  # `init` lists the stripped values of its sample
         self._column = column
         self._has_text = any(isinstance(value, str) for value in categories)
         self._is_rounded = False
@@ -95,7 +111,7 @@ class _CategoryIndex:
         if column.is_text:
             self._codes = self._index_spellings(categories)
             # An empty category is the model's own placeholder.
-            if b"" not in self._codes or not isinstance(null, str):
+            if b"" not in self._codes or not isinstance(feature.null, str):
                 self._codes[b""] = _NULL
         elif self._has_text:
             self._codes = {code: code for code in range(len(categories))}
@@ -127,6 +143,8 @@ class _CategoryIndex:
         return np.array([known.get(x, _UNKNOWN if x == x else _NULL) for x in elements.tolist()])
 
     def _find_other(self, element: bytes) -> int:
+        if self._ignores_padding and element.strip() in self._codes:
+            return self._codes[element.strip()]
         text = element.decode(errors="replace")
         if self._column.type is None and text.lower() in MISSING_VALUES:
             return _NULL
@@ -154,7 +172,7 @@ class FeatureReader:
                 f"`categories`: those of '{self.label}' differ from the model's; run `ensemblectl init` again"
             )
         self._is_coded = bool(self.categories) and (listed is not None or feature.use is FeatureUse.CODE)
-        self._index = _CategoryIndex(self.categories, column, feature.null) if self.categories else None
+        self._index = _CategoryIndex(self.categories, column, feature) if self.categories else None
         if self._index is not None and self._index.is_ambiguous:
             message = "member '%s': %s cannot distinguish the categories of column '%s'; run `ensemblectl init` again"
             logger.warning(message, member.name, column.datatype, self.label)

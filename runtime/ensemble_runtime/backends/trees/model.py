@@ -164,7 +164,8 @@ class TabularModel:
         if not estimator.takes_frame:
             self.table.require_numbers()
             # XGBoost takes the codes of unnamed categories only in a matrix.
-            if any(x.feature.use is FeatureUse.CODE and not x.categories for x in self.table.readers):
+            coded = [reader for reader in self.table.readers if reader.feature.use is FeatureUse.CODE]
+            if any(reader.feature.lacks_categories or not reader.categories for reader in coded):
                 self._predict_frame = None
 
     def encode(self, inputs: Sequence[Array]) -> Array:

@@ -11,6 +11,8 @@ from importlib.util import spec_from_file_location
 from pathlib import Path
 from types import CodeType
 
+from ensemble_runtime.model_files import MLFLOW_CODE
+
 
 class _UncachedLoader(SourceFileLoader):
     """Compiles the source, because cached bytecode beside it is not covered by the digest."""
@@ -33,7 +35,12 @@ class ModuleFinder(MetaPathFinder):
         parent = fullname.rpartition(".")[0]
         if parent and parent not in self.files:
             return None
+        if fullname == MLFLOW_CODE:  # a module of the standard library
+            return None
         stem = fullname.replace(".", "/")
+        return self._find_at(fullname, stem) or self._find_at(fullname, f"{MLFLOW_CODE}/{stem}")
+
+    def _find_at(self, fullname: str, stem: str) -> ModuleSpec | None:
         for file in (f"{stem}/__init__.py", f"{stem}.py"):
             if self._has_file(file):
                 self.files[fullname] = file

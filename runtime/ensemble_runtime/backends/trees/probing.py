@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain, combinations, islice, product
+from itertools import combinations, islice, product
 from typing import Any
 
 import numpy as np
@@ -17,6 +17,7 @@ from ensemble_runtime.backends.trees.model import Estimator, TabularModel
 from ensemble_runtime.config import ColumnType, Datatype, Member, TensorSpec
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, SampleColumn
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.tables.column_values import INTEGER_LIMITS
 from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.tables.synthetic_tables import DEFAULT_EXAMPLES
 
@@ -57,29 +58,40 @@ _SYNTHETIC_NUMBERS = ("0", "1", "-0.7")
 def describe_columns(estimator: Estimator, sample: Sequence[SampleColumn] = ()) -> Columns:
     """Return the columns as the file and the user's rows show them, with valid values. Nothing is run."""
     features = estimator.features or [Feature(column.name, FeatureUse.UNKNOWN) for column in sample]
+    by_feature = _match_sample(features, sample)
+    used = [feature for feature in features if feature.use is not FeatureUse.UNUSED]
+    return [_describe_column(feature, by_feature.get(feature.name), estimator.takes_frame) for feature in used]
+
+
+def _match_sample(
+    features: Sequence[Feature | ColumnSignature], sample: Sequence[SampleColumn]
+) -> dict[str, SampleColumn]:
+    """Return the user's values by feature. A column of nulls shows nothing about its type, and is left out."""
     by_name = {column.name: column for column in sample}
     matches = find_columns([feature.name for feature in features if feature.name], by_name)
-    columns = []
-    for feature in features:
-        data = by_name[matches[feature.name]] if feature.name in matches else None
-        if feature.use is not FeatureUse.UNUSED or data is not None:
-            columns.append(_describe_column(feature, data, estimator.takes_frame))
-    return columns
+    return {name: by_name[match] for name, match in matches.items() if not by_name[match].is_empty}
 
 
 def _describe_column(feature: Feature, data: SampleColumn | None, takes_frame: bool) -> ColumnSignature:
-    column = ColumnSignature(name=feature.name, use=feature.use)
+    hint = feature.hint or feature
+    column = ColumnSignature(
+        name=feature.name,
+        use=feature.use,
+        min_categories=feature.min_categories,
+        literal_values=feature.literal_values,
+        is_free_text=hint.use is FeatureUse.TEXT,
+    )
     if feature.categories or feature.damaged_categories:
         return _with_categories(column, feature).model_copy(update={"is_damaged": not feature.categories})
     if feature.use is FeatureUse.TEXT:
         return _with_type(column, ColumnType.STRING, _list_values(data))
-    if not takes_frame or feature.use in (FeatureUse.HASHED, FeatureUse.UNUSED):
+    if not takes_frame or feature.use is FeatureUse.HASHED:
         return column
     if feature.use is FeatureUse.NUMBER:
         if data is not None and data.type in _DATES:  # scikit-learn converts them to numbers
             return _with_type(column, data.type, _list_values(data))
         return column.model_copy(update={"examples": _list_values(data) if data and data.is_numeric else ()})
-    return _describe_unknown_column(column, feature.hint or feature, data)
+    return _describe_unknown_column(column, hint, data)
 
 
 def _describe_unknown_column(column: ColumnSignature, hint: Feature, data: SampleColumn | None) -> ColumnSignature:
@@ -97,7 +109,8 @@ def _describe_unknown_column(column: ColumnSignature, hint: Feature, data: Sampl
         column = column.model_copy(update={"is_guess": True})
     if hint.use is FeatureUse.CODE and column.type not in (*_DATES, ColumnType.BOOLEAN):
         hint_is_text = hint.has_text_categories or bool(hint.damaged_categories)
-        if column.is_text == hint_is_text:  # otherwise the user's code computes the categories
+        # If the two differ, the user's code computes the categories.
+        if column.is_text == hint_is_text or hint.lacks_categories:
             return column.model_copy(update={"type": ColumnType.CATEGORY})
     return column
 
@@ -165,6 +178,7 @@ def probe_columns(estimator: Estimator, sample: Sequence[SampleColumn] = ()) -> 
         working = trials.keep_valid_rows(candidate)
         if working is not None:
             working = _find_code_readers(estimator, _recognize_dates(trials, working))
+            working = _widen_integers(estimator, working, sample)
             return _drop_needless_examples(trials, working)
     rows = "the rows of --data" if sample else "synthetic rows"
     remedy = "compare them with the rows of training" if sample else "pass --data SAMPLE.csv with rows of training"
@@ -213,11 +227,20 @@ def _list_candidates(estimator: Estimator, columns: Columns, sample: Sequence[Sa
     yield columns
     by_name = {column.name: column for column in columns}
     dropped = [x.name for x in estimator.features if x.use is FeatureUse.UNUSED and x.name not in by_name]
+    by_feature = _match_sample(estimator.features, sample)
     for name in dropped:
-        by_name[name] = _with_type(ColumnSignature(name=name, use=FeatureUse.UNKNOWN, is_guess=True), *_TEXT)
+        if name in by_feature:
+            by_name[name] = ColumnSignature(name=name, use=FeatureUse.UNUSED)
+        else:
+            by_name[name] = _with_type(ColumnSignature(name=name, use=FeatureUse.UNKNOWN, is_guess=True), *_TEXT)
+    layouts = [columns]
     if dropped:  # an earlier step may check that they exist
-        yield [by_name[feature.name] for feature in estimator.features]
-    for changes in chain(_reinterpret_sample(columns, sample), _vary_guesses(columns)):
+        layouts.append([by_name[feature.name] for feature in estimator.features])
+        yield layouts[-1]
+    for layout in layouts:
+        for changes in _reinterpret_sample(layout, sample):
+            yield _change_types(layout, changes)
+    for changes in _vary_guesses(columns):
         yield _change_types(columns, changes)
 
 
@@ -261,6 +284,36 @@ def _recognize_dates(trials: _Trials, columns: Columns) -> Columns:
             as_timestamp = _change_types(columns, {i: _TIMESTAMP})
             columns = as_timestamp if trials.can_run(as_timestamp) else _change_types(columns, {i: _DATE_AS_TEXT})
     return columns
+
+
+def _widen_integers(estimator: Estimator, columns: Columns, sample: Sequence[SampleColumn]) -> Columns:
+    """Remove the type Integer that only the sample gave a column, if the user's code treats floats alike."""
+    by_feature = _match_sample(columns, sample)
+    hints = {feature.name: feature.hint.use for feature in estimator.features if feature.hint}
+    integers = [i for i, x in enumerate(columns) if x.use is FeatureUse.UNKNOWN and x.type is ColumnType.INTEGER]
+    columns = list(columns)
+    for i in integers[:_MAX_TRIALS]:
+        data = by_feature.get(columns[i].name)
+        is_encoded = hints.get(columns[i].name, FeatureUse.NUMBER) is not FeatureUse.NUMBER
+        if data is not None and not is_encoded and _is_same_as_float(estimator, columns, i, data):
+            columns[i] = columns[i].model_copy(update={"type": None})
+    return columns
+
+
+def _is_same_as_float(estimator: Estimator, columns: Columns, position: int, data: SampleColumn) -> bool:
+    values = tuple(filter(None, data.values))
+    if not values or data.largest >= INTEGER_LIMITS["FP64"]:
+        return False
+    numbers = np.ones((len(values), len(columns)))
+    results = []
+    for column_type in (ColumnType.INTEGER, ColumnType.FLOAT):
+        candidate = _change_types(columns, {position: (column_type, values)})
+        try:
+            with warnings.catch_warnings(action="ignore"), np.errstate(all="ignore"):
+                results.append(run_columns(estimator, candidate, numbers))
+        except Exception:  # the user's code may raise anything
+            return False
+    return np.array_equal(results[0], results[1])
 
 
 def _find_code_readers(estimator: Estimator, columns: Columns) -> Columns:

@@ -61,7 +61,9 @@ class SKLearnBackend(TabularBackend):
 
     def parse(self, path: Path, threads: int) -> Estimator:
         model = load_estimator(path)
-        model = getattr(model, "best_estimator_", model)
+        _reject_collection(model)
+        while _is_search(model):
+            model = model.best_estimator_
         return _wrap_booster(model, threads) or _wrap_estimator(model, threads)
 
 
@@ -123,12 +125,28 @@ def _type_name(value: object) -> str:
     return f"{type(value).__module__}.{type(value).__name__}"
 
 
+def _reject_collection(model: Any) -> None:
+    if isinstance(model, tuple):
+        remedy = "save a model with its preprocessing as one Pipeline, or the folds of a model as a list"
+    elif isinstance(model, list | dict) or _type_name(model) == "lightgbm.engine.CVBooster":
+        remedy = "if it holds the folds of a model, pass this file itself to `ensemblectl init`"
+    else:
+        return
+    raise ModelInvalidError(f"got a {type(model).__name__}, expected one estimator; {remedy}")
+
+
+def _is_search(model: Any) -> bool:
+    """Return whether a model only forwards to its `best_estimator_`. The user's own wrapper may do more."""
+    return type(model).__name__.endswith("SearchCV") and hasattr(model, "best_estimator_")
+
+
 def _wrap_booster(model: Any, threads: int) -> Estimator | None:
     """Describe a pickled model of one of the boosting libraries."""
     library = type(model).__module__.partition(".")[0]
     if library == "xgboost":
         booster = model.get_booster() if hasattr(model, "get_booster") else model
-        estimator = xgboost.wrap_booster(booster, threads, getattr(model, "missing", np.nan))
+        missing = getattr(model, "missing", None)
+        estimator = xgboost.wrap_booster(booster, threads, np.nan if missing is None else missing)
     elif library == "lightgbm":
         estimator = lightgbm.parse_text(getattr(model, "booster_", model).model_to_string(), threads)
     elif library == "catboost":
@@ -142,9 +160,9 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
     """Describe any other estimator. It gets a DataFrame, and does all its encoding itself."""
     from sklearn.pipeline import Pipeline
 
-    if isinstance(model, list | dict):
-        remedy = "if it holds the folds of a model, pass this file itself to `ensemblectl init`"
-        raise ModelInvalidError(f"got a {type(model).__name__}, expected one estimator; {remedy}")
+    if hasattr(model, "transform") and not hasattr(model, "predict"):
+        remedy = "save it with its model as `make_pipeline(transformer, model)`"
+        raise ModelInvalidError(f"got the transformer {type(model).__name__}, expected a fitted estimator; {remedy}")
     if not hasattr(model, "predict") or not _is_fitted(model):
         raise ModelInvalidError(f"got {_type_name(model)}, expected a fitted estimator that takes a table of features")
     parts = list(_walk(model, set()))
@@ -185,7 +203,9 @@ def _find_last_step(model: Any) -> Any:
 
     if isinstance(model, Pipeline):
         return _find_last_step(model[-1])
-    return _find_last_step(model.best_estimator_) if hasattr(model, "best_estimator_") else model
+    if type(model).__name__ == "FrozenEstimator":
+        return _find_last_step(model.estimator)
+    return _find_last_step(model.best_estimator_) if _is_search(model) else model
 
 
 def _is_fitted(model: Any) -> bool:
@@ -310,10 +330,25 @@ def _describe_output(estimator: Estimator, model: Any, last: Any, method: str) -
     estimator = replace(estimator, classes=() if has_labels else list(classes))
     if type(last).__name__ in _THRESHOLD_CLASSIFIERS:
         estimator = _add_threshold(estimator, last, method)
+    elif method != "predict":
+        estimator = _add_stored_threshold(estimator, last)
     if method == "decision_function":
         return replace(estimator, operator=LastOperator.LINEAR, output_name="logits")
     operator = classify_objective(is_classifier=_is_classifier(model), has_independent_labels=has_labels)
     return replace(estimator, operator=operator)
+
+
+def _add_stored_threshold(estimator: Estimator, model: Any) -> Estimator:
+    """Add the threshold of a CatBoost step, or report one that only the `predict` of another class may apply."""
+    if is_from_library(model, "sklearn", "xgboost", "lightgbm"):
+        return estimator
+    if is_from_library(model, "catboost"):
+        return replace(estimator, threshold=catboost.read_threshold(model))
+    for name, value in getattr(model, "__dict__", {}).items():
+        if re.search("thresh|cutoff", name) and isinstance(value, float | np.floating):
+            remedy = "use scikit-learn's FixedThresholdClassifier, or set the label's `threshold`"
+            return replace(estimator, guesses=[f"its `{name}` of {value:g} is not applied to labels; {remedy}"])
+    return estimator
 
 
 def _add_threshold(estimator: Estimator, model: Any, method: str) -> Estimator:

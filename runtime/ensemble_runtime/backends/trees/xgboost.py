@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +24,8 @@ from ensemble_runtime.backends.trees.model import (
     softmax,
 )
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
+from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.tables.columns import format_names
 from ensemble_runtime.tables.xgboost_categories import read_stand_ins
 
 _LINKS: dict[str, Transform | None] = {
@@ -33,6 +37,9 @@ _LINKS: dict[str, Transform | None] = {
 """The link function of each objective whose link is not the identity."""
 _CATEGORY_DTYPES = {9: "i1", 10: "u1", 11: "i2", 12: "u2", 13: "i4", 14: "u4", 15: "i8", 16: "u8"}
 """The dtype of integer categories, by its number in the file."""
+_OWN_ATTRIBUTES = ("best_iteration", "best_score", "best_ntree_limit", "best_msg", "scikit_learn")
+_VECTOR_INTERCEPT = re.compile(rb'base_score("\s*:\s*"|SL.{8})\[', re.DOTALL)
+"""How XGBoost writes the intercept since 3.1, in JSON or UBJSON."""
 
 
 class XGBoostBackend(TabularBackend):
@@ -41,8 +48,14 @@ class XGBoostBackend(TabularBackend):
     def parse(self, path: Path, threads: int) -> Estimator:
         import xgboost
 
+        content = bytearray(path.read_bytes())
+        version = tuple(map(int, xgboost.__version__.split(".")[:2]))
+        if version < (3, 1) and _VECTOR_INTERCEPT.search(content):
+            raise ModelInvalidError(
+                f"saved by XGBoost 3.1 or newer, whose intercept XGBoost {xgboost.__version__} misreads; upgrade it"
+            )
         booster = xgboost.Booster(params={"nthread": threads})
-        booster.load_model(bytearray(path.read_bytes()))
+        booster.load_model(content)
         return wrap_booster(booster, threads)
 
 
@@ -53,10 +66,8 @@ def wrap_booster(booster: Any, threads: int, missing: float = np.nan) -> Estimat
     booster.set_param({"nthread": threads, "device": "cpu"})
     config = json.loads(booster.save_config())["learner"]
     objective, is_linear = config["objective"]["name"], config["gradient_booster"]["name"] == "gblinear"
-    best, notes = None if is_linear else booster.attr("best_iteration"), []
+    best = None if is_linear else booster.attr("best_iteration")
     rounds = 0 if best is None else int(best) + 1
-    if 0 < rounds < booster.num_boosted_rounds():
-        notes.append(f"uses {rounds} of {booster.num_boosted_rounds()} rounds, up to its best iteration")
     features = _read_features(booster)
     wants_margin = objective == "multi:softmax"  # its predictions are labels
 
@@ -95,8 +106,18 @@ def wrap_booster(booster: Any, threads: int, missing: float = np.nan) -> Estimat
         transform=transform,
         predict_frame=predict_frame if any(feature.use is FeatureUse.CODE for feature in features) else None,
         read_forest=None if is_linear else lambda: _read_forest(booster, rounds),
-        notes=notes,
+        notes=_list_notes(booster, rounds),
     )
+
+
+def _list_notes(booster: Any, rounds: int) -> list[str]:
+    notes = []
+    if 0 < rounds < booster.num_boosted_rounds():
+        notes.append(f"uses {rounds} of {booster.num_boosted_rounds()} rounds, up to its best iteration")
+    attributes = [name for name in booster.attributes() if name not in _OWN_ATTRIBUTES]
+    if attributes:
+        notes.append(f"its attributes {format_names(attributes)} are not applied")
+    return notes
 
 
 def _read_model(booster: Any) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
@@ -110,11 +131,27 @@ def _read_features(booster: Any) -> list[Feature]:
     names = booster.feature_names or [""] * min(booster.num_features(), MAX_FEATURES + 1)
     features = [Feature(name) for name in names]
     categorical = [i for i, kind in enumerate(booster.feature_types or ()) if kind == "c"]
-    # XGBoost stores the categories since 3.1.
-    encodings = _read_model(booster)[1].get("cats", {}).get("enc", ()) if categorical else ()
+    if not categorical:
+        return features
+    _, model = _read_model(booster)
+    encodings = model.get("cats", {}).get("enc", ())  # XGBoost stores the categories since 3.1
     for i in categorical:
         features[i] = _read_categorical(names[i], encodings[i] if encodings else {"values": []})
+    if not encodings:
+        for i, count in _count_categories(model).items():
+            features[i] = replace(features[i], min_categories=count)
     return features
+
+
+def _count_categories(model: Mapping[str, Any]) -> dict[int, int]:
+    """Return, by feature, one more than the highest code in any split."""
+    counts: dict[int, int] = {}
+    for stored in model.get("trees", ()):
+        tree = _read_tree(stored, 0, 1)
+        for node, codes in tree.categories.items():
+            feature = int(tree.feature[node])
+            counts[feature] = max(counts.get(feature, 0), max(codes, default=0) + 1)
+    return counts
 
 
 def _read_categorical(name: str, encoding: Mapping[str, Any]) -> Feature:

@@ -147,6 +147,7 @@ def _list_input_parameters(spec: ItemSpec) -> dict[str, str]:
         "examples": spec.examples,
         "columns": spec.columns,
         "column_types": spec.column_types,
+        "literal_values": spec.literal_values,
     }
     return {f"{key}.{spec.name}": orjson.dumps(value).decode() for key, value in values.items() if value}
 

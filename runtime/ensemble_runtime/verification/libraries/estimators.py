@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.model_files import MLFLOW_CODE
 from ensemble_runtime.storage.external_data import external_data_folder
 from ensemble_runtime.util.optional_dependencies import import_library
 from ensemble_runtime.verification.libraries.base import Outputs, ReferenceFailedError, spell_classes
@@ -39,7 +40,7 @@ def load_estimator(path: Path, *, allow_pickle: bool) -> Any:
         raise ReferenceFailedError("the file is a pickle, which needs `allowPickle`")
     import joblib
 
-    with _importing_from(external_data_folder(path)):
+    with _importing_from(external_data_folder(path)), _importing_from(external_data_folder(path) / MLFLOW_CODE):
         return joblib.load(path)
 
 

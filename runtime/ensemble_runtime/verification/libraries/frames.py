@@ -44,7 +44,7 @@ def find_literal_values(rows: UserRows, inputs: Sequence[TensorSpec]) -> set[Wor
     """Return the words that the manifest declares to be values."""
     words: set[Word] = set()
     for spec in inputs:
-        for name, values in (getattr(spec, "literal_values", None) or {}).items():
+        for name, values in (spec.literal_values or {}).items():
             words.update(product(rows.find_columns([name]) or (), values))
     return words
 

@@ -16,6 +16,7 @@ from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.model_description import SampleColumn
 from ensemble_runtime.errors import DataError, ModelInvalidError
 from ensemble_runtime.tables.columns import match_columns
+from ensemble_runtime.tables.parsing import NULL_WORDS
 from ensemble_runtime.tables.synthetic_tables import DEFAULT_EXAMPLES
 
 _CATEGORY_BYTES = 256
@@ -34,6 +35,8 @@ class RequestColumn:
     max_bytes: int = _CATEGORY_BYTES
     spellings: Mapping[str, Any] = field(default_factory=dict)
     """The values of training by the text with which they arrive, where the two differ."""
+    literal_values: tuple[str, ...] = ()
+    """The words such as None among the values of training."""
 
 
 def describe_columns(generator: Any, sample: Mapping[str, SampleColumn]) -> list[RequestColumn]:
@@ -109,7 +112,9 @@ def _describe_objects(
     max_bytes = max(TEXT_BYTES, _HEADROOM * longest) if is_long else _CATEGORY_BYTES
     # The manifest lists the examples, so they hold no values of the user's data.
     example_type = ColumnType.DATE if "datetime_as_object" in special_types else ColumnType.STRING
-    return RequestColumn(name, ColumnType.STRING, DEFAULT_EXAMPLES[example_type][0], max_bytes, _find_spellings(known))
+    example = DEFAULT_EXAMPLES[example_type][0]
+    literal_values = tuple(sorted(NULL_WORDS.intersection(map(str, known))))
+    return RequestColumn(name, ColumnType.STRING, example, max_bytes, _find_spellings(known), literal_values)
 
 
 def _find_spellings(known: Sequence[Any]) -> dict[str, Any]:
@@ -143,6 +148,7 @@ def _build_input(name: str, columns: Sequence[RequestColumn]) -> TensorSpec:
         max_bytes=max(column.max_bytes for column in columns) if is_text else None,
         columns=tuple(column.name for column in columns),
         column_types=tuple(column.type for column in columns),
+        literal_values={column.name: column.literal_values for column in columns if column.literal_values} or None,
         examples=tuple(column.example for column in columns),
     )
 
