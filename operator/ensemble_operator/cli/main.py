@@ -300,7 +300,7 @@ def init(
             return
         from ensemble_operator.verification.run import verify_new_manifest
 
-        verify_new_manifest(manifest, data, text_format, labels, strict=strict)
+        verify_new_manifest(manifest, data, text_format, labels, strict=strict, allow_pickle=allow_pickle)
 
     def can_reduce_decoding(manifest: Manifest) -> bool:
         if data is None or no_verify:
@@ -407,6 +407,10 @@ def verify(
     strict: Annotated[
         bool, typer.Option("--strict", help="Fail if anything is unverified, unless --expected covers the result.")
     ] = False,
+    allow_pickle: Annotated[
+        bool,
+        typer.Option("--allow-pickle", help="Compare a YOLO export with the .pt file beside it, which can run code."),
+    ] = False,
     max_rows: Annotated[
         int, typer.Option(min=1, max=1_000_000, help="Verify a random sample of this size if there are more rows.")
     ] = 1000,
@@ -450,7 +454,7 @@ def verify(
         raise typer.BadParameter("needs a manifest, and not a URL", param_hint="--write")
     source = RowSource(data, _data_options(columns, decimal, encoding, pixels, resize=resize), max_rows, labels)
     _select_environment(None if is_url else Path(address), training_env)
-    show_verification(address, VerifyOptions(source, expected, tolerance, write, strict), output)
+    show_verification(address, VerifyOptions(source, expected, tolerance, write, strict, allow_pickle), output)
 
 
 @app.command(rich_help_panel=_SERVE)

@@ -81,7 +81,7 @@ def _check_options(server: ServedModel, options: DataOptions) -> None:
 
 
 @dataclass(frozen=True)
-class _ConvertedImage:
+class ConvertedImage:
     """An image in a format that the server does not decode, such as WebP or TIFF. It is sent as a PNG."""
 
     file: DataFile
@@ -111,7 +111,7 @@ def _to_accepted_file(file: DataFile, media_types: Sequence[str], max_bytes: int
     if "image/png" not in media_types or "image/*" in media_types or not file.is_image:
         return file
     is_accepted = mimetypes.guess_type(file.name)[0] in media_types
-    return file if is_accepted else _ConvertedImage(file, max_bytes)
+    return file if is_accepted else ConvertedImage(file, max_bytes)
 
 
 def to_file_inputs(items: Sequence[Item], server: ServedModel) -> dict[str, NDArray[Any]]:

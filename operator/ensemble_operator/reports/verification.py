@@ -11,7 +11,7 @@ from rich.console import Group, RenderableType
 
 from ensemble_operator.messages import format_names
 from ensemble_operator.reports.terminal import titled_table
-from ensemble_runtime.commands.library_check import MemberCheck, Outcome, UnverifiedReason
+from ensemble_runtime.commands.library_check import DeliberateDifference, MemberCheck, Outcome, UnverifiedReason
 from ensemble_runtime.compare.comparison import Comparison
 
 _COLUMNS = ("member", "reference", "result", "largest difference", "rows that differ", "changed class")
@@ -40,6 +40,8 @@ class VerificationReport:
     """The members that have no check of their own, because the first of `transforms` covers the whole ensemble."""
     expected_cause: str | None = None
     """The likely cause of a mismatch with `--expected`."""
+    expected_differences: Sequence[DeliberateDifference] = ()
+    """The differences from `--expected` that an approximation explains. `expected` is without it."""
     row_names: Mapping[int, str] = field(default_factory=dict)
     """The name of each row that is a file."""
     rejected_rows: Mapping[int, str] = field(default_factory=dict)
@@ -76,6 +78,10 @@ class VerificationReport:
         }
         if self.row_names:
             document["rowNames"] = {str(row): name for row, name in self.row_names.items()}
+        if self.expected_differences:
+            document["expectedDifferences"] = [
+                x.model_dump(mode="json", by_alias=True) for x in self.expected_differences
+            ]
         if self.expected_cause is not None:
             document["expectedCause"] = self.expected_cause
         if self.transforms or self.approximations:
@@ -193,7 +199,13 @@ class VerificationReport:
         cause = self.expected_cause
         if cause is None and are_members_right and any(comparison.is_mismatch for comparison in self.expected):
             cause = "every member matches its library, so check the rule, the weights and the order of the rows"
-        ensemble = MemberCheck(member="(ensemble)", library="--expected", comparisons=tuple(self.expected), cause=cause)
+        ensemble = MemberCheck(
+            member="(ensemble)",
+            library="--expected",
+            comparisons=tuple(self.expected),
+            cause=cause,
+            deliberate_differences=self.expected_differences,
+        )
         return [*checks, ensemble]
 
 

@@ -11,7 +11,7 @@ from ensemble_operator.client.inference import predict
 from ensemble_operator.client.server import ServedModel
 from ensemble_operator.scoring.prediction import show_row_progress
 from ensemble_operator.verification.rows import Arrays
-from ensemble_runtime.compare.comparators import compare_boxes, compare_labels, compare_values, measure_scale
+from ensemble_runtime.compare.comparators import compare_labels, compare_values, measure_lost_score, measure_scale
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.differences import ValuePair, summarize_differences
 from ensemble_runtime.compare.tolerances import FP32, Tolerance, is_reduced_precision
@@ -80,7 +80,7 @@ def measure_difference(spec: TensorSpec, expected: Any, served: Any, tolerance: 
     if isinstance(expected, bytes) or isinstance(served, bytes):
         return float(expected != served)
     if spec.kind is OutputKind.DETECTION:
-        return _measure_lost_score(np.asarray(expected), np.asarray(served))
+        return measure_lost_score(np.asarray(expected), np.asarray(served))
     is_map = not spec.fixed or np.ndim(served) >= 2
     expected = np.asarray(expected)[np.newaxis]
     served = np.asarray(served)[np.newaxis]
@@ -94,13 +94,3 @@ def measure_difference(spec: TensorSpec, expected: Any, served: Any, tolerance: 
     if not np.isfinite(errors).all():
         return np.inf
     return float(np.quantile(errors, _MAP_QUANTILE) if is_map else errors.max())
-
-
-def _measure_lost_score(expected: Array, served: Array) -> float:
-    """Return the share of the total score that the other side's boxes of the same class do not reproduce.
-
-    The total counts as at least one confident box, so that a single weak box at the threshold weighs little.
-    """
-    if not (np.isfinite(expected).all() and np.isfinite(served).all()):
-        return np.inf
-    return max(float(scores @ errors / max(1.0, scores.sum())) for scores, errors in compare_boxes(expected, served))

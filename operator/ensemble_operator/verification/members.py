@@ -6,6 +6,7 @@ import tempfile
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from ensemble_operator.api.ensemble import EnsembleSpec
@@ -17,7 +18,7 @@ from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_operator.scoring.prediction import predict_with_progress
 from ensemble_operator.scoring.server import OfflineServer, to_offline_manifest
 from ensemble_operator.verification.rows import Arrays, RowSource, SelectedRows, run_on_accepted_rows, select_rows
-from ensemble_runtime.commands.library_check import DataFile, LibraryCheckRequest, MemberCheck
+from ensemble_runtime.commands.library_check import DataFile, LibraryCheckRequest, MemberCheck, PhotoFiles
 from ensemble_runtime.commands.table import VERIFY
 from ensemble_runtime.compare.tolerances import TABULAR
 from ensemble_runtime.config import DeviceKind, Member
@@ -89,12 +90,13 @@ def serve_rows(server: OfflineServer, source: RowSource) -> ServedRows:
     Raises:
         EnsembleError: The data does not match the inputs, or a member fails on every row.
     """
+    return run_on_accepted_rows(server.model, select_rows(source, server.model), partial(serve_selected_rows, server))
 
-    def serve(rows: SelectedRows) -> ServedRows:
-        outputs = request_outputs(server.model, rows.inputs, members=True)
-        return ServedRows(server.spec, rows, outputs, _find_device_kind(server))
 
-    return run_on_accepted_rows(server.model, select_rows(source, server.model), serve)
+def serve_selected_rows(server: OfflineServer, rows: SelectedRows) -> ServedRows:
+    """Return each member's outputs for some rows."""
+    outputs = request_outputs(server.model, rows.inputs, members=True)
+    return ServedRows(server.spec, rows, outputs, _find_device_kind(server))
 
 
 def request_outputs(server: ServedModel, inputs: Arrays, *, members: bool = False) -> Arrays:
@@ -102,7 +104,9 @@ def request_outputs(server: ServedModel, inputs: Arrays, *, members: bool = Fals
     return predict_with_progress(server, inputs, _ROWS_PER_REQUEST, {"return_members": members}).outputs
 
 
-def check_members(served: ServedRows, source: RowSource, tolerance: float | None = None) -> list[MemberCheck]:
+def check_members(
+    served: ServedRows, source: RowSource, tolerance: float | None = None, photos: PhotoFiles | None = None
+) -> list[MemberCheck]:
     """Compare each member with its library. `tolerance` replaces those that follow from the precisions."""
     spec = served.spec
     members = [to_runtime_member(member, member.digest or "") for member in spec.members]
@@ -122,6 +126,7 @@ def check_members(served: ServedRows, source: RowSource, tolerance: float | None
             served=file,
             tolerances=tolerances,
             unserved_rows=tuple(served.rows.rejected),
+            photos=photos,
         )
         return _run_libraries(request, members)
 

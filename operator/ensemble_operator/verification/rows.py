@@ -65,6 +65,8 @@ class SelectedRows:
     """If the rows are files, their names by position, including those of the rejected ones."""
     rejected: Mapping[int, str] = field(default_factory=dict)
     """By position in the file, the error of each selected row that the server rejects. It is not in `indices`."""
+    files: Mapping[int, Path] = field(default_factory=dict)
+    """The first file of each row that has a name."""
 
     def exclude(self, errors: Mapping[int, str]) -> SelectedRows:
         """Return the selection without some rejected rows."""
@@ -89,7 +91,8 @@ def select_rows(source: RowSource, server: ServedModel) -> SelectedRows:
         indices = _choose_indices(len(items), source.max_rows)
         chosen_items = [items[index] for index in indices]
         names = {index: items[index].name for index in indices.tolist()}
-        return SelectedRows(to_file_inputs(chosen_items, server), indices, len(items), chosen_items, names)
+        paths = {index: Path(items[index].files[0].path) for index in names}
+        return SelectedRows(to_file_inputs(chosen_items, server), indices, len(items), chosen_items, names, files=paths)
     find_labels = partial(match_columns, [] if source.labels is None else [source.labels])
     schema = TableSchema(server.inputs, source.options.columns, cache(note), find_labels=find_labels)
     parsed = read_selected(find_sources(source.path), schema, source.options.text_format)
@@ -99,7 +102,8 @@ def select_rows(source: RowSource, server: ServedModel) -> SelectedRows:
         arrays, files = to_inputs(chosen, server, source.options)
         inputs, _ = validate_inputs(server, arrays)
         names = dict(zip(indices.tolist(), files, strict=True))
-        return SelectedRows(inputs, indices, len(parsed.files), names=names)
+        paths = {index: parsed.files[index].absolute() for index in names}
+        return SelectedRows(inputs, indices, len(parsed.files), names=names, files=paths)
     if source.labels is not None:
         ignored = match_columns([source.labels], parsed)
         parsed = {name: values for name, values in parsed.items() if name not in ignored}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -19,6 +20,7 @@ from ensemble_operator.scoring.server import OfflineServer
 from ensemble_operator.verification.expected import locate_rows, pair_with_expected
 from ensemble_operator.verification.item_results import compare_pair, compare_servers
 from ensemble_operator.verification.members import (
+    ServedRows,
     check_members,
     find_loosest_tolerance,
     list_adjusted_outputs,
@@ -27,7 +29,13 @@ from ensemble_operator.verification.members import (
     serve_rows,
     start_server,
 )
-from ensemble_operator.verification.reduced_decoding import check_reduced_decoding, try_reduced_decoding
+from ensemble_operator.verification.photos import PhotoChecker, covers_transforms, merge_checks
+from ensemble_operator.verification.reduced_decoding import (
+    check_reduced_decoding,
+    compare_decoded_files,
+    compare_full_decoding,
+    try_reduced_decoding,
+)
 from ensemble_operator.verification.rows import (
     Arrays,
     RowSource,
@@ -40,9 +48,11 @@ from ensemble_operator.verification.samples import record_samples, store_samples
 from ensemble_operator.verification.served_items import ServedItems, find_reference
 from ensemble_operator.verification.training import apply_training_versions
 from ensemble_operator.verification.transforms import (
+    TRANSFORMS,
     check_members_on_rows,
     report_unverified_transforms,
 )
+from ensemble_runtime.commands.library_check import MemberCheck
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.samples import Samples
 from ensemble_runtime.config import Precision
@@ -68,6 +78,10 @@ class VerifyOptions:
     """Whether to record samples for the self-check of replicas."""
     strict: bool = False
     """Whether anything unverified is an error."""
+    allow_pickle: bool = False
+    """Whether a reference may load the checkpoint beside an export."""
+    checks_photos: bool = True
+    """Whether to compare the preprocessing of photos with the defaults of their libraries."""
 
 
 @dataclass(frozen=True)
@@ -101,7 +115,9 @@ def update_samples(file: Path, source: RowSource) -> Path:
         EnsembleError: The ensemble does not start, or differs from its libraries. The old samples then stay.
     """
     note_if_no_tty("verifying the new manifest, and recording its samples")
-    verification = _verify(read_manifest(file), VerifyOptions(source, expected=None, tolerance=None, write=True))
+    # The user's preprocessing may differ on purpose, and there is no --expected here that could confirm it.
+    options = VerifyOptions(source, expected=None, tolerance=None, write=True, checks_photos=False)
+    verification = _verify(read_manifest(file), options)
     if verification.samples is None:
         mismatches = "; ".join(verification.report.describe_mismatches())
         raise VerificationError(f"{file} keeps its old samples: {mismatches}; `ensemblectl verify` shows the details")
@@ -119,12 +135,29 @@ def _verify_rows(manifest: Manifest, options: VerifyOptions) -> Verification:
         served = serve_rows(server, options.source)
         loosest = find_loosest_tolerance(server)
         expected = _compare_with_expected(server.model, served.rows, served.outputs, loosest, options)
-        members = [*check_members(served, options.source, options.tolerance), *list_shadows(manifest.ensemble.spec)]
+        members = [*_check_members(served, options, expected), *list_shadows(manifest.ensemble.spec)]
         adjusted = [] if expected else list_adjusted_outputs(server.spec)
         report = replace(_start_report(served.rows), members=members, expected=expected, transforms=adjusted)
         if options.write and not report.is_mismatch:
             return Verification(report, record_samples(manifest, server, served))
     return Verification(report)
+
+
+def _check_members(served: ServedRows, options: VerifyOptions, expected: Sequence[Comparison]) -> list[MemberCheck]:
+    photos = _build_photo_checker(options, expected)
+    on_photos = photos.check_rows(served) if photos else []
+    if len(on_photos) == len(served.spec.members):
+        return on_photos
+    return merge_checks(on_photos, check_members(served, options.source, options.tolerance))
+
+
+def _build_photo_checker(options: VerifyOptions, expected: Sequence[Comparison]) -> PhotoChecker | None:
+    if not options.checks_photos:
+        return None
+    # Another ensemble may have the same fault as this one.
+    has_own_predictions = options.expected is not None and "://" not in options.expected
+    is_confirmed = has_own_predictions and not any(comparison.is_mismatch for comparison in expected)
+    return PhotoChecker(options.source, options.tolerance, options.allow_pickle, is_confirmed)
 
 
 def _verify_items(manifest: Manifest, options: VerifyOptions) -> Verification:
@@ -139,7 +172,12 @@ def _verify_items(manifest: Manifest, options: VerifyOptions) -> Verification:
     record = options.write and not report.is_mismatch
     if not compare and not record:
         return Verification(report)
-    members, samples = check_members_on_rows(manifest, served, options.tolerance, compare=compare, record=record)
+    photos = _build_photo_checker(options, report.expected)
+    members, samples = check_members_on_rows(
+        manifest, served, options.tolerance, compare=compare, record=record, photos=photos
+    )
+    if covers_transforms(spec, members):
+        report = replace(report, transforms=[check for check in report.transforms if check.member != TRANSFORMS])
     return Verification(replace(report, members=[*members, *list_shadows(spec)]), samples)
 
 
@@ -158,6 +196,8 @@ def _check_items(
     approximations = check_reduced_decoding(manifest, server.model, rows, options.tolerance)
     covered = () if reference is None else [member.name for member in server.spec.members]
     report = replace(_start_report(rows), expected=expected, transforms=transforms, approximations=approximations)
+    compare = partial(_compare_items_with_expected, tolerance=tolerance, options=options)
+    report = compare_full_decoding(report, manifest, rows, compare)
     return served, replace(report, covered_members=covered)
 
 
@@ -176,7 +216,9 @@ def verify_server(url: str, options: VerifyOptions) -> Verification:
     tolerance = get_tolerance(Precision.FP32) if options.tolerance is None else Tolerance(options.tolerance)
 
     def compare(rows: SelectedRows) -> VerificationReport:
-        return replace(_start_report(rows), expected=_compare_items_with_expected(server, rows, tolerance, options))
+        compare_items = partial(_compare_items_with_expected, tolerance=tolerance, options=options)
+        report = replace(_start_report(rows), expected=compare_items(server, rows))
+        return compare_decoded_files(report, server, rows, compare_items)
 
     return Verification(run_on_accepted_rows(server, select_rows(options.source, server), compare))
 
@@ -244,7 +286,13 @@ def _require_row_count(arrays: Arrays, total: int) -> None:
 
 
 def verify_new_manifest(
-    manifest: Manifest, data: Path, text_format: TextFormat, labels: str | None, *, strict: bool
+    manifest: Manifest,
+    data: Path,
+    text_format: TextFormat,
+    labels: str | None,
+    *,
+    strict: bool,
+    allow_pickle: bool = False,
 ) -> None:
     """Check the manifest that `init` has generated, and log the result.
 
@@ -255,7 +303,8 @@ def verify_new_manifest(
     note_if_no_tty("verifying the predictions; --no-verify skips this")
     try:
         source = RowSource(data, DataOptions(text_format=text_format), _count_init_rows(manifest), labels)
-        report = _verify(manifest, VerifyOptions(source, expected=None, tolerance=None, write=False)).report
+        options = VerifyOptions(source, expected=None, tolerance=None, write=False, allow_pickle=allow_pickle)
+        report = _verify(manifest, options).report
     except EnsembleError as error:  # the file may hold only a header, and the manifest may be for another machine
         if strict:
             raise UnverifiedError(f"--strict: nothing was verified: {error}; {_SKIP_REMEDY}") from error

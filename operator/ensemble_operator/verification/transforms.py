@@ -17,6 +17,7 @@ from ensemble_operator.data.item_rows import ItemRows, split_items
 from ensemble_operator.messages import format_names
 from ensemble_operator.scoring.prediction import show_row_progress
 from ensemble_operator.verification.members import check_members, serve_rows, start_server
+from ensemble_operator.verification.photos import PhotoChecker, merge_checks
 from ensemble_operator.verification.rows import RowSource
 from ensemble_operator.verification.samples import record_samples
 from ensemble_operator.verification.served_items import ServedItems
@@ -24,6 +25,7 @@ from ensemble_runtime.commands.library_check import MemberCheck
 from ensemble_runtime.compare.samples import Samples
 from ensemble_runtime.util.npz import write_npz
 
+TRANSFORMS = "(transforms)"
 _MAX_ROW_BYTES = 2**27
 _ROWS_PER_REQUEST = 256
 
@@ -39,11 +41,17 @@ def report_unverified_transforms(served: ServedItems) -> MemberCheck:
     with show_row_progress() as on_progress:
         RequestSender(served.server, inputs, {}, on_progress=on_progress).send(parts, lambda index, result: None)
     names = format_names(dict.fromkeys(served.server.transforms))
-    return MemberCheck(member="(transforms)", cause=f"only the server can run {names}; use --expected")
+    return MemberCheck(member=TRANSFORMS, cause=f"only the server can run {names}; use --expected")
 
 
 def check_members_on_rows(
-    manifest: Manifest, served: ServedItems, tolerance: float | None, *, compare: bool, record: bool
+    manifest: Manifest,
+    served: ServedItems,
+    tolerance: float | None,
+    *,
+    compare: bool,
+    record: bool,
+    photos: PhotoChecker | None = None,
 ) -> tuple[list[MemberCheck], Samples | None]:
     """Serve the ensemble without its transforms on the rows that these make of the items.
 
@@ -51,19 +59,25 @@ def check_members_on_rows(
         tolerance: Replaces the tolerances that follow from the precisions.
         compare: Whether to compare each member with its library.
         record: Whether to record samples for the self-check of replicas, unless a member differs.
+        photos: Replaces the comparison for the members whose library reads the files itself.
     """
-    rows = _keep_commonest_shape(split_items(served.spec, served.rows.inputs, max_bytes=_MAX_ROW_BYTES))
     serving = manifest.ensemble.spec.serving.model_copy(update={"transform_workers": None})
     manifest = update_spec(manifest, transforms=None, serving=serving)
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder, start_server(manifest) as server:
+        on_photos = photos.check_items(served, server, _MAX_ROW_BYTES) if photos else []
+        compare = compare and len(on_photos) < len(served.spec.members)
+        if not compare and not record:
+            return on_photos, None
+        rows = _keep_commonest_shape(split_items(served.spec, served.rows.inputs, max_bytes=_MAX_ROW_BYTES))
         source = RowSource(Path(folder, "rows.npz"), DataOptions(), len(rows.items))
         write_npz(source.path, rows.inputs)
         served_rows = serve_rows(server, source)
         checks = check_members(served_rows, source, tolerance) if compare else []
+        numbers = served.rows.indices[rows.items].tolist()
+        checks = merge_checks(on_photos, [_renumber_rows(check, numbers) for check in checks])
         is_mismatch = any(check.is_mismatch for check in checks)
         samples = record_samples(manifest, server, served_rows) if record and not is_mismatch else None
-    numbers = served.rows.indices[rows.items].tolist()
-    return [_renumber_rows(check, numbers) for check in checks], samples
+    return checks, samples
 
 
 def update_spec(manifest: Manifest, **changes: object) -> Manifest:

@@ -12,6 +12,7 @@ from ensemble_runtime.config.base import Schema
 from ensemble_runtime.config.combination import Combination
 from ensemble_runtime.config.member import Member, TensorSpec
 from ensemble_runtime.config.tolerances import Tolerance
+from ensemble_runtime.config.transforms.spec import TransformSpec
 
 
 class DataFile(Schema):
@@ -26,6 +27,14 @@ class DataFile(Schema):
     decimal: str | None = None
 
 
+class PhotoFiles(Schema):
+    """The photos from which the served rows were made."""
+
+    files: dict[int, Path] = Field(description="By row, including the rows that the server rejects.")
+    transforms: tuple[TransformSpec, ...] = Field(description="Those that made one row of each photo.")
+    allow_pickle: bool = Field(description="Whether a checkpoint beside a model may be loaded.")
+
+
 class LibraryCheckRequest(Schema):
     """The input of `ensemble-runtime verify`."""
 
@@ -37,6 +46,9 @@ class LibraryCheckRequest(Schema):
     served: Path = Field(description="An .npz file with the served outputs of the members, as OUTPUT@MEMBER.")
     tolerances: dict[str, Tolerance] = Field(description="The tolerance of each member.")
     unserved_rows: tuple[int, ...] = Field((), description="The rows that the server rejects. Each library tries them.")
+    photos: PhotoFiles | None = Field(
+        None, description="If set, only members with a reference for photos get a result."
+    )
 
 
 class Outcome(StrEnum):
@@ -76,6 +88,7 @@ class MemberCheck(Schema):
 
     member: str
     library: str | None = None
+    from_photos: bool = Field(False, description="Whether the reference starts from the files, and preprocesses them.")
     comparisons: tuple[Comparison, ...] = ()
     cause: str | None = Field(None, description="The likely cause of a mismatch, or why the member is unverified.")
     notes: tuple[str, ...] = Field((), description="Assumptions and limits of the comparison.")

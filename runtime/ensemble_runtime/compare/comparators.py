@@ -97,6 +97,16 @@ def compare_boxes(expected: Array, actual: Array) -> list[tuple[Array, Array]]:
     return [(scores, 1 - matches.max(axis=1, initial=0) / scores) for scores, matches in sides]
 
 
+def measure_lost_score(expected: Array, actual: Array) -> float:
+    """Return the share of the total score that the other side's boxes of the same class do not reproduce.
+
+    The total counts as at least one confident box, so that a single weak box at the threshold weighs little.
+    """
+    if not (np.isfinite(expected).all() and np.isfinite(actual).all()):
+        return np.inf
+    return max(float(scores @ errors / max(1.0, scores.sum())) for scores, errors in compare_boxes(expected, actual))
+
+
 def flatten_rows(values: Array) -> Array:
     """Return an array as (rows, values)."""
     rows = len(np.atleast_1d(values))

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.compare.comparators import compare_values, measure_differences, measure_scale
+from ensemble_runtime.compare.comparators import compare_values, measure_differences, measure_lost_score, measure_scale
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.tolerances import Tolerance
 
@@ -48,6 +48,17 @@ class ValuePair:
         if self.served.dtype.kind != "f":
             return _any_in_row(self.measure_differences() > 0)
         return np.zeros(len(self.served), np.bool_)
+
+
+class BoxPair(ValuePair):
+    """Padded lists of boxes, (rows, boxes, 6). The sides may differ in their order and their padding."""
+
+    def measure_differences(self) -> Array:
+        """Return the share of each row's score that the other side does not reproduce."""
+        return np.array(list(map(measure_lost_score, self.expected, self.served)))
+
+    def find_mismatches(self, tolerance: float) -> NDArray[np.bool_]:
+        return self.measure_differences() > tolerance
 
 
 def summarize_differences(output: str, values: ValuePair, rows: Array, tolerance: Tolerance) -> Comparison:

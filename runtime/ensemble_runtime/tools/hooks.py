@@ -6,6 +6,7 @@ Each hook has its own entry point, so that reading metadata does not import torc
 - `export`: `tools.export.ExportRepository`
 - `architecture`: `tools.export.checkpoint.BuildArchitecture`
 - `reference`: `verification.check.ChooseReference`
+- `photo-reference`: `verification.libraries.photos.OpenPhotoReference`
 """
 
 from __future__ import annotations

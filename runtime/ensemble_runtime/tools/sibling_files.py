@@ -29,10 +29,13 @@ class SiblingFiles:
         self.unread: dict[str, str] = {}
         """The cause for each file that may exist, but could not be read."""
 
-    def fetch(self, name: str, max_bytes: int = _MAX_DOCUMENT_BYTES) -> tuple[str, FetchedModel] | None:
+    def fetch(
+        self, name: str, max_bytes: int = _MAX_DOCUMENT_BYTES, *, searches_parent: bool = True
+    ) -> tuple[str, FetchedModel] | None:
         """Return the URI of a file and its local copy; None if it does not exist, or is added to `unread`."""
         cause = self._outage
-        for uri in list_sibling_uris(self._model, name):
+        uris = list_sibling_uris(self._model, name)
+        for uri in uris if searches_parent else uris[:1]:
             if self._outage is not None:
                 break
             try:

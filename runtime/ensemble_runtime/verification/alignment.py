@@ -10,9 +10,11 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ensemble_runtime.compare.differences import ValuePair, add_negative_class
+from ensemble_runtime.compare.differences import BoxPair, ValuePair, add_negative_class
 from ensemble_runtime.config import Combination, Member, OutputKind, Predictions, TensorSpec
-from ensemble_runtime.verification.libraries.base import Array, Outputs, ReferenceFailedError
+from ensemble_runtime.verification.libraries.base import Array, NoReferenceError, Outputs, ReferenceFailedError
+from ensemble_runtime.verification.libraries.photos import BOXES
+from ensemble_runtime.vision.boxes import CLASS
 
 
 @dataclass(frozen=True)
@@ -33,6 +35,10 @@ class Alignment:
         Raises:
             ReferenceFailedError: The library's outputs cannot be matched with this one.
         """
+        if (spec.kind is OutputKind.DETECTION) != (BOXES in library_outputs):
+            raise NoReferenceError("only one of the server and the library decodes its boxes; use --expected")
+        if spec.kind is OutputKind.DETECTION:
+            return BoxPair(self._order_box_classes(spec, library_outputs[BOXES]), served)
         expected = self._select_output(spec, library_outputs, served)
         if self._has_class_scores(spec):
             return self._pair_probabilities(spec, expected.astype(np.float64), served.astype(np.float64))
@@ -47,6 +53,14 @@ class Alignment:
         """Convert indices of the library's classes into those of the output's."""
         one_hot = indices[:, np.newaxis] == np.arange(len(self.library_classes))
         ordered: Array = self._order_classes(spec, one_hot, 1).argmax(axis=1)
+        return ordered
+
+    def _order_box_classes(self, spec: TensorSpec, boxes: Array) -> Array:
+        if not self.library_classes:
+            return boxes
+        positions = self.order_labels(spec, np.arange(len(self.library_classes)))
+        ordered = boxes.copy()
+        ordered[..., CLASS] = positions[boxes[..., CLASS].astype(np.intp)]
         return ordered
 
     def has_unconfirmed_order(self, spec: TensorSpec) -> bool:

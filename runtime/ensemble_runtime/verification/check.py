@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import tempfile
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
@@ -18,6 +19,7 @@ from ensemble_runtime.commands.library_check import (
     DeliberateDifference,
     LibraryCheckRequest,
     MemberCheck,
+    PhotoFiles,
     RejectedRow,
     UnverifiedReason,
 )
@@ -46,6 +48,7 @@ from ensemble_runtime.verification.libraries.networks import open_onnx_reference
 from ensemble_runtime.verification.libraries.rows import UserRows, read_user_rows
 from ensemble_runtime.verification.libraries.stacks import add_stacked_columns, list_member_inputs
 from ensemble_runtime.verification.libraries.tables import open_table_reference
+from ensemble_runtime.verification.photos import open_photo_reference, restore_boxes
 
 OpenReference = Callable[[Subject, UserRows], Reference]
 ChooseReference = Callable[[Member], OpenReference | None]
@@ -75,8 +78,9 @@ def check_members(request: LibraryCheckRequest, cache: Path) -> Iterator[MemberC
     for member in request.members:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            result = checker.check(member)
-        yield result
+            result = checker.check(member) if request.photos is None else checker.check_photos(member, request.photos)
+        if result is not None:
+            yield result
 
 
 def _choose_reference(member: Member) -> OpenReference:
@@ -104,6 +108,18 @@ def _reject_unsafe_file(source: ModelSource, path: Path) -> None:
         backend.check_file(path, source)
     else:
         read_signature(path, source.format, source)
+
+
+@contextmanager
+def _report_load_errors() -> Iterator[None]:
+    try:
+        yield
+    except NoReferenceError:
+        raise
+    except ImportError as error:
+        raise ReferenceFailedError(install_hint(error) or summarize_error(error)) from error
+    except Exception as error:  # libraries raise many types
+        raise ReferenceFailedError(f"its library cannot load it with this data: {summarize_error(error)}") from error
 
 
 @dataclass(frozen=True)
@@ -146,7 +162,7 @@ class _Findings:
 
 
 class _Checker:
-    def __init__(self, request: LibraryCheckRequest, cache: Path, served: Mapping[str, Array]) -> None:
+    def __init__(self, request: LibraryCheckRequest, cache: Path, served: dict[str, Array]) -> None:
         self._request = request
         self._cache = cache
         self._served = served
@@ -165,6 +181,25 @@ class _Checker:
         except NoReferenceError as error:
             return MemberCheck(member=member.name, cause=str(error), reason=error.reason)
 
+    def check_photos(self, member: Member, photos: PhotoFiles) -> MemberCheck | None:
+        """Compare a member with the reference that starts from the files; None if it has none."""
+        try:
+            with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder:
+                with _report_load_errors():
+                    reference = open_photo_reference(member, photos, self._cache, Path(folder))
+                if reference is None:
+                    return None
+                self._restore_boxes(member)
+                return self._compare(member, reference).model_copy(update={"from_photos": True})
+        except NoReferenceError as error:
+            return MemberCheck(member=member.name, cause=str(error), reason=error.reason)
+
+    def _restore_boxes(self, member: Member) -> None:
+        for spec in self._request.outputs:
+            if spec.kind is OutputKind.DETECTION:
+                key = f"{spec.name}@{member.name}"
+                self._served[key] = restore_boxes(self._request, spec.name, self._served[key])
+
     def _open(self, member: Member) -> Reference:
         self._require_comparable_outputs()
         open_reference = _choose_reference(member)
@@ -173,16 +208,8 @@ class _Checker:
         _reject_unsafe_file(member.model, model.path)
         inputs = list_member_inputs(self._request, member)
         subject = Subject(member, model.path, inputs, partial(fetch_folder, self._cache, self._cleanup))
-        try:
+        with _report_load_errors():
             return open_reference(subject, rows)
-        except NoReferenceError:
-            raise
-        except ImportError as error:
-            raise ReferenceFailedError(install_hint(error) or summarize_error(error)) from error
-        except Exception as error:  # libraries raise many types
-            raise ReferenceFailedError(
-                f"its library cannot load it with this data: {summarize_error(error)}"
-            ) from error
 
     def _compare(self, member: Member, reference: Reference) -> MemberCheck:
         result = _run_library(reference.library, reference.predict, self._rows)

@@ -42,6 +42,8 @@ def find_cause(mismatch: Mismatch) -> str:
         cause = explain(mismatch)
         if cause is not None:
             return cause
+    if mismatch.reference.usual_cause is not None:
+        return mismatch.reference.usual_cause
     return "no single column or step explains it; compare the manifest's inputs and outputs with those of training"
 
 

@@ -4,7 +4,7 @@
 
 The models see only synthetic shapes. FOLDER receives their exports, photos of several sizes with YOLO labels, and
 `expected.json`, which holds Ultralytics' own predictions for each export and photo. With `--only-folds`, the exports
-are three folds of one detector.
+are three folds of one detector, and those of its checkpoint.
 """
 
 from __future__ import annotations
@@ -111,6 +111,13 @@ def export_folds() -> YOLO:
     return model
 
 
+def export_checkpoint(model: YOLO) -> None:
+    """Save a checkpoint, which rounds the weights to FP16, and export that file as a user would."""
+    model.save("saved.pt")
+    export(YOLO("saved.pt"), "saved-static", imgsz=96)
+    export(YOLO("saved.pt"), "saved-dynamic", imgsz=96, dynamic=True)
+
+
 def export_detector_variants(model: YOLO) -> None:
     export(model, "large", imgsz=96)
     export(model, "wide", imgsz=(64, 96))
@@ -183,6 +190,7 @@ def main() -> None:
     torch.manual_seed(0)
     torch.set_num_threads(1)
     detector = export_folds()
+    export_checkpoint(detector)
     if not options.only_folds:
         export_detector_variants(detector)
         export_classifiers()

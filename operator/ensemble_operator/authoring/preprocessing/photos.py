@@ -92,7 +92,9 @@ def enable_reduced_decoding(text: str, spec: EnsembleSpec) -> str:
     """Return the text of a manifest that `shrinks_photos`, with reduced decoding turned on."""
     photo, *_ = set_reduced_decoding(spec.transforms or (), is_enabled=True)
     entry = {"type": photo.type, "options": photo.options}
-    return set_transform(text, entry, after=photo.type, comment="verified on --data")
+    return set_transform(
+        text, entry, after=photo.type, comment="reduced decoding is faster, and changes the results slightly"
+    )
 
 
 def _find_view(graph: ImageGraph) -> _View:

@@ -67,6 +67,8 @@ class Reference:
     list_hypotheses: Callable[[], Iterable[Hypothesis]] = tuple
     list_traits: Callable[[Array], Mapping[str, Array]] = lambda rows: {}
     """Returns properties that rows may have, such as a missing value in one column, each with a flag for every row."""
+    usual_cause: str | None = None
+    """The cause to report for a mismatch that nothing more specific explains."""
     notes: list[str] = field(default_factory=list)
     default_calls: Mapping[str, Predict] = field(default_factory=dict)
     """By cause, the library's default call, where the server and `predict` deviate from it on purpose."""

@@ -83,11 +83,7 @@ def open_torch_reference(subject: Subject, rows: UserRows) -> Reference:
     """Load a TorchScript or torch.export model, which the server has checked for code, into torch."""
     import torch
 
-    with subject.path.open("rb") as file:
-        if subject.member.model.format == ModelFormat.TORCH_SCRIPT:
-            module = torch.jit.load(file, map_location="cpu").eval()
-        else:
-            module = torch.export.load(file).module()
+    module = _load_module(subject.path, subject.member.model.format)
     specs = {subject.member.inputs.get(spec.name, spec.name): spec for spec in subject.inputs}
 
     def run(arrays: Mapping[str, Array]) -> Outputs:
@@ -100,6 +96,32 @@ def open_torch_reference(subject: Subject, rows: UserRows) -> Reference:
         return {name: tensor.float().numpy() for name, tensor in _name_results(result).items()}
 
     return _build_reference(f"torch {torch.__version__}", run, list(specs), (), subject, rows)
+
+
+def open_network(path: Path, model_format: str) -> Callable[[Array], Outputs]:
+    """Load an ONNX or torch model that has one input."""
+    if model_format == ModelFormat.ONNX:
+        session = open_session(path)
+        return lambda values: run_session(session, {session.get_inputs()[0].name: values})
+    import torch
+
+    module = _load_module(path, model_format)
+
+    def run(values: Array) -> Outputs:
+        with torch.no_grad():
+            result = module(torch.from_numpy(values))
+        return {name: tensor.float().numpy() for name, tensor in _name_results(result).items()}
+
+    return run
+
+
+def _load_module(path: Path, model_format: str) -> Any:
+    import torch
+
+    with path.open("rb") as file:
+        if model_format == ModelFormat.TORCH_SCRIPT:
+            return torch.jit.load(file, map_location="cpu").eval()
+        return torch.export.load(file).module()
 
 
 def _name_results(result: Any) -> Mapping[str, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from importlib.metadata import requires
 from pathlib import Path
 
 import numpy as np
@@ -62,11 +63,14 @@ def test_detector_that_is_not_letterboxed_is_reported(tmp_path: Path, metadata: 
         generate_spec(tmp_path, *files)
 
 
-def test_only_tests_import_ultralytics() -> None:
+def test_only_the_reference_imports_ultralytics_and_nothing_installs_it() -> None:
     """Its license is the AGPL."""
     root = Path(__file__).parents[4]
     folders = ("operator", "runtime", "benchmarks", "examples", "tools")
     sources = [file for folder in folders for file in (root / folder).rglob("*.py")]
     statement = re.compile(r"^\s*(from|import) ultralytics\b", re.MULTILINE)
     assert statement.search((root / "tests/support/yolo/run_ultralytics.py").read_text())
-    assert not [file for file in sources if statement.search(file.read_text())]
+    importers = [file for file in sources if statement.search(file.read_text())]
+    assert importers == [root / "runtime/ensemble_runtime/integrations/ultralytics/reference.py"]
+    requirements = [*requires("ensemblectl"), *(file.read_text() for file in root.glob("requirements/*.lock"))]
+    assert "ultralytics" not in "".join(requirements)

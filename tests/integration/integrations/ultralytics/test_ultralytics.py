@@ -121,8 +121,8 @@ def test_verify_finds_the_one_photo_whose_boxes_differ(exports: Path, tmp_path: 
     verified = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True)
     report = " ".join(verified.stdout.split())
     assert verified.returncode == VerificationError.exit_code
-    assert "in 1 of 4 rows (3)" in report
-    assert "only the server decodes its boxes" in report
+    assert "in 1 of 4 rows (1920x1080.jpg)" in report
+    assert "install the package ultralytics" in report
 
 
 @pytest.mark.slow
