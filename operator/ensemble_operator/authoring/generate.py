@@ -328,6 +328,7 @@ def _build_members(
     preprocessors = [(file_uri(folder / graph.file, folder), graph_digest(graph), ModelFormat.ONNX) for graph in graphs]
     if truncations:
         preprocessors = [_tokenizer_source(model.tokenizer, folder) for model in models if model.tokenizer]
+    parts = zip_longest(models, files, signature.overrides, preprocessors, truncations)
     return [
         MemberEntry(
             model.name,
@@ -342,9 +343,7 @@ def _build_members(
             model.signature.modules,
             pins,
         )
-        for model, file, overrides, prepare, truncation, pins in zip_longest(
-            models, files, signature.overrides, preprocessors, truncations, versions
-        )
+        for (model, file, overrides, prepare, truncation), pins in zip(parts, versions, strict=True)
     ]
 
 
