@@ -187,15 +187,20 @@ class ImagePreprocessing(Schema):
 
     height: int = Field(gt=0, description="The model's input size in pixels.")
     width: int = Field(gt=0)
-    shortest: int | None = Field(
-        None, gt=0, description="Resize the shorter side to this, then center-crop; None resizes without cropping."
-    )
+    shortest: int | None = Field(None, gt=0, description="Resize the shorter side to this, then center-crop.")
     halves_to_even: bool = Field(
         False, description="Round the crop offset half to even, as torchvision does, instead of down."
     )
     cubic: bool = Field(False, description="Use bicubic instead of bilinear interpolation.")
     mean: ChannelValues = Field(description="Per channel, for pixel values in [0, 1].")
     deviation: ChannelValues
+    resized: tuple[int, int] | None = Field(
+        None, description="Instead of `shortest`: resize to this height and width, then center-crop."
+    )
+    crop_fraction: float | None = Field(None, description="The share of a side that the crop keeps, if it is stated.")
+    other_filter: Literal["Nearest", "Lanczos"] | None = Field(None, description="Replaces bilinear interpolation.")
+    is_bgr: bool = Field(False, description="Reverse the channels before the normalization.")
+    guess: str | None = Field(None, description="How this may differ from the publisher's preprocessing.")
 
 
 class UltralyticsExport(Schema):
@@ -229,6 +234,7 @@ class DescribedModel(Schema):
     signature: Signature | None = None
     sample: Sample | None = None
     images: ImagePreprocessing | None = Field(None, description="From the metadata next to the file.")
+    images_error: str | None = Field(None, description="The setting in that metadata that cannot be reproduced.")
     ultralytics: UltralyticsExport | None = None
     tokenizer: TokenizerInfo | None = Field(None, description="The tokenizer next to a language model.")
     pairs: bool = Field(False, description="Whether the metadata indicates a text-pair model.")

@@ -125,6 +125,7 @@ def _describe_file(
         signature=complete.model_copy(update={"trained_with": pins}),
         sample=with_classes(observed, metadata.classes),
         images=metadata.images,
+        images_error=metadata.images_error,
         ultralytics=metadata.ultralytics,
         tokenizer=find_tokenizer(siblings, is_required=request.tokenizers) if wanted else None,
         pairs=metadata.pairs,

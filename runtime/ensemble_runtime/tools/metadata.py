@@ -69,6 +69,7 @@ class ModelMetadata:
 
     classes: tuple[str, ...] = ()
     images: ImagePreprocessing | None = None
+    images_error: str | None = None
     sampling_rate: int | None = None
     """Audio sampling rate in hertz."""
     pairs: bool = False

@@ -62,13 +62,24 @@ def _resize(graph: _GraphBuilder, height: int, width: int, output: str, **attrib
 def _resize_as_published(graph: _GraphBuilder, images: ImagePreprocessing) -> None:
     """Resize as the publisher's code does, including its rounding to 8-bit values."""
     attributes = {"mode": "cubic", "cubic_coeff_a": -0.5} if images.cubic else {"mode": "linear"}
-    if images.shortest is None:
+    if images.resized is not None:
+        _resize(graph, *images.resized, "all", **attributes)
+        _crop_fixed_center(graph, images, images.resized)
+    elif images.shortest is None:
         _resize(graph, images.height, images.width, "smooth", **attributes)
     else:
         _resize_and_center_crop(graph, images, **attributes)
     graph.add("Round", ["smooth"], "whole")
     graph.add("Clip", ["whole", "black", "white"], "scaled")
     graph.add_constants("float32", black=0, white=255)
+
+
+def _crop_fixed_center(graph: _GraphBuilder, images: ImagePreprocessing, resized: tuple[int, int]) -> None:
+    round_offset = round if images.halves_to_even else int
+    top = round_offset((resized[0] - images.height) / 2)
+    left = round_offset((resized[1] - images.width) / 2)
+    graph.add("Slice", ["all", "begin", "end", "axes"], "smooth")
+    graph.add_constants("int64", begin=[top, left], end=[top + images.height, left + images.width], axes=[2, 3])
 
 
 def _resize_and_center_crop(graph: _GraphBuilder, images: ImagePreprocessing, **attributes: Any) -> None:
@@ -117,13 +128,19 @@ class ImageGraph:
         return self.trained_with.mean, self.trained_with.deviation
 
     @property
+    def is_bgr(self) -> bool:
+        """Whether the graph reverses the channels."""
+        return isinstance(self.trained_with, ImagePreprocessing) and self.trained_with.is_bgr
+
+    @property
     def file(self) -> str:
         """The file name, which encodes all parameters."""
         channels_last = "-channels-last" if self.channels_last else ""
         steps = (
             _preprocessing_slug(self.trained_with) if self.resizes else f"normalize-{_name_statistics(self.statistics)}"
         )
-        return f"prepare-image-{self.height}x{self.width}-{steps}{channels_last}.onnx"
+        order = "-bgr" if self.is_bgr else ""
+        return f"prepare-image-{self.height}x{self.width}-{steps}{order}{channels_last}.onnx"
 
     def content(self) -> bytes:
         """Serialize the graph deterministically."""
@@ -137,7 +154,10 @@ class ImageGraph:
             self._add_resizing(graph)
         mean, deviation = 255 * np.array(self.statistics, np.float32).reshape(2, 3, 1, 1)
         graph.add_constants("float32", mean=mean, deviation=deviation)
-        graph.add("Sub", ["scaled", "mean"], "centred")
+        if self.is_bgr:
+            graph.add("Gather", ["scaled", "order"], "reversed", axis=1)
+            graph.add_constants("int64", order=[2, 1, 0])
+        graph.add("Sub", ["reversed" if self.is_bgr else "scaled", "mean"], "centred")
         graph.add("Div", ["centred", "deviation"], "planes" if self.channels_last else "pixels")
         if self.channels_last:
             graph.add("Transpose", ["planes"], "pixels", perm=[0, 2, 3, 1])
@@ -154,8 +174,9 @@ def _preprocessing_slug(trained_with: Normalization | ImagePreprocessing) -> str
     """Describe the resizing, cropping and normalization for use in a file name."""
     if isinstance(trained_with, Normalization):
         return trained_with
+    before_crop = trained_with.shortest or "x".join(map(str, trained_with.resized or ()))
     parts = (
-        f"of-{trained_with.shortest}" if trained_with.shortest else "whole",
+        f"of-{before_crop}" if before_crop else "whole",
         "even" if trained_with.halves_to_even else "",
         "cubic" if trained_with.cubic else "linear",
         _name_statistics((trained_with.mean, trained_with.deviation)),

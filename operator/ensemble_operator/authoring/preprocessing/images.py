@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.evidence import NO_HINTS, Hints, InspectedModel
 from ensemble_operator.authoring.preprocessing.image_graph import ImageGraph
 from ensemble_operator.authoring.preprocessing.photos import add_photo_transform
 from ensemble_operator.authoring.signature import EnsembleSignature, infer_precision, infer_signature
 from ensemble_operator.choices import Normalization
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.config.model_description import TensorSignature
+from ensemble_runtime.config.model_description import ImagePreprocessing, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
+
+_REMEDY = "write a `prepare` graph, or pass --normalize if a bilinear resize of the whole image will do"
 
 
 def infer_image_signature(
@@ -36,7 +39,27 @@ def infer_image_signature(
     overrides = tuple(replace(o, precision=infer_precision(m)) for o, m in zip(inferred.overrides, models, strict=True))
     signature = replace(inferred, inputs=(image,), overrides=overrides)
     graphs = tuple(graph for _, graph in wrapped)
-    return add_photo_transform(signature, graphs) if size == -1 else (signature, graphs)
+    if size == -1:
+        signature, graphs = add_photo_transform(signature, graphs)
+    for model, graph in zip(models, graphs, strict=True):
+        _check_against_published(model, graph, signature.decisions)
+    return signature, graphs
+
+
+def _check_against_published(model: InspectedModel, graph: ImageGraph, decisions: Decisions) -> None:
+    """Report or reject each way in which the graph departs from the published preprocessing."""
+    images = graph.trained_with
+    if isinstance(images, Normalization):
+        if model.images or model.images_error:
+            decisions.add(f"{model.file}: --normalize replaces all of its published preprocessing, including any crop")
+        return
+    if images.other_filter and graph.resizes:
+        raise ModelInvalidError(
+            f"{model.file}: its `resample` or `interpolation` is {images.other_filter}, which only the transform Photo "
+            f"of --image any has; otherwise, {_REMEDY}"
+        )
+    if images.guess:
+        decisions.add(f"{model.file}: {images.guess}; {_REMEDY}", is_guess=True)
 
 
 def _with_image_input(
@@ -70,6 +93,10 @@ def _choose_graph(
         height, width = (size if own == -1 else own for own in model_size)
         return ImageGraph(height, width, normalize, channels_last)
     images = model.images
+    if images is None and model.images_error:
+        raise ModelInvalidError(
+            f"{model.file}: its preprocessing cannot be reproduced: {model.images_error}; {_REMEDY}"
+        )
     if images is None:
         raise ModelInvalidError(
             f"{model.file}: its preprocessing is unknown, because there is no preprocessor_config.json beside it; "
@@ -77,6 +104,25 @@ def _choose_graph(
         )
     published = images.height, images.width
     height, width = (side if own == -1 else own for own, side in zip(model_size, published, strict=True))
-    shortest = images.shortest and images.shortest * min(height, width) // min(published)  # keeps the crop ratio
-    resized = images.model_copy(update={"height": height, "width": width, "shortest": shortest})
-    return ImageGraph(height, width, resized, channels_last)
+    if (height, width) != published:
+        if images.shortest and height != width:
+            raise ModelInvalidError(
+                f"{model.file}: got an input of {height} x {width}, expected a square for the published center crop; "
+                f"{_REMEDY}"
+            )
+        images = _scale_to_input(images, height, width)
+    return ImageGraph(height, width, images, channels_last)
+
+
+def _scale_to_input(images: ImagePreprocessing, height: int, width: int) -> ImagePreprocessing:
+    """Return the preprocessing for another input size, with a crop of the same share."""
+
+    def enlarge(side: int, old_side: int, old_resized: int) -> int:
+        return int(side / images.crop_fraction) if images.crop_fraction else old_resized * side // old_side
+
+    changes: dict[str, object] = {"height": height, "width": width}
+    if images.shortest:
+        changes["shortest"] = enlarge(height, min(images.height, images.width), images.shortest)
+    if images.resized:
+        changes["resized"] = tuple(map(enlarge, (height, width), (images.height, images.width), images.resized))
+    return images.model_copy(update=changes)

@@ -101,10 +101,12 @@ def _find_view(graph: ImageGraph) -> _View:
     published = graph.trained_with
     if isinstance(published, Normalization):
         return _View(graph.height, graph.width, Resize())
-    resize = Resize(interpolation=Interpolation.BICUBIC if published.cubic else Interpolation.BILINEAR)
-    if published.shortest is not None:
+    usual_filter = Interpolation.BICUBIC if published.cubic else Interpolation.BILINEAR
+    resize = Resize(interpolation=Interpolation(published.other_filter or usual_filter))
+    size = published.resized if published.shortest is None else (published.shortest,)
+    if size is not None:
         rounding = CropRounding.HALF_TO_EVEN if published.halves_to_even else CropRounding.DOWN
-        resize = Resize(size=(published.shortest,), interpolation=resize.interpolation, crop_rounding=rounding)
+        resize = resize.model_copy(update={"size": size, "crop_rounding": rounding})
     return _View(graph.height, graph.width, resize)
 
 

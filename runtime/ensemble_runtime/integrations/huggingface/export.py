@@ -258,10 +258,13 @@ def _export_text(job: ExportJob, repository: _Repository, model: Any, outputs: S
 
 def _export_images(job: ExportJob, repository: _Repository, model: Any, outputs: Sequence[str]) -> None:
     is_timm = model.config.model_type == "timm_wrapper"
-    processor = model.config.to_dict() if is_timm else repository.read(_PROCESSOR)
-    images = parse_image_preprocessing(processor or {})
+    processor = None if is_timm else repository.read(_PROCESSOR)
     shape = next(iter(job.request.shapes.values()), None)
     if shape is None:
+        try:
+            images = parse_image_preprocessing(model.config.to_dict(), processor or {})
+        except ModelInvalidError as error:
+            raise ModelInvalidError(f"{error}; pass --shape pixel_values=3,H,W") from None
         if images is None:
             source = "`pretrained_cfg` in config.json" if is_timm else _PROCESSOR
             raise ModelInvalidError(f"no {source} describes its image preprocessing; pass --shape pixel_values=3,H,W")
@@ -269,7 +272,7 @@ def _export_images(job: ExportJob, repository: _Repository, model: Any, outputs:
         if "pred_boxes" in outputs:
             job.notes.append(f"the input is {list(shape)}; for another size, pass --shape pixel_values=3,H,W")
     job.write_model(model, _select(model, outputs), make_examples({"pixel_values": shape}))
-    if processor and not is_timm:
+    if processor:
         (job.folder / _PROCESSOR).write_text(json.dumps(processor, indent=2))
 
 

@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from ensemble_runtime.config.model_description import DeclaredTask
+from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.huggingface.image_preprocessing import parse_image_preprocessing
 from ensemble_runtime.tools.metadata import Entries, MetadataSources, ModelMetadata, list_class_names, match_task
 
@@ -28,14 +29,19 @@ def read_metadata(sources: MetadataSources, metadata: ModelMetadata) -> ModelMet
     rate = sources.processor.get("sampling_rate")
     has_rate = isinstance(rate, int) and 0 < rate <= _MAX_SAMPLING_RATE
     return replace(
-        metadata,
+        _add_image_preprocessing(sources, metadata),
         classes=metadata.classes or list_class_names(labels),
-        images=metadata.images
-        or parse_image_preprocessing(config if "pretrained_cfg" in config else sources.processor),
         sampling_rate=rate if has_rate else metadata.sampling_rate,
         pairs=metadata.pairs or _is_cross_encoder(config),
         task=metadata.task or _find_task(sources.embedded, "the model's metadata") or _find_task(config, "config.json"),
     )
+
+
+def _add_image_preprocessing(sources: MetadataSources, metadata: ModelMetadata) -> ModelMetadata:
+    try:
+        return replace(metadata, images=metadata.images or parse_image_preprocessing(sources.config, sources.processor))
+    except ModelInvalidError as error:  # the model can still be served on tensors
+        return replace(metadata, images_error=str(error))
 
 
 def _find_task(config: Entries, source: str) -> DeclaredTask | None:

@@ -44,19 +44,24 @@ def test_image_preprocessing_is_parsed_for_each_processor(
 
 
 @pytest.mark.parametrize(
-    "processor",
+    ("processor", "setting"),
     [
-        {"size": 224, "do_flip_channel_order": True, **NORMAL},  # MobileViT expects BGR
-        {"size": 224, "rescale_factor": 1 / 127.5, **NORMAL},
-        {"size": {"height": 256, "width": 256}, "do_center_crop": True, "crop_size": 224, **NORMAL},
-        {"size": 224},
-        {"size": "large", **NORMAL},
-        {"size": 0, **NORMAL},
-        [],
-        "no JSON",
+        ({"size": 224, "do_flip_channel_order": True, **NORMAL}, "do_flip_channel_order"),  # only MobileViT has it
+        ({"size": 224, "rescale_factor": 0, **NORMAL}, "rescale_factor"),
+        ({"size": {"height": 200, "width": 256}, "do_center_crop": True, "crop_size": 224, **NORMAL}, "crop_size"),
+        ({"size": 224}, "image_mean"),
+        ({"size": "large", **NORMAL}, "size"),
+        ({"size": 0, **NORMAL}, "size"),
+        ({"size": 224, "size_divisor": 5, **NORMAL}, "size_divisor"),
     ],
 )
-def test_unsupported_preprocessing_is_ignored(tmp_path: Path, processor: Any) -> None:
+def test_unsupported_setting_is_named(tmp_path: Path, processor: Any, setting: str) -> None:
+    metadata = parse_metadata(tmp_path, preprocessor_config=processor)
+    assert metadata.images is None and f"`{setting}`" in metadata.images_error
+
+
+@pytest.mark.parametrize("processor", [[], "no JSON"])
+def test_file_without_settings_gives_no_preprocessing(tmp_path: Path, processor: Any) -> None:
     assert parse_metadata(tmp_path, preprocessor_config=processor).images is None
 
 
