@@ -28,6 +28,7 @@ class ImageLayout:
         width: The width in pixels, or -1 if it is variable.
         arrange: Converts Pillow's axis order to the input's.
         max_side: The limit on a variable side.
+        is_bgr: Whether the channels are reversed, before any normalization.
     """
 
     mode: str
@@ -35,6 +36,7 @@ class ImageLayout:
     width: int
     arrange: Callable[[NDArray[Any]], NDArray[Any]]
     max_side: int | None
+    is_bgr: bool = False
 
     def fit_size(self, size: Size) -> Size:
         """Return the size that an image must have. If both sides are variable, the aspect ratio is kept."""
@@ -76,6 +78,8 @@ class ImageLayout:
         import numpy as np
 
         values: NDArray[Any] = np.asarray(image)
+        if self.is_bgr and self.mode == "RGB":
+            values = np.ascontiguousarray(values[..., ::-1])
         if pixels != "0-255":
             values = values.astype(np.float32)
             values /= 255  # in place, since a photo may have many megapixels

@@ -17,7 +17,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.config.transforms.letterbox import Canvas
 from ensemble_runtime.transforms.base import ItemTooLargeError
 from ensemble_runtime.transforms.vision.letterbox import fit_photo
-from ensemble_runtime.transforms.vision.linear_resize import resize_linear
+from ensemble_runtime.vision.linear_resize import resize_linear
 from ensemble_runtime.vision.padded_image import PaddedImage
 from support.vision import BOXES, SCORES, build_chain, declare_image, declare_mask, detect_colors
 from support.yolo.local import load_ensemble

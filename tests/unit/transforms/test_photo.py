@@ -17,7 +17,8 @@ from torchvision import transforms
 from ensemble_runtime.config.transforms.photo import PhotoOptions, set_reduced_decoding
 from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.transforms.base import InvalidItemError, ItemTooLargeError
-from ensemble_runtime.transforms.vision import photo, photo_outputs
+from ensemble_runtime.transforms.vision import photo_outputs
+from ensemble_runtime.vision import photo_pixels
 from ensemble_runtime.vision.image_files import open_image
 from support.vision import (
     BOXES,
@@ -73,6 +74,30 @@ def test_rows_equal_transformers(size: tuple[int, int]) -> None:
     resize = [{"size": [27], "interpolation": "Bicubic", "cropRounding": "Down"}]
     row = prepare_row(encode_photo(image), declare_image(3, 24, 24), resize=resize)
     np.testing.assert_array_equal(row, processor(image)["pixel_values"][0])
+
+
+@pytest.mark.parametrize("size", [*SIZES, (48, 40), (1400, 800), (1500, 1)])
+@pytest.mark.parametrize("mode", ["RGB", "L"])
+def test_rows_equal_opencv(size: tuple[int, int], mode: str) -> None:
+    import cv2
+
+    file = encode_photo(make_noise(size).convert(mode))
+    pixels = cv2.imdecode(file, cv2.IMREAD_UNCHANGED)
+    image = declare_image(20, 24, len(mode))
+    whole = {"interpolation": "OpenCVLinear"}
+    row = prepare_row(file, image, resize=[whole], channelOrder="BGR")
+    np.testing.assert_array_equal(row.squeeze(), cv2.resize(pixels, (24, 20)))
+
+    width, height = (round(side * 27 / min(size)) for side in size)
+    cropped = cv2.resize(pixels, (width, height))[(height - 20) // 2 :, (width - 24) // 2 :][:20, :24]
+    row = prepare_row(file, image, resize=[whole | {"size": [27], "cropRounding": "Down"}], channelOrder="BGR")
+    np.testing.assert_array_equal(row.squeeze(), cropped)
+
+
+def test_opencv_resizing_excludes_reduced_decoding() -> None:
+    options = {"resize": [{"interpolation": "OpenCVLinear"}], "reducedDecoding": True}
+    with pytest.raises(ValueError, match="reducedDecoding"):
+        build_chain({"Photo": options}, [declare_image(24, 24, 3)], [SCORES])
 
 
 @pytest.mark.parametrize("size", [(1500, 1), (2, 3001), (1400, 800)])
@@ -188,7 +213,7 @@ def test_masks_have_the_size_of_the_photo(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_photo_windows_and_flips_compose(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(photo, "_STRIP_PIXELS", 1000)
+    monkeypatch.setattr(photo_pixels, "_STRIP_PIXELS", 1000)
     image = make_photo(83, 50)
     steps = {"Photo": {}, "SlidingWindows": {}, "Flips": {"axes": [0, 1]}}
     chain = build_chain(steps, [declare_image(3, 32, 32)], declare_mask(3, 32, 32))

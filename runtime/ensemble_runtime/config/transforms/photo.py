@@ -23,6 +23,7 @@ from ensemble_runtime.config.transforms.spatial import (
 from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.vision.image_files import ImageFile, Size
 from ensemble_runtime.vision.images import ImageLayout, infer_layout
+from ensemble_runtime.vision.photo_geometry import Placement
 
 PHOTO_INPUT = "image"
 """The name of a request's input, if the members have several."""
@@ -38,12 +39,14 @@ _Side = Annotated[int, Field(ge=1, le=8192)]
 
 
 class Interpolation(Choice):
-    """Pillow's resampling filter. All of them but Nearest apply antialiasing."""
+    """A resampling filter of Pillow or OpenCV. All but Nearest and OpenCVLinear apply antialiasing."""
 
     BILINEAR = "Bilinear"
     BICUBIC = "Bicubic"
     LANCZOS = "Lanczos"
     NEAREST = "Nearest"
+    OPENCV_LINEAR = "OpenCVLinear"
+    """The default of `cv2.resize` and of Albumentations."""
 
 
 class CropRounding(Choice):
@@ -72,11 +75,23 @@ class Resize(Schema):
         """Return the size to which a photo is resized for an input, before the crop."""
         if self.size is None:
             return layout.fit_size(photo)
-        if len(self.size) == 1:
+        if len(self.size) == 1 and self.interpolation is Interpolation.OPENCV_LINEAR:
+            scale = self.size[0] / min(photo)
+            width, height = (round(side * scale) for side in photo)  # as Albumentations' SmallestMaxSize rounds
+        elif len(self.size) == 1:
             width, height = (side * self.size[0] // min(photo) for side in photo)
         else:
             height, width = self.size
         return width, height
+
+    def place_input(self, photo: Size, layout: ImageLayout) -> Placement:
+        """Return the place of an input in a photo of this size."""
+        size = layout.fit_size(photo)
+        width, height = self.find_size(photo, layout)
+        round_offset = round if self.crop_rounding is CropRounding.HALF_TO_EVEN else int
+        left = round_offset((width - size[0]) / 2)
+        top = round_offset((height - size[1]) / 2)
+        return Placement((width, height), left, top, size)
 
     def crops(self, layout: ImageLayout) -> bool:
         """Return whether a part of some photos is cut off."""
@@ -94,6 +109,7 @@ class PhotoOptions(TransformOptions):
         None, description="For an input of variable size, larger photos are shrunk to this. By default none are."
     )
     pixels: Literal["0-255", "0-1", "imagenet"] | None = Field(None, description="The value range of float inputs.")
+    channel_order: Literal["RGB", "BGR"] = Field("RGB", description="BGR is the order of `cv2.imread`.")
     reduced_decoding: bool = Field(
         False, description="Decode large JPEGs at a reduced size. `verify` checks the effect."
     )
@@ -119,7 +135,7 @@ class PhotoOptions(TransformOptions):
 
     def get_layout(self, spec: ItemSpec) -> ImageLayout:
         """Return the layout of an input, limited to `longest_side`."""
-        return replace(get_photo_layout(spec), max_side=self.longest_side)
+        return replace(get_photo_layout(spec), max_side=self.longest_side, is_bgr=self.channel_order == "BGR")
 
     def find_reduced_size(self, file: ImageFile, parts: ItemSignature) -> Size | None:
         """Return the least size at which a file may be decoded, or None if it is decoded in full."""
@@ -134,6 +150,9 @@ class PhotoOptions(TransformOptions):
     def derive_signature(self, parts: ItemSignature) -> ItemSignature:
         """See `TransformOptions.derive_signature`."""
         self._check_resize_names(parts)
+        uses_opencv = any(resize.interpolation is Interpolation.OPENCV_LINEAR for resize in self.resize)
+        if uses_opencv and self.reduced_decoding:
+            raise ValueError("`reducedDecoding`: it smooths a photo, which OpenCVLinear must not; remove it")
         for spec in parts.inputs:
             self._check_input(spec)
         photo = ItemSpec(

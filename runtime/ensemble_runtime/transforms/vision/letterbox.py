@@ -19,9 +19,9 @@ from ensemble_runtime.transforms.base import (
     Transform,
     TransformContext,
 )
-from ensemble_runtime.transforms.vision.linear_resize import resize_linear
 from ensemble_runtime.transforms.vision.photo_outputs import PhotoOutputs
 from ensemble_runtime.vision.geometry import map_boxes
+from ensemble_runtime.vision.linear_resize import resize_linear
 from ensemble_runtime.vision.padded_image import PaddedImage
 
 _EXAMPLE_SHAPE = (1080, 1920, 3)

@@ -12,7 +12,6 @@ from ensemble_runtime.config.transforms.photo import PhotoOptions
 from ensemble_runtime.config.transforms.spatial import MAX_SIDE
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.transforms.base import (
-    Array,
     InvalidItemError,
     ItemTooLargeError,
     OnePart,
@@ -21,12 +20,12 @@ from ensemble_runtime.transforms.base import (
     Transform,
     TransformContext,
 )
-from ensemble_runtime.transforms.vision.photo_geometry import Placement, place_input, resize_and_crop
 from ensemble_runtime.transforms.vision.photo_outputs import PhotoOutputs
 from ensemble_runtime.vision.image_files import Box, ImageFile, Size, open_image
+from ensemble_runtime.vision.photo_geometry import Placement
+from ensemble_runtime.vision.photo_pixels import resize_and_crop
 
 _FORMATS = ("JPEG", "PNG")
-_STRIP_PIXELS = 2**20
 _EXAMPLE_QUALITY = 90
 _EXAMPLE_NOISE = 4
 """The standard deviation of the example's grain. Its JPEG then has about 2 bits per pixel, as photos do."""
@@ -82,7 +81,7 @@ class Photo(Transform[PhotoOptions]):
 
     def _place_inputs(self, size: Size, wanted: frozenset[str]) -> dict[str, Placement]:
         self._check_limits(size, wanted)
-        return {name: place_input(size, layout, self._resizes[name]) for name, layout in self._layouts.items()}
+        return {name: self._resizes[name].place_input(size, layout) for name, layout in self._layouts.items()}
 
     def _check_limits(self, size: Size, wanted: frozenset[str]) -> None:
         width, height = size
@@ -117,10 +116,9 @@ class Photo(Transform[PhotoOptions]):
         part = {}
         for name, placement in placements.items():
             layout = self._layouts[name]
-            pixels = image if image.mode == layout.mode else image.convert(layout.mode)
-            if not placement.size == placement.resized == pixels.size:
-                pixels = resize_and_crop(pixels, reduced_area, placement, self._resizes[name])
-            part[name] = layout.to_row(_copy_pixels(pixels), self.options.pixels or "0-255")
+            converted = image if image.mode == layout.mode else image.convert(layout.mode)
+            pixels = resize_and_crop(converted, reduced_area, placement, self._resizes[name].interpolation.name)
+            part[name] = layout.to_row(pixels, self.options.pixels or "0-255")
         return part
 
 
@@ -141,16 +139,3 @@ class _PhotoSplit(OnePart):
 
     def finish(self) -> Tensors:
         return self._photo_outputs.restore(self.outputs, self._size, self._placement, self._wanted)
-
-
-def _copy_pixels(image: Image.Image) -> Array:
-    """Return an image as an array. `np.asarray` alone makes two full copies, and holds the GIL for one of them."""
-    strip_height = max(1, _STRIP_PIXELS // image.width)
-    if image.height <= strip_height:
-        return np.asarray(image)
-    shape = (image.height, image.width, 3) if image.mode == "RGB" else (image.height, image.width)
-    pixels = np.empty(shape, np.uint8)
-    for top in range(0, image.height, strip_height):
-        bottom = min(top + strip_height, image.height)
-        pixels[top:bottom] = np.asarray(image.crop((0, top, image.width, bottom)))
-    return pixels

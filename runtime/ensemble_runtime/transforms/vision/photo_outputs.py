@@ -13,9 +13,9 @@ from ensemble_runtime.config.transforms.photo import find_photo_maps
 from ensemble_runtime.config.transforms.spatial import Axes, get_box_frame
 from ensemble_runtime.members.labels import make_derivation
 from ensemble_runtime.transforms.base import Array, Tensors, TransformContext
-from ensemble_runtime.transforms.vision.photo_geometry import Placement
 from ensemble_runtime.vision.geometry import map_boxes, resize_map
 from ensemble_runtime.vision.image_files import Size
+from ensemble_runtime.vision.photo_geometry import Placement
 
 _STRIP_ELEMENTS = 2**22
 
