@@ -29,6 +29,7 @@ from ensemble_operator.verification.members import (
     serve_rows,
     start_server,
 )
+from ensemble_operator.verification.photo_alternatives import explain_photo_mismatch
 from ensemble_operator.verification.photos import PhotoChecker, covers_transforms, merge_checks
 from ensemble_operator.verification.reduced_decoding import (
     check_reduced_decoding,
@@ -166,6 +167,9 @@ def _verify_items(manifest: Manifest, options: VerifyOptions) -> Verification:
     rows = select_rows(options.source, describe_model(manifest.ensemble.metadata.name, spec))
     with start_server(manifest) as server:
         served, report = run_on_accepted_rows(server.model, rows, partial(_check_items, manifest, server, options))
+    if options.expected is not None and "://" not in options.expected and report.expected_cause is None:
+        read = partial(_read_expected, Path(options.expected), served.server, served.rows, options)
+        report = replace(report, expected_cause=explain_photo_mismatch(manifest, served, report.expected, read))
 
     # A library's result for the whole ensemble covers the members too.
     compare = find_reference(spec) is None
