@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ensemble_operator.controller.scheduler.profiles import profiling_pod_name
+from ensemble_operator.manifests.objects import make_profiling_name
 from ensemble_runtime.util.termination_message import pack
 from support.testbed.client import Manifest
 from support.testbed.controlplane import ControlPlane
@@ -235,7 +235,7 @@ def test_fusion_costs_are_measured_while_serving(space: Space, operator: Operato
         old = profile(name, space.namespace, "cpu-1", seconds=1e-4, memory_mib=10)
         old["metadata"]["labels"] = {"app.kubernetes.io/managed-by": "ensemble-operator"}
         if name == "two":  # the operator's own name, so that it extends this profile
-            old["metadata"]["name"] = profiling_pod_name((digest(name), "cpu-1", "FP32", None))
+            old["metadata"]["name"] = make_profiling_name((digest(name), "cpu-1", "FP32", None))
         space.plane.admin.apply(old)
     wanted = ensemble("folds", space.namespace, dict.fromkeys(names, 1.0), devices={"kinds": ["CPU"]})
     for member in wanted["spec"]["members"]:

@@ -39,6 +39,12 @@ class Manifest:
     profiles: tuple[ModelProfile, ...]
 
 
+def update_spec(manifest: Manifest, **changes: object) -> Manifest:
+    """Return a manifest with some fields of its ensemble's spec replaced, without validation."""
+    spec = manifest.ensemble.spec.model_copy(update=changes)
+    return replace(manifest, ensemble=manifest.ensemble.model_copy(update={"spec": spec}))
+
+
 def load_manifest(text: str, *, folder: str, source: str = "manifest", to_evaluate: bool = False) -> Manifest:
     """Parse a manifest: one InferenceEnsemble and any number of ModelProfiles, as YAML documents.
 

@@ -444,20 +444,20 @@ async def _send_with_retries(connection: Connection, request: bytes, file_output
 
 def _concatenate(results: Sequence[InferenceResult], parts: Sequence[Rows], *, allows_ragged: bool) -> InferenceResult:
     """Join the responses, and restore the original row order if the requests were grouped by shape."""
-    if len({tuple(result.outputs) for result in results}) != 1:
+    order = slice(None) if isinstance(parts[0], slice) else np.argsort(np.concatenate([*map(np.asarray, parts)]))
+    return merge_responses(results, lambda name, arrays: _join_rows(name, arrays, allows_ragged=allows_ragged)[order])
+
+
+def merge_responses(
+    results: Sequence[InferenceResult], join: Callable[[str, Sequence[NDArray[Any]]], NDArray[Any]]
+) -> InferenceResult:
+    """Merge responses, with the parameters and the unknown categories of all. `join` joins the arrays of an output."""
+    names = results[0].outputs.keys()
+    if any(result.outputs.keys() != names for result in results):
         raise ServerRefusedError(
             "the responses have different outputs because some are partial; retry, or omit --members"
         )
-    order = slice(None) if isinstance(parts[0], slice) else np.argsort(np.concatenate([*map(np.asarray, parts)]))
-    outputs = {}
-    for name in results[0].outputs:
-        arrays = [result.outputs[name] for result in results]
-        outputs[name] = _join_rows(name, arrays, allows_ragged=allows_ragged)[order]
-    return merge_responses(outputs, results)
-
-
-def merge_responses(outputs: Arrays, results: Sequence[InferenceResult]) -> InferenceResult:
-    """Return the joined outputs of some responses, with the parameters and the unknown categories of all."""
+    outputs = {name: join(name, [result.outputs[name] for result in results]) for name in names}
     parameters = {key: value for result in results for key, value in result.parameters.items()}
     parameters.pop(RESPONSE_PARAMETER, None)  # it covers only the last request
     unknown_categories = sum((result.unknown_categories for result in results), UnknownCategories())

@@ -31,7 +31,7 @@ from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.controller.status.observer import PodObserver, UpdateObserver
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.util.logs import JsonFormatter
+from ensemble_runtime.util.logs import JsonFormatter, log_to_stderr
 
 PART_OF_SELECTOR = "app.kubernetes.io/part-of=ensembles"
 """Label selector for child resources. The operator's objects carry the label, and a static inventory must too."""
@@ -226,12 +226,8 @@ async def _run_until_first_exit(*jobs: Awaitable[None]) -> None:
 
 
 def _configure_logging(settings: Settings) -> None:
-    handler = logging.StreamHandler()
-    if settings.log_format == "json":
-        handler.setFormatter(JsonFormatter())
-    else:
-        handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
-    logging.basicConfig(level=settings.log_level, handlers=[handler], force=True)
+    as_text = logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
+    log_to_stderr(settings.log_level, JsonFormatter() if settings.log_format == "json" else as_text)
     logging.getLogger("kopf").setLevel(logging.WARNING)
 
 

@@ -26,8 +26,7 @@ from ensemble_operator.manifests.transform_profiling import build_transform_prof
 from ensemble_operator.planner.variants.partitioning import is_pair
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import (
-    dump_manifest_point,
-    dump_transform_facts,
+    dump_profile_spec,
     get_key,
     merge_profiles,
     parse_model_profiles,
@@ -321,20 +320,7 @@ def build_model_profile(namespace: str, profile: Profile, row_bytes: int | None,
         "labels": {"app.kubernetes.io/managed-by": labels.MANAGER, "app.kubernetes.io/part-of": "ensembles"},
         **({"annotations": {URI: uri}} if uri else {}),
     }
-    spec: Object = {
-        "model": {"sha256": profile.digest},
-        **({"architecture": profile.architecture} if profile.architecture else {}),
-        **({"engine": profile.engine} if profile.engine else {}),
-        "deviceType": profile.device_type,
-        "precision": profile.precision,
-        **({"rowBytes": row_bytes} if row_bytes else {}),
-        "points": [dump_manifest_point(point) for point in profile.points],
-    }
-    if profile.partition is not None:
-        spec["partition"] = profile.partition.model_dump(mode="json", by_alias=True, exclude_none=True)
-    if profile.transform is not None:
-        spec["transform"] = dump_transform_facts(profile.transform)
-    return PROFILES.build_object(metadata, spec=spec)
+    return PROFILES.build_object(metadata, spec=dump_profile_spec(profile, row_bytes))
 
 
 def _is_lost(pod: ManagedPod, nodes: Mapping[str, NodeRecord]) -> bool:

@@ -30,6 +30,7 @@ from ensemble_operator.data.readers.formats import import_pyarrow
 from ensemble_operator.evaluation.items import explain_missing_subsets, predict_items
 from ensemble_operator.evaluation.manifest_updates import write_cascade, write_weights
 from ensemble_operator.evaluation.stored_outputs import recall_outputs
+from ensemble_operator.evaluation.trials import drop_cascade
 from ensemble_operator.local.measured_plans import load_measured_plan
 from ensemble_operator.local.models import dump_config, fetch_digests, fetch_missing, members_to_load
 from ensemble_operator.local.planning import PlanningInput, find_best_plans, prepare_planning
@@ -123,7 +124,7 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
     elif isinstance(options.data, Path):
         held_out = read_held_out(ensemble, options.data, options.labels, options.reading, options.target)
         predictions = _predict_rows(file, ensemble, options.data, options.profiles, held_out)
-        report = _evaluate(_without_cascade(ensemble.spec), predictions, cascade, metric)
+        report = _evaluate(drop_cascade(ensemble).spec, predictions, cascade, metric)
     else:
         # Only a cascade needs the members' costs, and profiling them would run the models.
         if not options.write and options.agreement is None:
@@ -132,7 +133,7 @@ def evaluate_ensemble(file: Path, options: EvaluateOptions) -> Evaluation:
         # The log may have been served with other weights than the manifest's.
         reweighted = not rule_traits(ensemble.spec.combination.rule).per_row
         report = _evaluate(
-            _without_cascade(ensemble.spec), predictions, cascade, metric, settings={"reweighted": reweighted}
+            drop_cascade(ensemble).spec, predictions, cascade, metric, settings={"reweighted": reweighted}
         )
         report["log"] = counts
 
@@ -158,7 +159,7 @@ def write_evaluation(file: Path, evaluation: Evaluation, options: EvaluateOption
     if evaluation.cascade is None:
         return
     if has_new_weights:  # thresholds depend on the weights
-        spec = _without_cascade(read_manifest(file, to_evaluate=True).ensemble.spec)
+        spec = drop_cascade(read_manifest(file, to_evaluate=True).ensemble).spec
         metric = _parse_metric_option(options)
         report = _evaluate(spec, evaluation.predictions, evaluation.cascade, metric, settings={"reweighted": True})
     write_cascade(file, report, evaluation.cascade)
@@ -172,8 +173,7 @@ def _predict_rows(
     file: Path, ensemble: InferenceEnsemble, data: Path, profiles: Sequence[Path], held_out: HeldOutSet
 ) -> _Predictions:
     """Return the outputs that `optimize` has stored, or else serve the ensemble. Given profiles need a plan."""
-    uncascaded = ensemble.model_copy(update={"spec": _without_cascade(ensemble.spec)})
-    stored = None if profiles else recall_outputs(uncascaded, data, held_out)
+    stored = None if profiles else recall_outputs(drop_cascade(ensemble), data, held_out)
     if stored is not None:
         return _Predictions(held_out, stored.outputs, None, stored.seconds)
     prepared, plan = _plan_without_cascade(file, profiles)
@@ -194,7 +194,7 @@ def _evaluate_items(
     held_out = read_held_out(manifest.ensemble, options.data, options.labels, options.reading, options.target)
     predictions = _Predictions(*predict_items(manifest, options.profiles, held_out))
     items = {"areItems": True, "subsetsSkipped": explain_missing_subsets(spec, output)}
-    scored = _without_cascade(with_item_outputs(spec))
+    scored = with_item_outputs(drop_cascade(manifest.ensemble).spec)
     return predictions, _evaluate(scored, predictions, None, _parse_metric_option(options), settings=items)
 
 
@@ -224,8 +224,7 @@ def _find_digests(spec: EnsembleSpec) -> dict[str, str | None]:
 
 def _plan_without_cascade(file: Path, profiles: Sequence[Path]) -> tuple[PlanningInput, Plan]:
     prepared = prepare_planning(file, profiles, to_evaluate=True)
-    uncascaded = prepared.ensemble.model_copy(update={"spec": _without_cascade(prepared.ensemble.spec)})
-    prepared = replace(prepared, ensemble=uncascaded)
+    prepared = replace(prepared, ensemble=drop_cascade(prepared.ensemble))
     measured = load_measured_plan(prepared)
     return prepared, measured.plan if measured else find_best_plans(prepared.problem)[0]
 
@@ -290,10 +289,6 @@ def _cascade_error(spec: EnsembleSpec, cascade: Cascade | None) -> str | None:
     combination = spec.combination.model_copy(update={"cascade": cascade})
     faults = check_cascade(combination, spec.outputs, spec.members, evaluated=False)
     return next((message for _, message in faults), None)
-
-
-def _without_cascade(spec: EnsembleSpec) -> EnsembleSpec:
-    return spec.model_copy(update={"combination": spec.combination.model_copy(update={"cascade": None})})
 
 
 def has_tunable_cascade(file: Path) -> bool:

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
-from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.client.inference import InferenceResult, RequestSender, split_rows
 from ensemble_operator.client.results import stack_items
 from ensemble_operator.client.server import ServedModel
@@ -82,12 +82,8 @@ def _keep_member(manifest: Manifest, member: MemberSpec) -> Manifest:
     if has_boxes and has_one_row:
         # Fusion would merge the member's own overlapping boxes. Flips need it, to merge those of their rows.
         combination = combination.model_copy(update={"iou_threshold": 1.0})
-    changes = {
-        "members": (member.model_copy(update={"weight": 1.0}),),
-        "combination": combination,
-        "verification": None,
-    }
-    return replace(manifest, ensemble=manifest.ensemble.model_copy(update={"spec": spec.model_copy(update=changes)}))
+    members = (member.model_copy(update={"weight": 1.0}),)
+    return update_spec(manifest, members=members, combination=combination, verification=None)
 
 
 def _request_outputs(

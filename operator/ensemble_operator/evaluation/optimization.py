@@ -19,7 +19,7 @@ from ensemble_operator.data.labels import HeldOutSet, read_held_out
 from ensemble_operator.evaluation.optimized_manifest import write_optimization
 from ensemble_operator.evaluation.search_scope import Scope, find_scope
 from ensemble_operator.evaluation.stored_outputs import mark_optimized
-from ensemble_operator.evaluation.trials import MAX_ROW_BYTES, build_config, prepare_request, run_command
+from ensemble_operator.evaluation.trials import MAX_ROW_BYTES, build_config, drop_cascade, prepare_request, run_command
 from ensemble_operator.manifest_file import read_manifest
 from ensemble_operator.messages import note
 from ensemble_runtime.commands.base import parse_request
@@ -77,7 +77,7 @@ def optimize_ensemble(file: Path, options: OptimizeOptions) -> Optimization:
     if ensemble.spec.transforms:
         held_out = _split_into_rows(ensemble.spec, held_out, one_per_item=scope is not None)
     replaces_cascade = scope is not None and SearchPart.CASCADE in scope.searched
-    config = build_config(_remove_cascade(ensemble) if replaces_cascade else ensemble)
+    config = build_config(drop_cascade(ensemble) if replaces_cascade else ensemble)
     with tempfile.TemporaryDirectory() as name:
         fields = dict(prepare_request(config, held_out.arrays, Path(name)))
         fields |= {"agreement": options.agreement, "tolerance": options.tolerance, "maxRows": options.max_rows}
@@ -111,11 +111,6 @@ def _read_ensemble(file: Path, options: OptimizeOptions) -> tuple[InferenceEnsem
     if scope is None or SearchPart.CASCADE not in scope.searched:
         read_manifest(file)  # a cascade that stays must have its thresholds
     return ensemble, scope
-
-
-def _remove_cascade(ensemble: InferenceEnsemble) -> InferenceEnsemble:
-    combination = ensemble.spec.combination.model_copy(update={"cascade": None})
-    return ensemble.model_copy(update={"spec": ensemble.spec.model_copy(update={"combination": combination})})
 
 
 def _split_into_rows(spec: EnsembleSpec, held_out: HeldOutSet, *, one_per_item: bool) -> HeldOutSet:

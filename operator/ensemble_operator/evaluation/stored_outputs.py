@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import tempfile
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.data.item_rows import split_items
 from ensemble_operator.data.labels import HeldOutSet
 from ensemble_operator.evaluation.trials import MAX_ROW_BYTES, build_config, prepare_request, run_command
+from ensemble_operator.local.models import write_cache
 from ensemble_operator.messages import note
 from ensemble_operator.profiles.store import get_default_root
 from ensemble_runtime.commands.table import RECALL
@@ -34,10 +34,7 @@ class StoredOutputs:
 
 def mark_optimized(name: str, data: Path) -> None:
     """Record that outputs may be stored for an ensemble and a data file. Looking for them takes a few seconds."""
-    marker = _locate_marker(name, data)
-    with suppress(OSError):  # `evaluate` then runs the members
-        marker.parent.mkdir(parents=True, exist_ok=True)
-        marker.touch()
+    write_cache(_locate_marker(name, data))
 
 
 def recall_outputs(ensemble: InferenceEnsemble, data: Path, held_out: HeldOutSet) -> StoredOutputs | None:

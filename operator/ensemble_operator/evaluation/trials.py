@@ -65,6 +65,12 @@ def build_config(ensemble: InferenceEnsemble) -> RuntimeConfig:
     )
 
 
+def drop_cascade(ensemble: InferenceEnsemble) -> InferenceEnsemble:
+    """Return the ensemble without its cascade, so that every member runs on every row."""
+    combination = ensemble.spec.combination.model_copy(update={"cascade": None})
+    return ensemble.model_copy(update={"spec": ensemble.spec.model_copy(update={"combination": combination})})
+
+
 def _save_input(folder: Path, index: int, spec: TensorSpec, array: Any) -> None:
     """Write the values of an input in one dimension, and for each row its shape and whether it has NaN.
 

@@ -178,7 +178,7 @@ def apply_length_limits(spec: EnsembleSpec, digests: Mapping[str, str], devices:
         if unknown:
             for record in run_runtime_command(LENGTHS, build_request(spec, unknown, digests, device)):
                 lengths = {"maxLength": record["maxLength"], "outputs": record["outputs"]}
-                _write_cache(files[record["member"]], json.dumps(lengths))
+                write_cache(files[record["member"]], json.dumps(lengths))
         if all(_read_lengths(file) is not None for file in files.values()):
             break
     known = {name: probed for name, file in files.items() if (probed := _read_lengths(file)) is not None}
@@ -265,7 +265,7 @@ def check_members(
     markers = {member.name: _member_marker(spec, member, digests[member.name]) for member in spec.members}
     for name, digest in digests.items():
         if digest in measured and list(digests.values()).count(digest) == 1:
-            _write_cache(markers[name])
+            write_cache(markers[name])
     unknown = [member for member in spec.members if not markers[member.name].exists()]
     groups: dict[tuple[Device, int], list[MemberSpec]] = {}
     for member in unknown:  # each is checked on its first eligible device, at its smallest batch size
@@ -278,7 +278,7 @@ def check_members(
             for record in run_runtime_command(CHECK, request):
                 bar.update(task, advance=1, detail=record["member"])
                 if record["checked"]:
-                    _write_cache(markers[record["member"]])
+                    write_cache(markers[record["member"]])
     _check_stacking(spec, devices)
 
 
@@ -299,7 +299,7 @@ def _check_stacking(spec: EnsembleSpec, devices: Sequence[Device]) -> None:
     fields = dump_config(request)
     marker = _cache_path("checked", fields["members"], fields["inputs"], fields["outputs"], stamp)
     if not marker.exists() and all(record["checked"] for record in run_runtime_command(CHECK, request)):
-        _write_cache(marker)
+        write_cache(marker)
 
 
 def _member_marker(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
@@ -316,7 +316,8 @@ def _cache_path(folder: str, *key_parts: object) -> Path:
     return get_default_root().parent / folder / hashlib.sha256(key.encode()).hexdigest()
 
 
-def _write_cache(path: Path, text: str = "") -> None:
+def write_cache(path: Path, text: str = "") -> None:
+    """Write a file of the cache, if that is possible."""
     with suppress(OSError):  # the work is repeated next time
         path.parent.mkdir(parents=True, exist_ok=True)
         replace_file(path, text)

@@ -10,7 +10,7 @@ from ensemble_operator.local.planning import PlanningInput
 from ensemble_operator.planner.variants.partitioning import pair_types
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.store import read_cpu_model
-from ensemble_operator.profiles.table import dump_manifest_point, dump_transform_facts
+from ensemble_operator.profiles.table import dump_profile_spec
 
 
 def list_member_profiles(prepared: PlanningInput) -> Iterator[tuple[str, Profile]]:
@@ -30,18 +30,7 @@ def build_profile_document(name: str, profile: Profile, prepared: PlanningInput)
     }
     if "cpu-" in profile.device_type:
         metadata["annotations"] = {"ensembles.dev/cpu": read_cpu_model()}
-    spec: dict[str, Any] = {
-        "model": {"sha256": profile.digest},
-        "architecture": profile.architecture or None,
-        "engine": profile.engine or None,
-        "deviceType": profile.device_type,
-        "precision": profile.precision,
-        "partition": profile.partition and profile.partition.model_dump(mode="json", by_alias=True, exclude_none=True),
-        "rowBytes": prepared.row_bytes,
-        "transform": profile.transform and dump_transform_facts(profile.transform),
-        "points": [dump_manifest_point(point) for point in profile.points],
-    }
-    spec = {key: value for key, value in spec.items() if value is not None}
+    spec = dump_profile_spec(profile, prepared.row_bytes)
     for (device_type, one, other), factor in prepared.profiles.interference.items():
         if (device_type, one) == (profile.device_type, profile.digest):
             spec.setdefault("interference", []).append({"sha256": other, "factor": factor})

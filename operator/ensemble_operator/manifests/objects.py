@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from ensemble_operator.api.ensemble import API_VERSION, InferenceEnsemble
-from ensemble_runtime.config import Partition, Schema
+from ensemble_operator.profiles.table import ProfileKey
+from ensemble_runtime.config import Schema
 
 MAX_NAME = 63
 """The length limit of label values, Service names and host names, which all names here respect."""
@@ -36,14 +37,14 @@ def make_token_name(ensemble: str) -> str:
     return append_suffix(ensemble, "-token")
 
 
-def make_profiling_name(
-    model: str, device_type: str, precision: str, node_kind: str, partition: Partition | None = None, terms: str = ""
-) -> str:
+def make_profiling_name(key: ProfileKey, terms: str = "") -> str:
     """Return the name of the pod that profiles a model (by digest, or else by URI) on a device type or pair.
 
     `terms` distinguishes pods that profile the same model under other conditions. Without it, the result is the name of
     the ModelProfile.
     """
+    model, device_type, precision, partition = key
+    node_kind = ""  # part of the names that earlier releases stored
     split = () if partition is None else (partition.objective, partition.latency_ms)
     return f"profile-{hash_json((model, device_type, precision, node_kind, *split, *filter(None, (terms,))), 12)}"
 

@@ -79,6 +79,7 @@ def _get_profile_key(document: ModelProfile) -> object:
 REQUEST_FILE = "request.json"
 PINS_FILE = "/tmp/pins.json"  # noqa: S108  # in the pod, a volume of its own
 DEADLINE_SECONDS = 3600
+"""The time limit of a pod. Points measured before it expires are kept."""
 _SHARED_MEMORY_BYTES = 64 * MIB
 _MIN_MEMORY_BYTES = 512 * MIB
 """The minimum for profiling. A smaller quota rejects the pod."""
@@ -93,10 +94,8 @@ def build_profiling_objects(
     *,
     second: Device | None = None,
     digest: str | None = None,
-    node_kind: str = "",
     batch_sizes: Iterable[int] | None = None,
     known: Sequence[Point] = (),
-    deadline_seconds: int = DEADLINE_SECONDS,
 ) -> list[Object]:
     """Build the profiling pod, the ConfigMap with its request and, for a GPU with a UUID, a claim template.
 
@@ -105,16 +104,14 @@ def build_profiling_objects(
         device: The device that the pod holds while it runs.
         second: A CPU device on the same node, to profile the member partitioned over both.
         digest: The model's digest. If it is None, the pod computes it.
-        node_kind: Distinguishes kinds of nodes on which one device type performs differently.
         batch_sizes: The batch sizes to profile. The default is all that the member allows.
         known: Existing points. If given, only their fusion costs are measured.
-        deadline_seconds: The pod's time limit. Points measured before it expires are kept.
     """
     owner = Owner.of(ensemble, uid)
     type_ = device.type if second is None else pair_type(device.type, second.type)
     partition = None if second is None else member.partition
-    subject = digest or member.model.uri, type_, member.precision.value, node_kind
-    name = make_profiling_name(*subject, partition, hash_profiling_inputs(ensemble.spec, member))
+    key = digest or member.model.uri, type_, member.precision.value, partition
+    name = make_profiling_name(key, hash_profiling_inputs(ensemble.spec, member))
     placement, common_labels = ensemble.spec.placement, labels.build_common_labels(owner.name, labels.PROFILER)
     is_claimed = device.driver is not None
     # Without a Secret, the container downloads the files itself.
@@ -140,7 +137,7 @@ def build_profiling_objects(
         pins=PINS_FILE,
         claim_template=name if is_claimed else None,
     )
-    spec |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_seconds}
+    spec |= {"restartPolicy": "Never", "activeDeadlineSeconds": DEADLINE_SECONDS}
     devices = [device] if second is None else [device, second]
     annotations = placement.annotations | labels.annotate_devices(devices, [])
     annotations[labels.ROW_BYTES] = str(ensemble.spec.row_bytes)

@@ -29,9 +29,8 @@ _RESOURCES = Resources(500, PROCESSES_BYTES, 64 * MIB, gpus=(), exclusive=False,
 
 def make_transform_pod_name(spec: EnsembleSpec) -> str:
     """Return the name of the profiling pod. Ensembles share it only if all that can make it fail is equal."""
-    digest, device_type, precision, _ = get_transform_key(spec)
     terms = hash_json(dump_without_defaults(spec, include={"transforms", "inputs", "outputs", "placement"}), 8)
-    return make_profiling_name(digest, device_type, precision, "", None, terms)
+    return make_profiling_name(get_transform_key(spec), terms)
 
 
 def build_transform_profiling_objects(ensemble: InferenceEnsemble, uid: str, settings: PodSettings) -> list[Object]:

@@ -162,6 +162,22 @@ def dump_manifest_point(point: Point) -> dict[str, float]:
     return found | {name: value for name, value in optional.items() if value}
 
 
+def dump_profile_spec(profile: Profile, row_bytes: int | None) -> dict[str, Any]:
+    """Serialize a profile as the spec of a ModelProfile."""
+    spec: dict[str, Any] = {
+        "model": {"sha256": profile.digest},
+        "architecture": profile.architecture or None,
+        "engine": profile.engine or None,
+        "deviceType": profile.device_type,
+        "precision": profile.precision,
+        "partition": profile.partition and profile.partition.model_dump(mode="json", by_alias=True, exclude_none=True),
+        "rowBytes": row_bytes or None,
+        "transform": profile.transform and dump_transform_facts(profile.transform),
+        "points": [dump_manifest_point(point) for point in profile.points],
+    }
+    return {key: value for key, value in spec.items() if value is not None}
+
+
 def parse_model_profiles(documents: Iterable[ModelProfile]) -> ProfileTable:
     """Build a table from ModelProfile documents."""
     result = ProfileTable()

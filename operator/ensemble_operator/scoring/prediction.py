@@ -6,6 +6,7 @@ import glob
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from ensemble_operator.client.inference import (
@@ -25,7 +26,6 @@ from ensemble_operator.data.file_layout import Item
 from ensemble_operator.data.files import STDIN, TABLE_SUFFIXES, find_sources, save_outputs
 from ensemble_operator.data.inputs import DataOptions, read_inputs
 from ensemble_operator.data.items import list_items, to_file_inputs
-from ensemble_operator.errors import ServerRefusedError
 from ensemble_operator.messages import format_names, progress, warn
 from ensemble_operator.scoring.destination import ResultDestination
 from ensemble_runtime.config import TensorSpec
@@ -117,23 +117,13 @@ def _predict_items(server: ServedModel, inputs: Arrays, items: Sequence[Item], o
         raise DataError(f"no item could be predicted: {items[0].name}: {errors[0]}")
 
     good_rows = sorted(results)
-    result = _join_items(server, [results[row] for row in good_rows])
+    result = merge_responses([results[row] for row in good_rows], partial(stack_items, server=server))
     _warn_about_unknown_categories(result)
     bad_items = {items[row].name: errors[row] for row in sorted(errors)}
     predictions = _collect(server, result, [items[row].name for row in good_rows], bad_items)
     if destination.table is not None:
         predictions.save(destination.table)
     return predictions
-
-
-def _join_items(server: ServedModel, results: Sequence[InferenceResult]) -> InferenceResult:
-    names = results[0].outputs.keys()
-    if any(result.outputs.keys() != names for result in results):
-        raise ServerRefusedError(
-            "the responses have different outputs because some are partial; retry, or omit --members"
-        )
-    outputs = {name: stack_items(name, [result.outputs[name] for result in results], server) for name in names}
-    return merge_responses(outputs, results)
 
 
 def _collect(

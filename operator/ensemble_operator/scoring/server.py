@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
-from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.client.server import discover_model
 from ensemble_operator.local.measured_plans import load_measured_plan
@@ -61,7 +61,7 @@ def to_offline_manifest(manifest: Manifest, *, cascade: bool = True) -> Manifest
     if not cascade and spec.transforms:
         others = tuple(transform for transform in spec.transforms if transform.type != PatchCascadeOptions.type_name)
         spec = spec.model_copy(update={"transforms": others or None})
-    return _update_spec(
+    return update_spec(
         manifest,
         members=tuple(m.model_copy(update={"model": _pin(m.model, digests[m.name])}) for m in spec.members),
         combination=spec.combination.model_copy(update={"cascade": stages, "model": stacking}),
@@ -70,11 +70,6 @@ def to_offline_manifest(manifest: Manifest, *, cascade: bool = True) -> Manifest
         objective=Objective(),
         autoscaling=None,
     )
-
-
-def _update_spec(manifest: Manifest, **changes: object) -> Manifest:
-    spec = manifest.ensemble.spec.model_copy(update=changes)
-    return replace(manifest, ensemble=manifest.ensemble.model_copy(update={"spec": spec}))
 
 
 def _pin(source: ModelSource, digest: str) -> ModelSource:
@@ -96,7 +91,7 @@ def _plan_offline(manifest: Manifest, profiles: Sequence[Path]) -> tuple[Plannin
     if is_given or not is_small or plan.rate < _CHEAP_ROWS_PER_SECOND * len(plan.devices):
         return prepared, plan
     members = tuple(member.model_copy(update={"batch_sizes": (_LARGE_BATCH,)}) for member in spec.members)
-    prepared = prepare_planning(_update_spec(manifest, members=members), profiles)
+    prepared = prepare_planning(update_spec(manifest, members=members), profiles)
     return prepared, _solve(prepared)
 
 

@@ -27,8 +27,8 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(entry, default=str)
 
 
-def log_to_stderr(level: str) -> None:
-    """Send this process's logs, and those of the processes that it forks, to standard error."""
+def log_to_stderr(level: str, formatter: logging.Formatter | None = None) -> None:
+    """Send this process's logs, and those of the processes that it forks, to standard error, by default as JSON."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonFormatter())
+    handler.setFormatter(formatter or JsonFormatter())
     logging.basicConfig(level=level, handlers=[handler], force=True)

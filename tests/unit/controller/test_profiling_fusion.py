@@ -13,8 +13,8 @@ from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS, PROFILES
 from ensemble_operator.controller.profiling import ProfilingManager, ProfilingRequest
-from ensemble_operator.controller.scheduler.profiles import profiling_pod_name
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.manifests.objects import make_profiling_name
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import DeviceKind
@@ -83,7 +83,7 @@ def test_result_extends_the_profile_and_keeps_its_uri(waiting):
     points = [{"batchSize": 1, "seconds": 1e-4, "memoryMib": 1}, {"batchSize": 64, "seconds": 1e-3, "memoryMib": 1}]
     spec = {"model": {"sha256": DIGEST}, "deviceType": "cpu-1", "points": points}
     notes = {"annotations": {"ensembles.dev/uri": URI}}
-    cache.observe(PROFILES, make_object("ModelProfile", profiling_pod_name(WANT), metadata=notes, spec=spec))
+    cache.observe(PROFILES, make_object("ModelProfile", make_profiling_name(WANT), metadata=notes, spec=spec))
     found = {"digest": DIGEST, "deviceType": "cpu-1", "precision": "FP32", "architecture": "1" * 16}
     message = pack([found | {"batchSize": 1, "seconds": 1e-4, "memoryBytes": 2**20, "furtherSeconds": 3e-5}])
     ended = {"name": "runtime", "state": {"terminated": {"exitCode": 0, "message": message}}}

@@ -210,7 +210,7 @@ def test_profiling_pod_name_depends_on_its_subject() -> None:
 
     assert name(digest="a" * 64) == name(digest="a" * 64, of=other)
     pair = name(digest="a" * 64, second=cpu("cpu1"))
-    assert len({name(digest="a" * 64), name(), name(digest="a" * 64, node_kind="m5.large"), pair}) == 4
+    assert len({name(digest="a" * 64), name(), pair}) == 3
 
 
 def test_a_member_is_measured_as_it_is_served() -> None:

@@ -121,15 +121,9 @@ class RowSizes:
         return RowSize(size, frozenset(one for one in digests if self._oldest.get((namespace, one), size) != size))
 
 
-def profiling_pod_name(key: ProfileKey, variant: str = "") -> str:
-    """Return the name of the pod that measures a profile. `variant` distinguishes different profiling inputs."""
-    model, device_type, precision, partition = key
-    return make_profiling_name(model, device_type, precision, "", partition, variant)
-
-
 def model_profile_name(key: ProfileKey, row_bytes: int | None) -> str:
     """Return the name of the ModelProfile for this row size, which is None for profiles of the first release."""
-    return profiling_pod_name(key, "" if row_bytes is None else f"{row_bytes}B")
+    return make_profiling_name(key, "" if row_bytes is None else f"{row_bytes}B")
 
 
 def find_missing_profiles(
@@ -163,7 +157,7 @@ def find_missing_profiles(
             profile = table.get(digest, type_, member.precision.value, partition) if digest else None
             if profile is None or not any(p.batch_size in member.batch_sizes for p in profile.points):
                 key = (digest or member.model.uri, type_, member.precision.value, partition)
-                name = profiling_pod_name(key, hash_profiling_inputs(spec, member))
+                name = make_profiling_name(key, hash_profiling_inputs(spec, member))
                 pod = pods.get(name)
                 pool = awaited_pool(pod) if pod is not None else None
                 problem = pod.problem if pod is not None and pool is None else None
@@ -306,7 +300,7 @@ def find_missing_fusion_costs(
     for key in add_missing_fusion_costs(spec, digests, devices, (), known):
         selected = (member for member in spec.members if digests[member.name] == key.digest)
         member = next(member for member in selected if member.precision == key.precision)
-        name = profiling_pod_name(key.key, hash_profiling_inputs(spec, member))
+        name = make_profiling_name(key.key, hash_profiling_inputs(spec, member))
         one = MissingProfile(key.key, member.name, None, failures.get(name), name in pods, pod=name, known=key.known)
         found.append(one)
     return tuple(found)

@@ -68,7 +68,7 @@ def assign_transform_cores(
     if cores is None:
         usable = [node for node in nodes if explain_unschedulable(node, demand.constraints) is None]
         held = max((pod.transform.cores for pod in pods if pod.serving and pod.transform), default=0)
-        cores = _choose_cores(demand, problem, get_device_limit(demand.spec, problem, max_devices), usable, held)
+        cores = _choose_cores(problem, get_device_limit(demand.spec, problem, max_devices), usable, held)
     return replace(problem, transform=replace(stage, cores=cores))
 
 
@@ -86,7 +86,7 @@ def _find_running_cores(
     return None
 
 
-def _choose_cores(demand: Demand, problem: Problem, devices: int, nodes: Sequence[Node], held: int) -> int:
+def _choose_cores(problem: Problem, devices: int, nodes: Sequence[Node], held: int) -> int:
     """Return the cores that keep up with the members, as far as a node has them.
 
     Args:

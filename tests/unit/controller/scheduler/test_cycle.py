@@ -10,8 +10,7 @@ from ensemble_operator.controller.decision import (
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES
 from ensemble_operator.controller.scheduler.cycle import Scheduler
-from ensemble_operator.controller.scheduler.profiles import profiling_pod_name
-from ensemble_operator.manifests.objects import Owner
+from ensemble_operator.manifests.objects import Owner, make_profiling_name
 from ensemble_operator.manifests.profiling import build_profiling_objects
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.revision import RolloutFailure, build_controller_revision, hash_desired_spec
@@ -812,9 +811,9 @@ def test_other_partition_objective_needs_a_new_profile(scheduler):
     assert missing.key[-1] == MEMORY
     quick = Partition(objective=PartitionObjective.LATENCY)
     assert (
-        profiling_pod_name(missing.key)
-        != profiling_pod_name((*missing.key[:3], quick))
-        != profiling_pod_name((*missing.key[:3], None))
+        make_profiling_name(missing.key)
+        != make_profiling_name((*missing.key[:3], quick))
+        != make_profiling_name((*missing.key[:3], None))
     )
 
     pair["spec"]["partition"] = {"objective": "Memory", "latencyMs": 50}
