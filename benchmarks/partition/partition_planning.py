@@ -20,7 +20,7 @@ from benchmarks.partition.recurrent_models import Recurrent, models
 from ensemble_runtime.config import Device, DeviceKind, Partition, PartitionObjective
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.graph import Graph, parse_graph
-from ensemble_runtime.partition.planning import Candidate, CostModel, chunk_lengths, plan_partition
+from ensemble_runtime.partition.planning import Candidate, CostModel, choose_plan, chunk_lengths, measure_variants
 from ensemble_runtime.partition.schedule import (
     SCARCE,
     Schedule,
@@ -111,7 +111,9 @@ def _times(model: Recurrent, graph: Graph, effort: Effort) -> tuple[float, float
     predicted, measured = [], []
     try:
         for _ in range(effort.rounds):
-            choice = plan_partition(graph, Partition(objective=LATENCY), CostModel((first, second)), chart=False).choice
+            cost_model = CostModel((first, second))
+            variants = measure_variants(graph, cost_model)
+            choice = choose_plan(variants, Partition(objective=LATENCY), cost_model, chart=False).choice
             predicted.append(choice.schedule.makespan)
             os.sched_setaffinity(0, first.cores)
             measured.append(_measured(choice, (first, second), rows, effort.seconds))

@@ -12,7 +12,9 @@ import onnx
 from onnx import numpy_helper
 from onnx.backend.test.case import node as node_cases
 
+from ensemble_runtime.config import Partition
 from ensemble_runtime.partition.graph import Graph, Placement
+from ensemble_runtime.partition.planning import CostModel, PartitionPlan, choose_plan, measure_variants
 
 
 def spread(graph: Graph, seed: int) -> Placement:
@@ -59,3 +61,8 @@ def with_weights(model: onnx.ModelProto, inputs: list[Any]) -> tuple[onnx.ModelP
     changed.graph.input.extend(kept)
     changed.graph.initializer.extend(numpy_helper.from_array(given[name], name) for name in sorted(weights))
     return changed, {name: value for name, value in given.items() if name not in weights}
+
+
+def plan_partition(graph: Graph, wanted: Partition, costs: CostModel, *, chart: bool = True) -> PartitionPlan:
+    """Measure a graph and find its best placement; see `measure_variants` and `choose_plan`."""
+    return choose_plan(measure_variants(graph, costs), wanted, costs, chart=chart)

@@ -108,17 +108,23 @@ def find_working_length(model: Model, inputs: Sequence[TensorSpec], preferred: i
     maximum = max((spec.max_length for spec in inputs if not spec.fixed), default=0)
     length, random = preferred, np.random.default_rng(0)
     while maximum:
-        try:
-            model.predict([random_rows(spec, 1, length, random) for spec in inputs])
-        except Exception as error:
-            if is_out_of_memory(error):
-                raise
-        else:
+        rows = [random_rows(spec, 1, length, random) for spec in inputs]
+        if try_predict(model, rows) is not None:
             return length
         if length >= maximum:
             return preferred
         length = min(maximum, 4 * length)
     return preferred
+
+
+def try_predict(model: Model, rows: Sequence[Array]) -> list[Array] | None:
+    """Return a copy of the model's outputs, or None if it fails; warm-up reports failures."""
+    try:
+        return [result.copy() for result in model.predict(rows)]
+    except Exception as error:
+        if is_out_of_memory(error):
+            raise
+        return None
 
 
 def random_rows(spec: TensorSpec, rows: int, length: int, random: np.random.Generator) -> Array:

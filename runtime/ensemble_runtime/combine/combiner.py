@@ -100,7 +100,6 @@ class Combiner:
         self.streaming = accumulators.streaming
         """Whether rows are accumulated as they arrive."""
         self._completions = CompletionTracker(arena, accumulators)
-        self._status = arena.status.reshape(-1).data
         requests = arena.requests
         self._remaining, self._shadow_remaining = requests.remaining.data, requests.shadow_remaining.data
         self._base, self._row_count = requests.base.data, requests.row_count.data

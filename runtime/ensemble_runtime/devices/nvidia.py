@@ -204,9 +204,9 @@ def _query_gpu(index: int) -> _PhysicalGpu | None:
         if mode == pynvml.NVML_COMPUTEMODE_PROHIBITED:
             logger.warning("skipping GPU %d: its compute mode is Prohibited", index)
             return None
-        bus, instances = _decode(pynvml.nvmlDeviceGetPciInfo(handle).busId).upper(), _mig_instances(handle)
+        bus, instances = pynvml.nvmlDeviceGetPciInfo(handle).busId.upper(), _mig_instances(handle)
         parts = [handle] if instances is None else instances
-        uuids = [_decode(pynvml.nvmlDeviceGetUUID(part)) for part in (handle, *(instances or ()))]
+        uuids = [pynvml.nvmlDeviceGetUUID(part) for part in (handle, *(instances or ()))]
         exclusive = mode in _EXCLUSIVE_MODES and not _MPS_CONTROL.exists()
         devices = (_with_versions(_query_device(part, bus, exclusive=exclusive), handle) for part in parts)
         return _PhysicalGpu(bus, tuple(uuids), tuple(devices))
@@ -255,8 +255,8 @@ def _mig_instances(handle: Any) -> list[Any] | None:
 def _query_device(part: Any, bus: str, *, exclusive: bool) -> Gpu:
     free = _free_bytes(part)
     return Gpu(
-        uuid=_decode(pynvml.nvmlDeviceGetUUID(part)),
-        product=device_type(_decode(pynvml.nvmlDeviceGetName(part))),
+        uuid=pynvml.nvmlDeviceGetUUID(part),
+        product=device_type(pynvml.nvmlDeviceGetName(part)),
         pci_bus_id=bus,
         free_bytes=resources.available_memory() if free is None else free,
         integrated=free is None,
@@ -267,7 +267,7 @@ def _query_device(part: Any, bus: str, *, exclusive: bool) -> Gpu:
 
 def _with_versions(gpu: Gpu, handle: Any) -> Gpu:
     with suppress(pynvml.NVMLError):  # they serve only diagnostics
-        gpu = replace(gpu, driver=_decode(pynvml.nvmlSystemGetDriverVersion()))
+        gpu = replace(gpu, driver=pynvml.nvmlSystemGetDriverVersion())
         gpu = replace(gpu, capability="{}.{}".format(*pynvml.nvmlDeviceGetCudaComputeCapability(handle)))
     return gpu
 
@@ -278,7 +278,3 @@ def _free_bytes(part: Any) -> int | None:
         return int(pynvml.nvmlDeviceGetMemoryInfo(part).free)
     except pynvml.NVMLError_NotSupported:
         return None
-
-
-def _decode(value: str | bytes) -> str:
-    return value.decode() if isinstance(value, bytes) else value

@@ -53,6 +53,26 @@ def core_quota(root: Path = Path("/")) -> float:
     return quota
 
 
+def read_process_memory(process: int | str = "self") -> dict[str, int]:
+    """Return the sizes in /proc/PROCESS/status, in bytes.
+
+    Raises:
+        OSError: The process no longer exists.
+    """
+    sizes = {}
+    for line in Path(f"/proc/{process}/status").read_text().splitlines():
+        name, _, value = line.partition(":")
+        if value.endswith(" kB"):
+            sizes[name] = int(value.split()[0]) * 1024
+    return sizes
+
+
+def reset_peak_memory(process: int | str = "self") -> None:
+    """Reset a process's peak resident size. Where the kernel does not allow that, the earlier peak still counts."""
+    with suppress(OSError):
+        Path(f"/proc/{process}/clear_refs").write_text("5")
+
+
 def _cgroup_directories(root: Path, controller: str) -> Iterator[Path]:
     """Yield the directories of this process's cgroup and its ancestors for one controller.
 

@@ -150,11 +150,10 @@ def compile_session(
         "ENABLE_CPU_PINNING": False,
     }
     if (blob := target.artifacts.read(engine)) is not None:
-        # Mapped weights are shared by all cells of the member. Older releases only read streams.
-        can_map = int(ov.__version__[:4]) >= 2026
-        content = ov.Tensor(np.frombuffer(blob, np.uint8), shared_memory=True) if can_map else bytes(blob)
+        # Mapped weights are shared by all cells of the member.
+        content = ov.Tensor(np.frombuffer(blob, np.uint8), shared_memory=True)
         with contextlib.suppress(RuntimeError):  # OpenVINO rejects the entry, which the new compilation replaces
-            return OpenVinoSession(_core().import_model(content, "CPU", settings), content if can_map else blob)
+            return OpenVinoSession(_core().import_model(content, "CPU", settings), content)
     target.require_memory(2)
     if (source := read_source()) is None:
         return None

@@ -10,8 +10,7 @@ from itertools import combinations
 
 import numpy as np
 
-from ensemble_runtime.combine.rules.base import ALL_ROWS, Array, combine_at_once
-from ensemble_runtime.combine.rules.registry import make_accumulator
+from ensemble_runtime.combine.rules.base import Array
 from ensemble_runtime.config import Combination
 from ensemble_runtime.evaluation.metrics import Metric
 
@@ -33,13 +32,6 @@ class MemberOutputs:
     """(members, rows, *shape)."""
     weights: tuple[float, ...]
     combination: Combination
-
-    def combine(self) -> Array:
-        """Return the predictions of the full ensemble."""
-        accumulator = make_accumulator(self.combination, self.weights, self.values.dtype)
-        predictions = np.empty(self.values.shape[1:], self.values.dtype)
-        combine_at_once(accumulator, predictions, ALL_ROWS, list(self.values))
-        return predictions
 
 
 def find_frontier(

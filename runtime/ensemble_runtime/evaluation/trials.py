@@ -21,7 +21,7 @@ from ensemble_runtime.config import Device, DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.config.calibration import TensorRange
 from ensemble_runtime.config.member import Engines
 from ensemble_runtime.devices.binding import thread_count
-from ensemble_runtime.devices.resources import trim_heap
+from ensemble_runtime.devices.resources import read_process_memory, trim_heap
 from ensemble_runtime.engines.guard import unwrap_engine
 from ensemble_runtime.errors import DataError, EnsembleError
 from ensemble_runtime.members.loader import load_member
@@ -29,7 +29,6 @@ from ensemble_runtime.profiling.processes import (
     GpuMemoryMeter,
     MeasuringProcess,
     import_libraries,
-    read_process_memory,
     wait_for_messages,
 )
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path

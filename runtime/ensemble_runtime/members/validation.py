@@ -14,7 +14,14 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.checks import find_working_length, is_out_of_memory, make_plausible, random_rows, warm_up
+from ensemble_runtime.backends.checks import (
+    find_working_length,
+    is_out_of_memory,
+    make_plausible,
+    random_rows,
+    try_predict,
+    warm_up,
+)
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.compare.outputs import measure_scales, relative_difference
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
@@ -80,7 +87,7 @@ def _is_single_row_slow(model: Model, inputs: Sequence[TensorSpec]) -> bool:
     random = np.random.default_rng(1)
     row = [random_rows(spec, 1, _PROBE_LENGTH, random) for spec in inputs]
     started = time.thread_time()  # excludes the members that load on the same core
-    outputs = _try_predict(model, row)
+    outputs = try_predict(model, row)
     is_slow = time.thread_time() - started >= _SLOW_ROW_SECONDS
     return is_slow and outputs is not None and all(values.shape[:1] == (1,) for values in outputs)
 
@@ -88,12 +95,12 @@ def _is_single_row_slow(model: Model, inputs: Sequence[TensorSpec]) -> bool:
 def _probe_row_independence(member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device) -> Model:
     random, length = np.random.default_rng(1), find_working_length(model, inputs, _PROBE_LENGTH)
     row, other = ([random_rows(spec, 1, length, random) for spec in inputs] for _ in range(2))
-    alone = _try_predict(model, row)
+    alone = try_predict(model, row)
     if alone is None:
         return _with_traced_batch_size(member, model, row)
     if len(alone[0]) != 1:
         return model  # the first axis is not the batch axis; warm-up reports this
-    pair = _try_predict(model, _concatenate(other, row))
+    pair = try_predict(model, _concatenate(other, row))
     if pair is None or any(len(result) != 2 for result in pair):
         logger.warning(
             "member '%s' accepts single rows only; for larger batches export it with a dynamic batch axis",
@@ -102,7 +109,7 @@ def _probe_row_independence(member: Member, model: Model, inputs: Sequence[Tenso
         return FixedBatchModel(model, 1)
     tolerance = _tolerance(member, device)
     scales = measure_scales([pair], tolerance)
-    again = relative_difference(alone, _try_predict(model, row) or alone, tolerance, scales)
+    again = relative_difference(alone, try_predict(model, row) or alone, tolerance, scales)
     if member.dropout:
         if not again:
             logger.warning("member '%s' has `dropout: true`, but its output for one row does not vary", member.name)
@@ -122,7 +129,7 @@ def _probe_row_independence(member: Member, model: Model, inputs: Sequence[Tenso
     )
     if found[0] <= tolerance:
         return model
-    second = _try_predict(model, other)
+    second = try_predict(model, other)
     is_constant = second is not None and relative_difference(alone, second, tolerance, scales) <= tolerance
     logger.warning(
         "member '%s': a row's output depends on the other rows of the batch, by %.1f%% next to %s rows, so rows run "
@@ -147,7 +154,7 @@ def _predict_with_neighbors(
         neighbors["extreme"] = _extreme_row(row, device)
     for kind, others in neighbors.items():
         neighbor = [make_plausible(spec.name, values) for spec, values in zip(inputs, others, strict=True)]
-        result = _try_predict(model, _concatenate(row, neighbor))
+        result = try_predict(model, _concatenate(row, neighbor))
         if result is not None and all(len(values) == 2 for values in result):
             yield kind, 0, result
 
@@ -168,16 +175,6 @@ def _extreme_row(row: _Batch, device: Device) -> _Batch:
     return found
 
 
-def _try_predict(model: Model, rows: _Batch) -> _Batch | None:
-    """Return a copy of the model's outputs, or None if it fails; warm-up reports failures."""
-    try:
-        return [result.copy() for result in model.predict(rows)]
-    except Exception as error:
-        if is_out_of_memory(error):
-            raise
-        return None
-
-
 def _concatenate(*parts: _Batch) -> _Batch:
     return [np.concatenate(values) for values in zip(*parts, strict=True)]
 
@@ -185,7 +182,7 @@ def _concatenate(*parts: _Batch) -> _Batch:
 def _with_traced_batch_size(member: Member, model: Model, row: _Batch) -> Model:
     """Wrap the model for the batch size that it was traced with, if one is found."""
     for size in _TRACED_BATCH_SIZES:
-        result = _try_predict(model, [np.repeat(values, size, axis=0) for values in row])
+        result = try_predict(model, [np.repeat(values, size, axis=0) for values in row])
         if result is not None and all(len(values) == size for values in result):
             logger.warning(
                 "member '%s' accepts batches of %d rows only, so smaller ones are padded; export it with a dynamic "
@@ -273,7 +270,7 @@ def _length_hint(inputs: Sequence[TensorSpec], longest: int | None) -> str:
 
 def _accepts_length(model: Model, inputs: Sequence[TensorSpec], length: int) -> bool:
     random = np.random.default_rng(0)
-    return _try_predict(model, [random_rows(spec, 1, length, random) for spec in inputs]) is not None
+    return try_predict(model, [random_rows(spec, 1, length, random) for spec in inputs]) is not None
 
 
 def check_device(

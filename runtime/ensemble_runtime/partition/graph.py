@@ -17,7 +17,7 @@ from onnx import helper, numpy_helper
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.backends.onnx.graph import RANDOM_OPS, node_subgraphs
+from ensemble_runtime.backends.onnx.graph import RANDOM_OPS, find_required_nodes, node_inputs, node_subgraphs
 from ensemble_runtime.errors import ModelInvalidError
 
 Shapes = Mapping[str, tuple[int, ...]]
@@ -276,15 +276,6 @@ class Graph:
             for operator in self.operators
         }
 
-    @cached_property
-    def successors(self) -> Mapping[str, tuple[str, ...]]:
-        """The distinct successors of each operator."""
-        found: dict[str, list[str]] = {operator.name: [] for operator in self.operators}
-        for name, before in self.predecessors.items():
-            for other in before:
-                found[other].append(name)
-        return {name: tuple(after) for name, after in found.items()}
-
 
 @dataclass(frozen=True)
 class Placement:
@@ -333,15 +324,6 @@ def parse_graph(model: onnx.ModelProto, shapes: Shapes, weights: Iterable[onnx.T
     )
 
 
-def node_inputs(node: onnx.NodeProto) -> Iterator[str]:
-    """Yield the names that a node reads from the enclosing graph, including those that its nested graphs capture."""
-    yield from (name for name in node.input if name)
-    for body in node_subgraphs(node):
-        inner = {x.name for x in (*body.input, *body.initializer)} | {y for x in body.node for y in x.output}
-        yield from (name for x in body.node for name in node_inputs(x) if name not in inner)
-        yield from (x.name for x in body.output if x.name not in inner)
-
-
 def _to_operator(node: onnx.NodeProto, weights: Mapping[str, int]) -> Operator:
     read = tuple(dict.fromkeys(node_inputs(node)))
     return Operator(
@@ -372,21 +354,12 @@ def _normalize_model(
     constants = {node.output[0]: value for node in graph.node if (value := _constant_value(node)) is not None}
     dense = map(_to_dense, graph.sparse_initializer)
     weights = {x.name: x for x in chain(graph.initializer, constants.values(), dense, further)}
-    nodes = [node for node in _live_nodes(graph) if not (node.op_type == "Constant" and node.output[0] in constants)]
+    required = find_required_nodes([output.name for output in graph.output], graph.node)
+    nodes = [node for node in required if not (node.op_type == "Constant" and node.output[0] in constants)]
     stripped, large = _strip_large_weights(model, nodes, weights)
     for node, name in zip(stripped.graph.node, _unique_names(nodes), strict=True):
         node.name = name
     return stripped, large, {name: _weight_bytes(x) for name, x in weights.items()}
-
-
-def _live_nodes(graph: onnx.GraphProto) -> list[onnx.NodeProto]:
-    wanted = {x.name for x in graph.output}
-    found = []
-    for node in reversed(graph.node):
-        if wanted.intersection(node.output):
-            wanted.update(node_inputs(node))
-            found.append(node)
-    return found[::-1]
 
 
 def _constant_value(node: onnx.NodeProto) -> onnx.TensorProto | None:

@@ -7,7 +7,6 @@ subprocess must start from the same footprint.
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
@@ -15,12 +14,12 @@ from pathlib import Path
 
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.devices.binding import reclaim_cores, release_cores
+from ensemble_runtime.devices.resources import read_process_memory, reset_peak_memory
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.profiling.processes import (
     GpuMemoryMeter,
     MeasuringProcess,
     import_libraries,
-    read_process_memory,
 )
 
 _POLL_SECONDS = 0.02
@@ -113,7 +112,7 @@ def _peak_host_bytes(process: int) -> int:
         with contextlib.suppress(OSError, KeyError):  # the process has exited
             found = read_process_memory(one)
             anonymous += found["RssAnon"] + max(0, found["VmHWM"] - found["VmRSS"])
-            _reset_peak(one)
+            reset_peak_memory(one)
             shared |= dict(_memfd_sizes(Path(f"/proc/{one}/fd").iterdir()))
     return anonymous + sum(shared.values())
 
@@ -124,11 +123,6 @@ def _child_pids(process: int) -> list[int]:
         for thread in Path(f"/proc/{process}/task").iterdir():
             found += map(int, (thread / "children").read_text().split())
     return found
-
-
-def _reset_peak(process: int) -> None:
-    with contextlib.suppress(OSError):  # if this is denied, the peak is never reset
-        Path(f"/proc/{process}/clear_refs").write_text("5")
 
 
 def _memfd_sizes(descriptors: Iterable[Path]) -> Iterable[tuple[int, int]]:
@@ -144,7 +138,7 @@ def _load_and_predict(pipe: Connection, cell: PartitionedCell) -> None:
     name, first = cell.member.name, cell.devices[0]
     left = release_cores(first, cell.devices[1])
     import_libraries(cell.member)
-    pipe.send(0 if first.kind is DeviceKind.GPU else read_process_memory(os.getpid())["RssAnon"])
+    pipe.send(0 if first.kind is DeviceKind.GPU else read_process_memory()["RssAnon"])
     from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
 
     specs = cell.inputs, cell.outputs

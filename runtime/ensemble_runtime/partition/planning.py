@@ -196,11 +196,6 @@ class CostModel:
         return not self.simulated and all(device.kind is DeviceKind.CPU for device in self.devices)
 
 
-def plan_partition(graph: Graph, wanted: Partition, costs: CostModel, *, chart: bool = True) -> PartitionPlan:
-    """Measure a graph and find its best placement; see `measure_variants` and `choose_plan`."""
-    return choose_plan(measure_variants(graph, costs), wanted, costs, chart=chart)
-
-
 def choose_plan(
     variants: Sequence[GraphVariant], wanted: Partition, costs: CostModel, *, chart: bool = True
 ) -> PartitionPlan:

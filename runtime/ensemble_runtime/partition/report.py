@@ -44,6 +44,7 @@ from ensemble_runtime.partition.planning import (
 from ensemble_runtime.partition.schedule import SCARCE, Schedule
 from ensemble_runtime.partition.search import NoScheduleError
 from ensemble_runtime.partition.trial import are_pinned_cpus, time_multithreaded, time_partitioned
+from ensemble_runtime.profiling.processes import read_free_bytes
 from ensemble_runtime.storage.cache import fetch
 
 logger = logging.getLogger(__name__)
@@ -81,12 +82,12 @@ def report_partitions(
     if gpu is not None:
         bind(gpu)
         release_cores(gpu, request.devices[1])
-        before = _free_bytes(gpu)
+        before = read_free_bytes(gpu)
     if request.devices[1].kind is not DeviceKind.CPU:
         raise ManifestError(f"{request.devices[1].name}: the second device must be a CPU set")
     costs = CostModel(request.devices, request.simulated)
     if gpu is not None:  # this process now has a CUDA context, as a worker will
-        costs.budget = min(costs.budget, _free_bytes(gpu))
+        costs.budget = min(costs.budget, read_free_bytes(gpu))
     for rows in request.batch_sizes:
         graph = parse_graph(model, _input_shapes(model, request, rows))
         try:
@@ -97,7 +98,7 @@ def report_partitions(
             logger.warning("%s rows: %s; larger batches are not measured", rows, error)
             return
         # With all sessions closed, the memory still in use is the per-process CUDA context.
-        fixed = max(0, before - _free_bytes(gpu)) if gpu is not None else 0
+        fixed = max(0, before - read_free_bytes(gpu)) if gpu is not None else 0
         record = plan_record(planned, wanted, request.devices, chart=request.chart)
         if ran is not None:
             record["measuredMs"] = 1000 * ran
@@ -243,12 +244,6 @@ def _profile_fields(request: PartitionRequest, fixed: int, served: tuple[float, 
         "memoryBytes": schedule.scarce_bytes + fixed,
         "secondBytes": schedule.other_bytes + PROCESS_BYTES * uses_second_device,
     }
-
-
-def _free_bytes(gpu: Device) -> int:
-    from ensemble_runtime.devices import nvidia  # NVML bindings are optional
-
-    return nvidia.find_gpu(str(gpu.uuid)).free_bytes
 
 
 def plan_record(

@@ -16,8 +16,8 @@ import onnx
 from onnx import helper, numpy_helper
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.onnx.graph import get_attribute
-from ensemble_runtime.partition.graph import Graph, Placement, node_inputs, parse_graph
+from ensemble_runtime.backends.onnx.graph import get_attribute, node_inputs
+from ensemble_runtime.partition.graph import Graph, Placement, parse_graph
 
 
 @dataclass(frozen=True)

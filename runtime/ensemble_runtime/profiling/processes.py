@@ -22,7 +22,12 @@ from ensemble_runtime.backends.checks import classify_errors
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.sizes import input_mirror_bytes
 from ensemble_runtime.devices.binding import bind
-from ensemble_runtime.devices.resources import available_memory, retain_freed_memory
+from ensemble_runtime.devices.resources import (
+    available_memory,
+    read_process_memory,
+    reset_peak_memory,
+    retain_freed_memory,
+)
 from ensemble_runtime.engines.fusion.group import MAX_SMALL_GROUP_BYTES, FusionGroup
 from ensemble_runtime.engines.tuning_cache import CACHE_BYTES, TextStore, TuningCache
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
@@ -376,8 +381,7 @@ class _CpuMemoryMeter:
     """Measures the peak growth of this process's anonymous memory."""
 
     def __init__(self) -> None:
-        with contextlib.suppress(OSError):  # if this is not permitted, the peak during imports counts too
-            Path("/proc/self/clear_refs").write_text("5")  # resets the peak resident size
+        reset_peak_memory()
         self._baseline = read_process_memory()["RssAnon"]
 
     def peak_bytes(self) -> int:
@@ -392,8 +396,8 @@ class GpuMemoryMeter:
     """Measures the drop in a GPU's free memory, including what the allocators of torch and ONNX Runtime cache."""
 
     def __init__(self, device: Device) -> None:
-        self._uuid = str(device.uuid)
-        self._before = self._free_bytes()
+        self._device = device
+        self._before = read_free_bytes(self._device)
         self._context = 0
 
     def begin(self, shared_bytes: int = 0) -> Self:
@@ -407,30 +411,18 @@ class GpuMemoryMeter:
 
     def peak_bytes(self) -> int:
         """Return the drop in free memory since the meter was created."""
-        return max(0, self._before - self._free_bytes())
+        return max(0, self._before - read_free_bytes(self._device))
 
     def extra_fields(self) -> dict[str, int]:
         """Return the other memory fields of a record: no baseline, and the size of the CUDA context."""
         return {"baselineBytes": 0, "contextBytes": self._context}
 
-    def _free_bytes(self) -> int:
-        from ensemble_runtime.devices import nvidia  # lazy: the bindings are optional
 
-        return nvidia.find_gpu(self._uuid).free_bytes
+def read_free_bytes(gpu: Device) -> int:
+    """Return the free memory of a GPU."""
+    from ensemble_runtime.devices import nvidia  # NVML bindings are optional
 
-
-def read_process_memory(process: int | str = "self") -> dict[str, int]:
-    """Return the sizes in /proc/PROCESS/status, in bytes.
-
-    Raises:
-        OSError: The process no longer exists.
-    """
-    sizes = {}
-    for line in Path(f"/proc/{process}/status").read_text().splitlines():
-        name, _, value = line.partition(":")
-        if value.endswith(" kB"):
-            sizes[name] = int(value.split()[0]) * 1024
-    return sizes
+    return nvidia.find_gpu(str(gpu.uuid)).free_bytes
 
 
 def import_libraries(member: Member) -> None:

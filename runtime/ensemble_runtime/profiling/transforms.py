@@ -10,7 +10,6 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import cycle, islice
@@ -22,7 +21,7 @@ import numpy as np
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE, TransformProfileRequest
 from ensemble_runtime.config.transforms.spec import list_transform_files
-from ensemble_runtime.devices.resources import trim_heap
+from ensemble_runtime.devices.resources import read_process_memory, reset_peak_memory, trim_heap
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, take_row
@@ -59,7 +58,7 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
         for key, source in sources.items()
     }
     given = None if request.data is None else _read_items(request.data)
-    before = _read_memory("VmRSS")
+    before = read_process_memory()["VmRSS"]
     chain = load_chain(request, files, example_shape=request.item_shape)
 
     if given is None:
@@ -73,7 +72,7 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
         "digest": request.digest,
         "deviceType": TRANSFORM_DEVICE_TYPE,
         "precision": Precision.FP32.value,
-        "memoryBytes": max(0, _read_memory("VmHWM") - before),
+        "memoryBytes": max(0, read_process_memory()["VmHWM"] - before),
         "transform": facts | ({} if measurement.rows is None else {"rowsPerItem": measurement.rows}),
     }
     return [
@@ -96,7 +95,8 @@ def _measure_example(chain: Chain, members: int) -> _Measurement:
     try:
         item = make_example_item(chain)
         if item is not None:
-            _reset_peak_memory()
+            trim_heap()
+            reset_peak_memory()  # the memory that generating the item took does not count
             return _measure(chain, [item], members, f"a synthetic item ({_describe_item(chain, item)})")
         reason = "its input is a file"
     except (InvalidItemError, TransformError) as error:  # real items and outputs may work all the same
@@ -195,16 +195,3 @@ def _describe_item(chain: Chain, item: Tensors) -> str:
         extent = f"{' x '.join(map(str, shape))}, " if shape else ""
         return f"{extent}a file of {math.ceil(values.nbytes / 1024):,} KiB"
     return f"'{spec.name}' of shape {list(values.shape)}"
-
-
-def _reset_peak_memory() -> None:
-    """Forget the memory that making up an item took. Where the kernel does not allow that, it counts too."""
-    trim_heap()
-    with suppress(OSError):
-        Path("/proc/self/clear_refs").write_text("5")
-
-
-def _read_memory(field: str) -> int:
-    """Return a field of this process's status, in bytes."""
-    lines = Path("/proc/self/status").read_text().splitlines()
-    return next(int(line.split()[1]) * 1024 for line in lines if line.startswith(f"{field}:"))

@@ -34,6 +34,16 @@ def has_bytes(path: Path, *markers: bytes) -> bool:
     return any(_find_bytes(path, identify_content(path), marker) for marker in markers)
 
 
+def has_marker(model: bytes | str, *markers: bytes) -> bool:
+    """Like `has_bytes`, for a serialized model or its path."""
+    if isinstance(model, bytes):
+        return any(marker in model for marker in markers)
+    try:
+        return has_bytes(Path(model), *markers)
+    except (ValueError, OSError):  # creating the session reports an unreadable file
+        return False
+
+
 def identify_content(path: Path) -> Hashable:
     """Return a key under which this process may remember the result of reading a large file."""
     status = path.stat()

@@ -37,8 +37,9 @@ def spread(graph: Graph, seed: int) -> Placement:
         name = rng.choice(sorted(name for name, count in waiting.items() if not count))
         del waiting[name]
         order.append(name)
-        for after in graph.successors[name]:
-            waiting[after] -= 1
+        for after in waiting:
+            if name in graph.predecessors[after]:
+                waiting[after] -= 1
     return Placement({name: rng.randrange(2) for name in order}, tuple(order))
 
 

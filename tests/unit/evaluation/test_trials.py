@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from ensemble_runtime.devices.resources import read_process_memory
 from ensemble_runtime.evaluation import trials
 from ensemble_runtime.evaluation.trials import _time_warm_rows
-from ensemble_runtime.profiling.processes import read_process_memory
 from support.evaluation import make_config
 
 

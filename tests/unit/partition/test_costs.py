@@ -10,11 +10,12 @@ from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, Mod
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.partition.graph import Graph, parse_graph
 from ensemble_runtime.partition.measure import measure_links, measure_operators
-from ensemble_runtime.partition.planning import CostModel, chunk_lengths, plan_partition
+from ensemble_runtime.partition.planning import CostModel, chunk_lengths
 from ensemble_runtime.partition.report import report_partitions
 from ensemble_runtime.partition.rewrite import select_splits, split_recurrent
 from ensemble_runtime.partition.schedule import Link, SimulatedGpu, build_problem, workspace_bytes
 from ensemble_runtime.partition.search import NoScheduleError
+from support.partitions import plan_partition
 
 pytestmark = pytest.mark.lengthy
 

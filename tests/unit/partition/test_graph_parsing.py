@@ -41,7 +41,7 @@ def test_graph_has_shapes_sizes_and_edges() -> None:
         "y": ((4, 10), 160),
     }
     assert graph.weights == {"w": 60}
-    assert graph.successors["first"] == ("left", "right")
+    assert graph.predecessors["left"] == graph.predecessors["right"] == ("first",)
     assert graph.predecessors["join"] == ("left", "right")
     assert (graph.inputs, graph.outputs) == (("x",), ("y",))
 

@@ -37,12 +37,12 @@ from ensemble_runtime.partition.planning import (
     CostModel,
     GraphVariant,
     measure_variants,
-    plan_partition,
     replan,
 )
 from ensemble_runtime.partition.report import report_partitions
 from ensemble_runtime.partition.schedule import SimulatedGpu
 from ensemble_runtime.partition.search import NoScheduleError, minimize_bytes, minimize_makespan
+from support.partitions import plan_partition
 
 pytestmark = pytest.mark.lengthy
 

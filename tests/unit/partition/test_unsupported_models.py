@@ -31,8 +31,9 @@ from ensemble_runtime.partition import partitioned_model as partitioned
 from ensemble_runtime.partition import planning
 from ensemble_runtime.partition.graph import Graph, parse_graph
 from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_split
-from ensemble_runtime.partition.planning import CostModel, plan_partition
+from ensemble_runtime.partition.planning import CostModel
 from ensemble_runtime.partition.rewrite import GraphRewriter, select_splits, split_recurrent
+from support.partitions import plan_partition
 
 pytestmark = pytest.mark.lengthy
 

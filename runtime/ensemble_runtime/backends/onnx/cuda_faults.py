@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import mmap
 from pathlib import Path
 
 import onnxruntime
+
+from ensemble_runtime.storage.external_data import has_marker
 
 _FIXED_ANTIALIASING = {b"linear": (1, 30), b"cubic": (1, 23)}
 """By mode, the first release whose antialiased Resize writes all values that its second pass reads."""
@@ -16,7 +17,7 @@ def find_faulty_operator(model: bytes | str) -> str | None:
     """Describe an operator of a serialized model, or of the model at a path, that must not run on a GPU."""
     major, minor = onnxruntime.__version__.split(".")[:2]
     faulty_modes = {mode for mode, fixed in _FIXED_ANTIALIASING.items() if (int(major), int(minor)) < fixed}
-    if not faulty_modes or not _has_marker(model):  # parsing a model needs as much memory as its weights
+    if not faulty_modes or not has_marker(model, _MARKER):  # parsing a model needs as much memory as its weights
         return None
     import onnx
 
@@ -28,13 +29,3 @@ def find_faulty_operator(model: bytes | str) -> str | None:
         if is_antialiased and get_attribute(node, "mode") in faulty_modes:
             return f"ONNX Runtime {onnxruntime.__version__} computes an antialiased Resize wrongly on a GPU"
     return None
-
-
-def _has_marker(model: bytes | str) -> bool:
-    if isinstance(model, bytes):
-        return _MARKER in model
-    try:
-        with Path(model).open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-            return content.find(_MARKER) >= 0
-    except (ValueError, OSError):  # empty or unreadable; creating the session reports that
-        return False

@@ -155,6 +155,25 @@ def walk_nodes(model: Any) -> Iterator[Any]:
             yield node
 
 
+def node_inputs(node: onnx.NodeProto) -> Iterator[str]:
+    """Yield the names that a node reads from the enclosing graph, including those that its nested graphs capture."""
+    yield from (name for name in node.input if name)
+    for body in node_subgraphs(node):
+        inner = {x.name for x in (*body.input, *body.initializer)} | {y for x in body.node for y in x.output}
+        yield from (name for x in body.node for name in node_inputs(x) if name not in inner)
+        yield from (x.name for x in body.output if x.name not in inner)
+
+
+def find_required_nodes(wanted: Iterable[str], nodes: Sequence[Any]) -> list[Any]:
+    """Return the nodes that the named tensors depend on."""
+    needed, result = set(wanted), []
+    for node in reversed(nodes):
+        if not needed.isdisjoint(node.output):
+            result.append(node)
+            needed.update(node_inputs(node))
+    return result[::-1]
+
+
 def find_lowest_precision(path: Path) -> Precision:
     """Return the lowest precision inside a model. Its inputs and outputs may be FP32 all the same."""
     model = read_graph(path)

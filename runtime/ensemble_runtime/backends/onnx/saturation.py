@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import onnxruntime
 
-from ensemble_runtime.storage.external_data import has_bytes
+from ensemble_runtime.storage.external_data import has_marker
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ def create_exact_session(model: bytes | str, options: Any, **kwargs: Any) -> Any
     Raises:
         Exception: Any error of ONNX Runtime.
     """
-    if not (_may_be_quantized(model) and has_saturating_kernels()):
+    if not (has_marker(model, *_QUANTIZED_MARKERS) and has_saturating_kernels()):
         return onnxruntime.InferenceSession(model, options, **kwargs)
 
     # ONNX Runtime's exceptions have no common base class. The last attempt raises those with another cause.
@@ -56,12 +56,6 @@ def create_exact_session(model: bytes | str, options: Any, **kwargs: Any) -> Any
         "this CPU; quantize it in the QDQ format, or with `weight_type=QuantType.QUInt8`"
     )
     return session
-
-
-def _may_be_quantized(model: bytes | str) -> bool:
-    if isinstance(model, bytes):
-        return any(marker in model for marker in _QUANTIZED_MARKERS)
-    return Path(model).is_file() and has_bytes(Path(model), *_QUANTIZED_MARKERS)
 
 
 @cache

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import faulthandler
 import logging
-import mmap
 import os
 import resource
 import signal
@@ -22,6 +21,7 @@ import onnxruntime
 
 from ensemble_runtime.backends.onnx.saturation import create_exact_session
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.storage.external_data import has_marker
 from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_parent
 
@@ -148,12 +148,4 @@ def _may_have_fp16_weights(model: bytes | str) -> bool:
 
     The child process makes the exact check in that case.
     """
-    if isinstance(model, bytes):
-        has_marker = _FP16_MARKER in model
-    else:
-        try:
-            with Path(model).open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-                has_marker = content.find(_FP16_MARKER) >= 0
-        except (ValueError, OSError):  # empty or unreadable; creating the session reports that
-            return False
-    return has_marker and ("onnx" not in sys.modules or has_fp16_weights(model))
+    return has_marker(model, _FP16_MARKER) and ("onnx" not in sys.modules or has_fp16_weights(model))

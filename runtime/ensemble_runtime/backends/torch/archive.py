@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import importlib
 import json
-import mmap
 import re
 import sys
 import zipfile
@@ -18,6 +17,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.storage.external_data import has_bytes
 
 Loaded = TypeVar("Loaded")
 _MAX_CONFIG_BYTES = 2**24
@@ -86,7 +86,8 @@ def retry_with_torchvision(path: Path, load: Callable[[], Loaded]) -> Loaded:
     except ModelInvalidError:
         raise
     except Exception as error:
-        mentions_torchvision = "torchvision" in str(error) or _contains(path, b"torchvision")
+        # An archive's list of operators is never compressed.
+        mentions_torchvision = "torchvision" in str(error) or has_bytes(path, b"torchvision")
         if "torchvision" in sys.modules or not mentions_torchvision:
             raise
         try:
@@ -94,12 +95,6 @@ def retry_with_torchvision(path: Path, load: Callable[[], Loaded]) -> Loaded:
         except ImportError:
             raise ModelInvalidError("needs operators of torchvision; install that package beside torch") from error
         return load()
-
-
-def _contains(path: Path, word: bytes) -> bool:
-    """Return whether the raw bytes of an archive contain a word. Its list of operators is never compressed."""
-    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-        return content.find(word) >= 0
 
 
 _DEFINITION = re.compile(rb"^(?=class |def )", re.MULTILINE)

@@ -16,9 +16,9 @@ import torch
 from ensemble_runtime.backends.base import Array, cast_output, match_tensors
 from ensemble_runtime.backends.checks import (
     classify_errors,
-    is_out_of_memory,
     random_rows,
     synthetic_inputs,
+    try_predict,
 )
 from ensemble_runtime.backends.torch.archive import check_script, retry_with_torchvision
 from ensemble_runtime.backends.torch.graph import (
@@ -210,12 +210,8 @@ class TorchModel:
     def _can_run(self) -> bool:
         random = np.random.default_rng(0)
         for rows in (1, 2):
-            try:
-                self.predict([random_rows(spec, rows, 32, random) for spec in self._inputs])
-            except Exception as error:
-                if is_out_of_memory(error):
-                    raise
-            else:
+            batch = [random_rows(spec, rows, 32, random) for spec in self._inputs]
+            if try_predict(self, batch) is not None:
                 return True
         return False
 

@@ -20,9 +20,11 @@ from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.onnx.graph import (
     RANDOM_OPS,
     canonicalize_names,
+    find_required_nodes,
     float_constant,
     io_names,
     learned_attributes,
+    node_inputs,
     node_subgraphs,
     read_graph_with_weights,
     remove_learned_attributes,
@@ -269,7 +271,7 @@ def stack_graphs(
         value.name: SharedTensor(f"0/{value.name}", static_info.get(value.name, StaticInfo()).dims)
         for value in graph_inputs
     }
-    nodes = _required_nodes(wanted, first.graph.node)
+    nodes = find_required_nodes(wanted, first.graph.node)
     nodes_by_output = {
         tuple(each[0].output): each for each in zip(*(model.graph.node for model in graphs), strict=True)
     }
@@ -344,7 +346,7 @@ def _stack_node(
     node = nodes[0]
     produced = [static_info.get(name, StaticInfo()) for name in node.output]
     contents = [info.content for info in produced if info.content is not None]
-    read = {name: values[name] for name in _input_names(node) if name in values}
+    read = {name: values[name] for name in node_inputs(node) if name in values}
     result: Sequence[Value]
     if learned_attributes(node):
         values |= zip(node.output, _replicate_node(builder, nodes, read, produced), strict=True)
@@ -393,12 +395,6 @@ def _copy_node(builder: GraphBuilder, node: Any, names: Mapping[str, str]) -> li
     return produced
 
 
-def _input_names(node: Any) -> set[str]:
-    """Return the names of the tensors that a node reads, including all that its subgraphs read."""
-    inner = (name for subgraph in node_subgraphs(node) for each in subgraph.node for name in _input_names(each))
-    return {*filter(None, node.input), *inner}
-
-
 def _build_model(
     builder: GraphBuilder,
     first: Any,
@@ -412,8 +408,8 @@ def _build_model(
         for i, name in enumerate(builder.unstack(output_values[value.name]) if value.name in output_values else ()):
             outputs.append(_renamed(value, f"{i}/{value.name}"))
             builder.nodes.append(helper.make_node("Identity", [name], [outputs[-1].name]))
-    nodes = _required_nodes([value.name for value in outputs], builder.nodes)
-    read = {name for node in nodes for name in _input_names(node)}
+    nodes = find_required_nodes([value.name for value in outputs], builder.nodes)
+    read = {name for node in nodes for name in node_inputs(node)}
     graph = helper.make_graph(nodes, "folds", [_renamed(value, f"0/{value.name}") for value in graph_inputs], outputs)
     model = helper.make_model(graph, opset_imports=first.opset_import, ir_version=first.ir_version)
     for name, content in builder.initializers.items():
@@ -430,16 +426,6 @@ def _write_tensor(tensor: Any, name: str, content: Array) -> None:
     tensor.name, tensor.data_type = name, helper.np_dtype_to_tensor_dtype(content.dtype)
     tensor.dims.extend(content.shape)
     tensor.raw_data = content.tobytes()
-
-
-def _required_nodes(wanted: Collection[str], nodes: Sequence[Any]) -> list[Any]:
-    """Return the nodes that the named tensors depend on."""
-    needed, result = set(wanted), []
-    for node in reversed(nodes):
-        if not needed.isdisjoint(node.output):
-            result.append(node)
-            needed |= _input_names(node)
-    return result[::-1]
 
 
 def _renamed(value: Any, name: str) -> Any:

@@ -7,7 +7,6 @@ the completion of each download, and then sets the tensor's flag.
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -23,8 +22,6 @@ from ensemble_runtime.partition.execute.second_process import FlagChannel
 from ensemble_runtime.partition.execute.sessions import AsyncRuns, make_run_callable
 from ensemble_runtime.partition.execute.shared_tensors import BindingArguments, ByteRange, HostMemory, pin_pages
 from ensemble_runtime.partition.execute.transfers import GPU, RunTransfers, TransferPlan, plan_transfers
-
-logger = logging.getLogger(__name__)
 
 Sessions = Sequence[tuple[Any, Mapping[str, str]]]
 """Each run's session, and the session's tensor names by graph tensor name."""
