@@ -15,19 +15,20 @@ from support.environments import provide_environment
 from support.testbed import images
 
 REQUIREMENT = "autogluon.tabular==1.6.3"
+OLDEST = "autogluon.tabular==1.4.0"
 TRAINING = Path(__file__).with_name("autogluon_training.py")
 IMAGE = images.with_extra("autogluon", REQUIREMENT, f"scikit-learn=={version('scikit-learn')}")
 
 
 @cache
-def provide_autogluon() -> Path:
+def provide_autogluon(requirement: str = REQUIREMENT) -> Path:
     """Return the `bin` folder of the environment. It uses the project's own torch and boosting libraries."""
-    return provide_environment(REQUIREMENT)
+    return provide_environment(requirement)
 
 
-def provide_predictor(recipe: str) -> Path:
+def provide_predictor(recipe: str, requirement: str = REQUIREMENT) -> Path:
     """Return the folder with `predictor/`, `rows.csv` and `expected.json`; see `autogluon_training`. Do not edit it."""
-    environment = provide_autogluon()
+    environment = provide_autogluon(requirement)
     key = hashlib.sha256(TRAINING.read_bytes()).hexdigest()[:10]
     parent = environment.parents[1] / f"predictors-{key}"
     parent.mkdir(exist_ok=True)

@@ -41,6 +41,7 @@ SYSTEM: Providers = {
 
 SLOW: Providers = {
     "autogluon": autogluon_predictors.provide_autogluon,
+    "autogluon-oldest": partial(autogluon_predictors.provide_autogluon, autogluon_predictors.OLDEST),
     "nnunet": provide_nnunet,
     "ultralytics": provide_exports,
     "ray": third_party.provide_ray,

@@ -13,6 +13,8 @@ from ensemble_operator.messages import format_names
 from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_runtime.config import Hosting, ModelFormat, Rule
 from ensemble_runtime.integrations.autogluon.commands import IMPORT_PREDICTOR, PredictorImportRequest
+from ensemble_runtime.integrations.autogluon.versions import read_versions
+from ensemble_runtime.versions.pins import Pins
 
 _BATCH_SIZES = [1, 32, 256]
 """Fewer than the default, because each is profiled for each fold. Trees gain from large batches."""
@@ -32,6 +34,7 @@ def import_predictor(request: ImportRequest) -> ImportedEnsemble:
     )
     (result,) = run_runtime_command(IMPORT_PREDICTOR, document)
     _report(result, request.decisions)
+    versions = read_versions(request.path)
     transform = {
         "type": "AutoGluon",
         "files": {"generator": request.pin_file(request.export_folder / result["generator"])},
@@ -42,7 +45,7 @@ def import_predictor(request: ImportRequest) -> ImportedEnsemble:
         "transforms": [transform],
         "inputs": result["inputs"],
         "outputs": result["outputs"],
-        "members": [_build_member(fold, request) for fold in result["members"]],
+        "members": [_build_member(fold, request, versions) for fold in result["members"]],
         "combination": {"rule": Rule.WEIGHTED_MEAN.value},
         "serving": {
             # A process for each fold would cost much more memory than the fold itself.
@@ -54,10 +57,10 @@ def import_predictor(request: ImportRequest) -> ImportedEnsemble:
     return ImportedEnsemble(spec)
 
 
-def _build_member(fold: Mapping[str, Any], request: ImportRequest) -> dict[str, object]:
+def _build_member(fold: Mapping[str, Any], request: ImportRequest, versions: Pins) -> dict[str, object]:
     source = request.pin_file(request.export_folder / fold["file"])
     level = {"level": fold["level"]} if fold["level"] > 1 else {}
-    model = {**source, "format": ModelFormat.AUTOGLUON.value, "allowPickle": True}
+    model = {**source, "format": ModelFormat.AUTOGLUON.value, "allowPickle": True, "trainedWith": list(versions)}
     return {"name": fold["name"], **level, "weight": fold["weight"], "batchSizes": _BATCH_SIZES, "model": model}
 
 
@@ -66,7 +69,7 @@ def _report(result: Mapping[str, Any], decisions: Decisions) -> None:
     levels = max(member["level"] for member in members)
     decisions.add(
         f"AutoGluon {result['problemType']} predictor, model {result['options']['model']}: {len(members)} members in "
-        f"{levels} stack level{'s' * (levels > 1)}, each verified against AutoGluon on {result['verifiedRows']} rows; "
+        f"{levels} stack level{'s' * (levels > 1)}, whose conversion was checked on {result['verifiedRows']} rows; "
         "override: --model NAME"
     )
     if result["unusedModels"]:
@@ -87,4 +90,5 @@ IMPORTER = Importer(
     module="autogluon",
     extra="autogluon",
     options=("--model",),
+    read_versions=read_versions,
 )

@@ -10,7 +10,7 @@ from ensemble_operator.messages import note_if_no_tty
 from ensemble_operator.runtime_client import run_runtime_command
 from ensemble_operator.verification.members import describe_data_file, request_outputs
 from ensemble_operator.verification.served_items import ENSEMBLE, ServedItems
-from ensemble_runtime.commands.library_check import MemberCheck
+from ensemble_runtime.commands.library_check import MemberCheck, UnverifiedReason
 from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.integrations.autogluon.commands import CHECK_PREDICTOR, PredictorCheckRequest
 from ensemble_runtime.integrations.autogluon.options import AutoGluonOptions
@@ -23,11 +23,10 @@ def check_predictor(served: ServedItems) -> MemberCheck:
     options = transform.parse_options()
     if others or not isinstance(options, AutoGluonOptions):
         return MemberCheck(member=ENSEMBLE, cause="AutoGluon cannot run the other transforms; use --expected")
-    generator = urlsplit((transform.files or {})["generator"].uri)
-    folder = Path(unquote(generator.path)).resolve().parent / (options.predictor or "")
-    if generator.scheme != "file" or options.predictor is None or not folder.is_dir():
-        cause = "the original predictor is not at `transforms[0].options.predictor`; correct it, or use --expected"
-        return MemberCheck(member=ENSEMBLE, cause=cause)
+    folder = _find_predictor((transform.files or {})["generator"].uri, options.predictor)
+    if folder is None:
+        cause = "the original predictor is not at `transforms[0].options.predictor`; set its absolute path there"
+        return MemberCheck(member=ENSEMBLE, reason=UnverifiedReason.REFERENCE_FAILED, cause=cause)
 
     outputs = request_outputs(served.server, served.rows.inputs)
     note_if_no_tty(f"running {len(served.rows.indices):,} rows in AutoGluon")
@@ -41,8 +40,20 @@ def check_predictor(served: ServedItems) -> MemberCheck:
             served=Path(scratch, "served.npz"),
             tolerance=served.tolerance,
             is_stacked=is_stacked(served.spec.inputs),
+            unserved_rows=tuple(served.rows.rejected),
         )
         arrays = {name: values.astype(str) if values.dtype == object else values for name, values in outputs.items()}
         write_npz(request.served, arrays)
         (check,) = run_runtime_command(CHECK_PREDICTOR, request)
     return check
+
+
+def _find_predictor(generator_uri: str, path: str | None) -> Path | None:
+    """Return the original folder. Its path may be relative only to a generator on this machine."""
+    if path is None:
+        return None
+    folder = Path(path)
+    generator = urlsplit(generator_uri)
+    if generator.scheme == "file":
+        folder = Path(unquote(generator.path)).resolve().parent / folder
+    return folder if folder.is_absolute() and folder.is_dir() else None

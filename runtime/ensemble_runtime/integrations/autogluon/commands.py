@@ -34,6 +34,7 @@ class PredictorCheckRequest(Schema):
     served: Path = Field(description="An .npz file with the served outputs.")
     tolerance: Tolerance
     is_stacked: bool
+    unserved_rows: tuple[int, ...] = Field((), description="The rows that the server rejects. AutoGluon tries them.")
 
 
 IMPORT_PREDICTOR = Command(

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import sys
-from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.integrations.autogluon.versions import AUTOGLUON, read_versions
 from ensemble_runtime.util.installation import suggest_packages
+from ensemble_runtime.versions.pins import PYTHON, to_versions
 
 
 def get_python_version() -> str:
@@ -24,7 +24,7 @@ def require_versions(autogluon: str, python: str | None) -> None:
     Raises:
         ModelInvalidError: They are not.
     """
-    remedy = suggest_packages(f"autogluon.tabular=={autogluon}")
+    remedy = "pass --training-env, or " + suggest_packages(f"autogluon.tabular=={autogluon}")
     try:
         installed = metadata.version("autogluon.tabular")
     except metadata.PackageNotFoundError:
@@ -34,7 +34,7 @@ def require_versions(autogluon: str, python: str | None) -> None:
     if python not in (None, get_python_version()):
         raise ModelInvalidError(
             f"was trained on Python {python}, and AutoGluon does not load it on Python {get_python_version()}; "
-            f"use Python {python}"
+            f"pass --training-env, or use Python {python}"
         )
 
 
@@ -44,11 +44,9 @@ def load_predictor(folder: Path) -> Any:
     Raises:
         ModelInvalidError: It needs other versions, or cannot be loaded.
     """
-    python = None
-    with suppress(OSError, ValueError, KeyError, TypeError):  # AutoGluon loads a predictor without this file too
-        python = str(json.loads((folder / "metadata.json").read_text())["py_version"])
+    versions = to_versions(read_versions(folder))
     try:
-        require_versions(_read_version(folder), python)
+        require_versions(versions[AUTOGLUON], versions.get(PYTHON))
     except ModelInvalidError as error:
         raise ModelInvalidError(f"{folder}: {error}") from None
 
@@ -60,10 +58,3 @@ def load_predictor(folder: Path) -> Any:
         cause = f"{type(error).__name__}: {error}".splitlines()[0]
         remedy = "expected a complete TabularPredictor, and the packages with which it was trained"
         raise ModelInvalidError(f"{folder}: cannot be loaded ({cause}); {remedy}") from error
-
-
-def _read_version(folder: Path) -> str:
-    for name in ("version.txt", "__version__"):
-        with suppress(OSError, ValueError):
-            return (folder / name).read_text().strip()[:40]
-    raise ModelInvalidError("has no version.txt; expected the complete folder of an AutoGluon predictor")

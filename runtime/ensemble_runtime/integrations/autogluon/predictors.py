@@ -149,9 +149,26 @@ def load_own_code(fields: Fields, _threads: int) -> Estimator:
     return Estimator((), predict, None)
 
 
+def get_temperature(model: Any) -> float | None:
+    """Return the temperature of one of AutoGluon's models. Older versions keep it among the hyperparameters."""
+    if hasattr(model, "temperature_scalar"):
+        temperature = model.temperature_scalar
+    else:
+        temperature = model.params_aux.get("temperature_scalar")
+    return None if temperature is None else float(temperature)
+
+
+def is_calibrated(model: Any) -> bool:
+    """Return whether one of AutoGluon's models applies temperature scaling or conformal offsets."""
+    return get_temperature(model) is not None or model.conformalize is not None
+
+
 def remove_calibration(model: Any) -> None:
     """Make one of AutoGluon's models return its predictions without temperature scaling and conformal offsets."""
-    model.temperature_scalar = None
+    if hasattr(model, "temperature_scalar"):
+        model.temperature_scalar = None
+    else:
+        model.params_aux["temperature_scalar"] = None
     model.conformalize = None
 
 

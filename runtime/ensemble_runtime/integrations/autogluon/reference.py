@@ -8,29 +8,34 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config import ColumnType, TensorSpec
-from ensemble_runtime.verification.libraries.base import Array, NoReferenceError
-from ensemble_runtime.verification.libraries.frames import find_declared_columns
+from ensemble_runtime.verification.libraries.base import Array, ReferenceFailedError
+from ensemble_runtime.verification.libraries.frames import find_declared_columns, find_literal_values, keep_words
 from ensemble_runtime.verification.libraries.rows import UserRows
 
 
-def predict_rows(predictor: Any, model: str | None, rows: UserRows, inputs: Sequence[TensorSpec]) -> dict[str, Array]:
-    """Return the predictor's results for the selected rows, by the names that `init` gives the outputs.
+def build_frame(predictor: Any, rows: UserRows, inputs: Sequence[TensorSpec]) -> Any:
+    """Return all rows as the DataFrame that the predictor takes.
 
     Raises:
-        NoReferenceError: The data lacks a column.
+        ReferenceFailedError: The data lacks a column.
     """
+    rows = keep_words(rows, find_literal_values(rows, inputs))
     names = predictor.features()
     columns = rows.find_columns(names)
     if columns is None:
-        raise NoReferenceError(f"pandas does not find all of the predictor's columns: {', '.join(names[:12])}")
+        raise ReferenceFailedError(f"pandas does not find all of the predictor's columns: {', '.join(names[:12])}")
     frame = rows.require_frame()[columns].copy()
     if rows.cells is not None:
         # pandas reads the postal code 01067 as a number, although the predictor was trained on strings.
         strings = set(find_declared_columns(rows, inputs, ColumnType.STRING))
         for name in strings.intersection(frame.select_dtypes(exclude="object").columns):
             frame[name] = rows.cells[name]
-    frame = frame.set_axis(names, axis=1).iloc[list(rows.file.rows)]
+    return frame.set_axis(names, axis=1)
 
+
+def predict_rows(predictor: Any, model: str | None, table: Any, rows: Array) -> dict[str, Array]:
+    """Return the predictor's results for some rows, by the names that `init` gives the outputs."""
+    frame = table.iloc[rows]
     predictions = np.asarray(predictor.predict(frame, model=model))
     if not predictor.can_predict_proba:
         return {"prediction": predictions.reshape(len(frame), -1)}

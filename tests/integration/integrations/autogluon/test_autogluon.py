@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 from dataclasses import dataclass
+from importlib.metadata import distributions
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ import numpy as np
 import pytest
 import yaml
 
-from support.autogluon_predictors import provide_autogluon, provide_predictor
+from support.autogluon_predictors import OLDEST, REQUIREMENT, provide_autogluon, provide_predictor
 
 pytestmark = pytest.mark.timeout(900)
 TOLERANCE = 1e-5
@@ -36,10 +37,11 @@ class Workspace:
 
     folder: Path
     trained: Path
+    requirement: str = REQUIREMENT
 
     def run(self, program: str, *arguments: str | Path, exit_code: int = 0) -> subprocess.CompletedProcess[str]:
         environment = os.environ | {"XDG_CACHE_HOME": str(self.folder / "cache")}
-        command = [provide_autogluon() / program, *arguments]
+        command = [provide_autogluon(self.requirement) / program, *arguments]
         done = subprocess.run(command, cwd=self.folder, env=environment, capture_output=True, text=True)
         assert done.returncode == exit_code, done.stdout + done.stderr
         return done
@@ -60,7 +62,8 @@ class Workspace:
         report = json.loads(self.verify("-o", "json", *options))
         (check,) = [check for check in report["transforms"] if check["member"] == "(ensemble)"]
         assert (report["result"], check["library"]) == ("match", "AutoGluon"), report
-        assert {"probabilities", "prediction"} & {comparison["output"] for comparison in check["comparisons"]}
+        outputs = [comparison["output"] for comparison in check["comparisons"]]
+        assert outputs in (["probabilities", "label"], ["prediction"])
         for comparison in check["comparisons"]:
             assert (comparison["rows"], comparison["mismatchedRows"]) == (report["totalRows"], [])
             assert comparison["tolerance"] == TOLERANCE
@@ -152,9 +155,9 @@ def test_unusable_requests_name_their_remedy(tmp_path: Path) -> None:
     assert "pass --data" in workspace.init(exit_code=65)[1]
     assert workspace.init("--data", str(copy / "rows.csv"), "--no-verify")[0]["members"]
 
-    (copy / "predictor" / "version.txt").write_text("1.2.0")
+    (copy / "predictor" / "version.txt").write_text("1.5.0")
     _, messages = workspace.init(exit_code=68)
-    assert "trained with AutoGluon 1.2.0" in messages and "autogluon.tabular==1.2.0" in messages
+    assert "trained with AutoGluon 1.5.0" in messages and "autogluon.tabular==1.5.0" in messages
 
 
 @pytest.mark.slow
@@ -177,3 +180,41 @@ print(json.dumps(predictor.import_predictor(request)["fallbacks"]))
 """
     fallbacks = json.loads(workspace.run("python", "-c", program, workspace.trained / "predictor").stdout)
     assert "differs from AutoGluon" in fallbacks["ExtraTrees"]
+
+
+def copy_oldest_predictor(folder: Path) -> Path:
+    """Return a calibrated stack of AutoGluon 1.4, whose metadata has the versions that trained it.
+
+    The test environment hides the project's packages behind its own, and AutoGluon records the hidden ones.
+    """
+    trained = shutil.copytree(provide_predictor("binary", OLDEST), folder / "trained")
+    file = trained / "predictor" / "metadata.json"
+    recorded = json.loads(file.read_text())
+    packages = distributions(path=[str(provide_autogluon(OLDEST).parents[1] / "packages")])
+    recorded["packages"] |= {package.name: package.version for package in packages}
+    file.write_text(json.dumps(recorded))
+    return trained
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", [None, "NeuralNetTorch_BAG_L2"])
+def test_predictor_of_the_oldest_version_matches_autogluon(tmp_path: Path, model: str | None) -> None:
+    workspace = Workspace(tmp_path, copy_oldest_predictor(tmp_path), OLDEST)
+    spec, messages = workspace.init(*(["--model", model] if model else []))
+    assert "autogluon-tabular==1.4.0" in spec["members"][0]["model"]["trainedWith"]
+    if model is None:
+        assert spec["outputs"][0]["temperature"] != 1
+    else:
+        assert list_fallbacks(messages) == ["KNeighbors_BAG_L1"]
+    workspace.assert_verified("--strict")
+
+
+@pytest.mark.hub
+def test_training_environment_serves_a_predictor_of_another_version(tmp_path: Path) -> None:
+    workspace = Workspace(tmp_path, copy_oldest_predictor(tmp_path))
+    assert "--training-env" in workspace.init(exit_code=68)[1]
+    workspace.init("--training-env")
+    workspace.assert_verified("--training-env", "--strict")
+
+    shutil.rmtree(workspace.trained / "predictor")
+    assert "original predictor" in workspace.verify("--training-env", exit_code=80)

@@ -25,6 +25,7 @@ from ensemble_runtime.integrations.autogluon.conversion.graph import list_stack_
 from ensemble_runtime.integrations.autogluon.features import Dtypes, to_frame
 from ensemble_runtime.integrations.autogluon.files import Header, write_file
 from ensemble_runtime.integrations.autogluon.loading import get_python_version
+from ensemble_runtime.integrations.autogluon.predictors import is_calibrated
 
 
 @dataclass(frozen=True)
@@ -110,7 +111,7 @@ def _copy_model(model: Any, dtypes: Dtypes) -> dict[str, Any]:
     return {
         "class": type(model),
         "files": {str(file.relative_to(folder)): file.read_bytes() for file in files},
-        "is_uncalibrated": model.temperature_scalar is None and model.conformalize is None,
+        "is_uncalibrated": not is_calibrated(model),
         "sources": np.array([positions[name] for name in names]),
         "dtypes": {name: dtypes[name] for name in names},
     }

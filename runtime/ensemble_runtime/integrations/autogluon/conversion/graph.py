@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ensemble_runtime.integrations.autogluon.predictors import remove_calibration
+from ensemble_runtime.integrations.autogluon.predictors import get_temperature, is_calibrated, remove_calibration
 
 _BAG_CLASSES = ("BaggedEnsembleModel", "StackerEnsembleModel")
 
@@ -45,7 +45,7 @@ class ModelGraph:
 def read_graph(trainer: Any, name: str) -> ModelGraph:
     """Load the model `name` and the models below it."""
     top = trainer.load_model(name)
-    temperature = None if top.temperature_scalar is None else float(top.temperature_scalar)
+    temperature = get_temperature(top)
     has_offsets = temperature is None and top.conformalize is not None
     offsets = [float(offset) for offset in top.conformalize] if has_offsets else None
     remove_calibration(top)
@@ -85,8 +85,7 @@ def list_stack_columns(model: Any) -> dict[str, list[str]]:
 
 
 def _load_folds(model: Any) -> dict[str, Any]:
-    is_calibrated = model.temperature_scalar is not None or model.conformalize is not None
-    if type(model).__name__ not in _BAG_CLASSES or is_calibrated:
+    if type(model).__name__ not in _BAG_CLASSES or is_calibrated(model):
         return {model.name: model}
     children = [model.load_child(child) for child in model.models]
     return {f"{model.name}/{child.name}": child for child in children}
