@@ -226,6 +226,9 @@ class _Checker:
                 self._compare_labels(spec, candidate, result.positions, findings)
             if self._align(member, reference).has_unconfirmed_order(spec):
                 findings.unconfirmed.append("`classes` maps its outputs by names that the model does not store")
+            has_other_activation = {spec.kind, reference.score_kind} == {OutputKind.MULTI_CLASS, OutputKind.MULTI_LABEL}
+            if has_other_activation:
+                findings.unconfirmed.append(f"'{spec.name}' is {spec.kind}, and {reference.score_kind} in its library")
         return MemberCheck(
             member=member.name,
             library=reference.library,

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from PIL import ExifTags, Image, ImageOps
 
+from ensemble_runtime.integrations.huggingface.text_reference import find_score_kind
 from ensemble_runtime.verification.libraries.base import Array, NoReferenceError, Outputs, Reference
 from ensemble_runtime.verification.libraries.networks import open_network
 from ensemble_runtime.verification.libraries.photos import GRAPH_ROUNDING, PhotoSubject, adopt_rounding, pad_boxes
@@ -128,7 +129,11 @@ def _build_reference(
     # Some exports end in a softmax. Only values that cannot be probabilities show that this one does not.
     are_logits = all(values.min() < 0 or values.max() > 1 for values in default.network(pixels).values())
     reference = Reference(
-        library, subject.predict_each(default.predict), _list_classes(subject.config), returns_logits=are_logits or None
+        library,
+        subject.predict_each(default.predict),
+        _list_classes(subject.config),
+        returns_logits=are_logits or None,
+        score_kind=find_score_kind(subject.config),
     )
     if subject.run_graph is not None:
         as_served = replace(as_served, run_graph=subject.run_graph)

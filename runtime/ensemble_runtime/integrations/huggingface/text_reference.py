@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 
 import numpy as np
 
-from ensemble_runtime.config import Member, ModelFormat, ModelSource
+from ensemble_runtime.config import Member, ModelFormat, ModelSource, OutputKind
 from ensemble_runtime.config.model_description import EXPORT_SOURCE_KEY
 from ensemble_runtime.verification.libraries.base import (
     Array,
@@ -149,7 +149,17 @@ def open_text_reference(subject: Subject, rows: UserRows) -> Reference:
         list_hypotheses=partial(pipeline.list_hypotheses, (*declared_lengths, *_COMMON_LENGTHS)),
         list_traits=pipeline.list_traits,
         notes=notes,
+        score_kind=find_score_kind(config),
     )
+
+
+def find_score_kind(config: Mapping[str, Any]) -> OutputKind | None:
+    """Return how the pipelines of transformers interpret the logits of a classifier with several classes."""
+    if config.get("problem_type") == "multi_label_classification":
+        return OutputKind.MULTI_LABEL
+    architecture = (config.get("architectures") or [""])[0]
+    has_one_output = len(config.get("id2label", ())) == 1
+    return OutputKind.MULTI_CLASS if architecture.endswith("Classification") and not has_one_output else None
 
 
 def _locate_tokenizer(subject: Subject) -> _Repository:

@@ -10,7 +10,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from ensemble_runtime.commands.library_check import UnverifiedReason
-from ensemble_runtime.config import Member, TensorSpec
+from ensemble_runtime.config import Member, OutputKind, TensorSpec
 
 Array = NDArray[Any]
 Outputs = Mapping[str, Array]
@@ -74,6 +74,8 @@ class Reference:
     """By cause, the library's default call, where the server and `predict` deviate from it on purpose."""
     unconfirmed: str | None = None
     """A setting that `predict` had to take from the manifest, and that leaves the member unverified."""
+    score_kind: OutputKind | None = None
+    """MultiClass if the library applies a softmax to the logits, and MultiLabel if it applies a sigmoid."""
 
 
 def spell_classes(labels: Iterable[Any]) -> tuple[str, ...]:
