@@ -396,8 +396,8 @@ def verify(
     expected: Annotated[
         str | None,
         typer.Option(
-            metavar="FILE|URL",
-            help="Your own predictions for these rows, or a running ensemble, to compare the combined output with.",
+            metavar="PATH|URL",
+            help="Your own predictions, a folder of masks or a running ensemble, to compare the combined output with.",
         ),
     ] = None,
     write: Annotated[

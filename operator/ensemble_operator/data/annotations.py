@@ -58,13 +58,14 @@ def read_masks(folder: Path, data: Data) -> Array:
         files = [by_name[stem] for stem in stems]
     else:
         note(f"masks are matched to the rows in the order of their names: {format_names(x.name for x in files)}")
-    masks = [_read_mask(file) for file in files]
+    masks = [read_mask(file, "--labels") for file in files]
     if len({mask.shape for mask in masks}) > 1:
         return to_object_array(masks)
     return np.stack(masks)
 
 
-def _read_mask(file: Path) -> Array:
+def read_mask(file: Path, option: str) -> Array:
+    """Read a greyscale or palette image, or a .npy file. A `DataError` names the option that it came from."""
     from PIL import Image
 
     try:
@@ -73,9 +74,9 @@ def _read_mask(file: Path) -> Array:
         with Image.open(file) as image:
             mask = np.asarray(image)  # a palette image yields its indices
     except (OSError, ValueError, EOFError, SyntaxError, Image.DecompressionBombError) as error:
-        raise DataError(f"--labels: {file}: {error}") from error
+        raise DataError(f"{option}: {file}: {error}") from error
     if mask.ndim == 3 and mask.shape[2] > 2 and (mask[..., :3] != mask[..., :1]).any():
-        raise DataError(f"--labels: {file} is in colour; expected class numbers in a greyscale or palette image")
+        raise DataError(f"{option}: {file} is in colour; expected class numbers in a greyscale or palette image")
     return mask[..., 0] if mask.ndim == 3 else mask
 
 

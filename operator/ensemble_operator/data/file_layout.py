@@ -6,6 +6,9 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
+from typing import Any
+
+from numpy.typing import NDArray
 
 from ensemble_operator.data.listing import DataFile
 from ensemble_runtime.errors import DataError
@@ -23,6 +26,15 @@ class Item:
     """The name of its result files, without a suffix. No other item has it."""
     files: tuple[DataFile, ...]
     """One for each input, in the order of the inputs."""
+
+
+@dataclass(frozen=True)
+class Mask:
+    """The label of each pixel or voxel."""
+
+    labels: NDArray[Any]
+    affine: NDArray[Any] | None = None
+    """The matrix that maps indices to positions in millimetres, if the format has one."""
 
 
 def _take_each_file(files: Sequence[DataFile], input_count: int) -> list[Item]:
@@ -49,3 +61,5 @@ class FileLayout:
     """Returns the items for the files and the number of inputs. It raises `DataError` if one is incomplete."""
     result_suffixes: Mapping[str, str] = field(default_factory=dict)
     """The ending of a result file by its media type, if it is not the usual one."""
+    decode_mask: Callable[[bytes], Mask] | None = None
+    """Reads a result file for `verify --expected`, if it is a mask. It raises `ValueError` for an invalid one."""

@@ -1,7 +1,7 @@
 """Everything that an integration imports. The names in `__all__` are stable; the modules that define them are not."""
 
 from ensemble_operator.authoring.importers.base import ImportedEnsemble, ImportedMembers, Importer, ImportRequest
-from ensemble_operator.data.file_layout import FileLayout, Item
+from ensemble_operator.data.file_layout import FileLayout, Item, Mask
 from ensemble_operator.evaluation.ensemble import EvaluateOptions
 from ensemble_operator.evaluation.evaluator import EvaluatorResult
 from ensemble_operator.integration_registry import Integration
@@ -20,6 +20,7 @@ __all__ = [
     "Importer",
     "Integration",
     "Item",
+    "Mask",
     "MemberCheck",
     "ServedItems",
     "check_integration",

@@ -19,6 +19,7 @@ from ensemble_operator.reports.verification import VerificationReport
 from ensemble_operator.scoring.server import OfflineServer
 from ensemble_operator.verification.expected import locate_rows, pair_with_expected
 from ensemble_operator.verification.item_results import compare_pair, compare_servers
+from ensemble_operator.verification.masks import compare_with_masks
 from ensemble_operator.verification.members import (
     ServedRows,
     check_members,
@@ -73,7 +74,7 @@ class VerifyOptions:
 
     source: RowSource
     expected: str | None
-    """A file with the user's predictions, or the URL of an ensemble that provides them."""
+    """A file with the user's predictions, a folder of masks, or the URL of an ensemble that provides them."""
     tolerance: float | None
     write: bool
     """Whether to record samples for the self-check of replicas."""
@@ -231,8 +232,8 @@ def _require_files(options: VerifyOptions) -> None:
     """Fail before the models are loaded, which takes long."""
     if not options.source.path.exists():
         raise DataError(f"--data: {options.source.path}: No such file or folder")
-    if options.expected is not None and "://" not in options.expected and not Path(options.expected).is_file():
-        raise DataError(f"--expected: {options.expected}: No such file")
+    if options.expected is not None and "://" not in options.expected and not Path(options.expected).exists():
+        raise DataError(f"--expected: {options.expected}: No such file or folder")
 
 
 def _compare_items_with_expected(
@@ -241,10 +242,14 @@ def _compare_items_with_expected(
     """Request the outputs for `--expected`. Results whose size depends on the item are compared one by one."""
     if options.expected is None:
         return []
+    if Path(options.expected).is_dir():
+        return [compare_with_masks(server, rows, Path(options.expected), options.tolerance)]
     if not server.has_varying_results:
         return _compare_with_expected(server, rows, request_outputs(server, rows.inputs), tolerance, options)
     if "://" not in options.expected:
-        raise DataError("--expected: the results differ in size, and do not fit one file; pass the URL of an ensemble")
+        raise DataError(
+            "--expected: the results differ in size, and do not fit one file; pass a folder of masks or a URL"
+        )
     comparisons = compare_servers(server, discover_model(options.expected), rows.inputs, rows.indices, tolerance)
     if not comparisons:
         raise DataError(f"--expected: {options.expected} has none of the outputs {', '.join(server.default_outputs)}")
@@ -275,6 +280,8 @@ def _request_expected(other: ServedModel, rows: SelectedRows, source: RowSource)
 
 
 def _read_expected(file: Path, server: ServedModel, rows: SelectedRows, options: VerifyOptions) -> Arrays:
+    if file.is_dir():
+        raise DataError(f"--expected: {file} is a folder, which needs a transform such as Photo; pass a file")
     text_outputs = {name.casefold() for name, spec in server.outputs.items() if spec.text}
     arrays = read_rows(file, options.source.options.text_format, lambda name: name.casefold() in text_outputs)
     assert not isinstance(arrays, ImageFolder)

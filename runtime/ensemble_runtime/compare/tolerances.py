@@ -29,6 +29,8 @@ COMPILED_HALF = Tolerance(0.1)  # on synthetic images, the logits of a trained R
 SYNTHETIC_HALF = Tolerance(0.2)  # on noise, all probabilities are small, and their relative errors large
 EMULATED_INT8 = Tolerance(0.5)  # single rows can be far off, and the synthetic rows are too few to bound their share
 SIMILAR_ROWS = Tolerance(2e-2)  # replaces a wider tolerance that would not distinguish any two synthetic rows
+MASK_FILES = Tolerance(1e-2)  # of the foreground; a file has no probabilities that would show the near ties
+AFFINE_MILLIMETRES = 1e-3  # the header of a scan stores its affine in FP32
 PARTITION_FP32 = Tolerance(1e-4)  # the kernels are the same, but the order of summation is not
 PARTITION_HALF = Tolerance(2e-2)
 

@@ -440,3 +440,32 @@ def test_classifier_is_evaluated_profiled_and_optimized(classifier: Path, detect
     code, output, messages = run("evaluate", classifier, *labelled, "-o", "json")
     assert code == 0 and json.loads(output)["ensemble"]["score"] == 1 and "`optimize` has stored" in messages
     assert "whole items" in run("optimize", detector, *labelled)[2]
+
+
+def test_verify_compares_with_a_folder_of_masks(segmenter: Path) -> None:
+    """The photos have the network's size, so their masks are exact. The object is smaller than 1% of each."""
+    mask = np.zeros((SIDE, SIDE), np.uint8)
+    mask[3:5, 7:10] = 1
+    for name in ("index", "white", "trip/array"):
+        save_image(Path(f"dots/{name}.png"), np.eye(3, dtype=np.uint8)[mask] * 255)
+    save_image(Path("mine/index.png"), mask)
+    save_image(Path("mine/white.png"), mask * 255)
+    Path("mine/trip").mkdir()
+
+    with serve(segmenter) as (url, _):
+        command = ("verify", url, "--data", "dots", "--expected", "mine", "--strict")
+        code, _, messages = run(*command)
+        assert code == BAD_DATA and "trip/array.npy" in messages
+
+        np.save("mine/trip/array.npy", mask[np.newaxis])
+        assert run_json(*command)["expected"][0]["largestDifference"] == 0
+
+        for wrong in (np.roll(mask, 1), np.zeros_like(mask), mask * 2, mask[1:]):
+            save_image(Path("mine/index.png"), wrong)
+            code, report, _ = run(*command)
+            assert code == MISMATCH
+            assert "index.png" in report and "white.png" not in report
+
+        Path("mine/index.png").write_bytes(b"no image")
+        code, _, messages = run(*command)
+        assert code == BAD_DATA and "--expected: mine/index.png" in messages

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import gzip
 import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from ensemble_operator.data.file_layout import FileLayout, Item
+import numpy as np
+
+from ensemble_operator.data.file_layout import FileLayout, Item, Mask
 from ensemble_operator.data.listing import DataFile
 from ensemble_operator.messages import format_names
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.integrations.nnunet.nifti import check_nifti, is_compressed
+from ensemble_runtime.integrations.nnunet.options import MAX_VOXELS
 from ensemble_runtime.integrations.nnunet.schema import FILE_ENDINGS
+from ensemble_runtime.util.installation import suggest_packages
 
 _FILE_NAME = re.compile(r"(?P<case>.+?)(_(?P<channel>\d{4}))?\.nii(\.gz)?", re.IGNORECASE | re.DOTALL)
 
@@ -43,10 +49,25 @@ def group_cases(files: Sequence[DataFile], channels: int) -> list[Item]:
     return [Item(name, name, tuple(case[channel] for channel in range(channels))) for name, case in cases.items()]
 
 
+def decode_mask(content: bytes) -> Mask:
+    """Read the content of a NIfTI file; see `FileLayout.decode_mask`."""
+    header = check_nifti(content, MAX_VOXELS)
+    try:
+        import nibabel
+    except ImportError:
+        raise DataError(f"--expected: reading NIfTI files requires nibabel; {suggest_packages('nibabel')}") from None
+    try:
+        image = nibabel.Nifti1Image.from_bytes(gzip.decompress(content) if is_compressed(content) else content)
+    except nibabel.spatialimages.HeaderDataError as error:
+        raise ValueError(str(error)) from error
+    return Mask(np.asarray(image.dataobj).reshape(header.size), image.affine)
+
+
 SCAN_LAYOUT = FileLayout(
     suffixes=FILE_ENDINGS,
     group=group_cases,
     result_suffixes={"application/gzip": ".nii.gz", "application/octet-stream": ".nii", "application/zip": ".npz"},
+    decode_mask=decode_mask,
 )
 
 

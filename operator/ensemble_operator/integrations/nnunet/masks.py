@@ -45,11 +45,14 @@ def get_file_ending(spec: EnsembleSpec) -> str:
     return options.file_ending
 
 
-def write_masks(server: ServedModel, cases: Sequence[Item], folder: Path, ending: str) -> Masks:
+def write_masks(
+    server: ServedModel, cases: Sequence[Item], folder: Path, ending: str, *, names_bad_case: bool = True
+) -> Masks:
     """Request one case's mask after the other, and write them into a new folder.
 
     Raises:
-        EnsembleError: A case cannot be read, or the server rejects it.
+        EnsembleError: A case cannot be read, or the server rejects it. Without `names_bad_case`, that is the
+            server's own error, after which `verify` goes on with the other cases.
     """
     folder.mkdir()
     files = {case.name: folder / f"{index}{ending}" for index, case in enumerate(cases)}
@@ -64,7 +67,8 @@ def write_masks(server: ServedModel, cases: Sequence[Item], folder: Path, ending
     with show_row_progress() as on_progress:
         sender = RequestSender(server, to_file_inputs(cases, server), {}, [MASK], on_progress)
         for index, case in enumerate(cases):
-            sender.send([slice(index, index + 1)], partial(save_mask, case), partial(reject_case, case))
+            on_rejection = partial(reject_case, case) if names_bad_case else None
+            sender.send([slice(index, index + 1)], partial(save_mask, case), on_rejection)
     return Masks(files, (time.monotonic() - started) / len(cases))
 
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import math
 import pickle
-import sys
 from collections.abc import Iterator
-from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +17,7 @@ from nnunetv2.postprocessing.remove_connected_components import load_postprocess
 from nnunetv2.utilities.plans_handling.plans_handler import PlansManager
 
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.compare.tolerances import AFFINE_MILLIMETRES
 from ensemble_runtime.errors import DataError, ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.integrations.nnunet.nifti import InvalidNiftiError, check_nifti, format_size
 from ensemble_runtime.integrations.nnunet.options import MAX_VOXELS
@@ -31,8 +30,23 @@ from ensemble_runtime.integrations.nnunet.schema import (
     read_model,
 )
 
-_AFFINE_TOLERANCE = 1e-3
-"""In millimetres. A header stores its affine in FP32."""
+
+class _Fp32Accumulators(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
+    """Allocates in FP32 the arrays of zeros in which nnU-Net adds up its windows. It has no option for that."""
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = dict(kwargs or {})
+        if function is torch.zeros and kwargs.get("dtype") is torch.float16:
+            kwargs["dtype"] = torch.float32
+        return function(*args, **kwargs)
+
+
+class _Fp32Predictor(nnUNetPredictor):  # type: ignore[misc]
+    """Runs nnU-Net's own code, but rounds only the finished logits to FP16."""
+
+    def predict_logits_from_preprocessed_data(self, data: Any) -> Any:
+        with _Fp32Accumulators():
+            return super().predict_logits_from_preprocessed_data(data).half()
 
 
 def predict_reference_masks(request: ReferenceRequest) -> Iterator[ReferenceMask]:
@@ -48,24 +62,24 @@ def predict_reference_masks(request: ReferenceRequest) -> Iterator[ReferenceMask
         raise ModelUnavailableError(
             f"{folder}: the result folder is missing; restore it, or correct `folder` in {request.model}"
         )
-    with redirect_stdout(sys.stderr):
-        predictor = _load_predictor(request, folder, model.checkpoint)
+    predictor = _load_predictor(request, folder, model.checkpoint)
+    is_mirrored = request.use_mirroring and bool(predictor.allowed_mirroring_axes)
     reader = predictor.plans_manager.image_reader_writer_class()
 
     for index, files in enumerate(request.cases):
         stem = str(request.destination / str(index))
         mask = stem + model.file_ending
-        with redirect_stdout(sys.stderr):
-            predictor.predict_from_files_sequential([list(map(str, files))], [stem])
-            if request.use_postprocessing and model.postprocessing is not None:
-                functions, arguments = pickle.loads((folder / model.postprocessing).read_bytes())  # noqa: S301
-                load_postprocess_save(mask, mask, reader, functions, arguments)
-        yield ReferenceMask(mask=Path(mask))
+        predictor.predict_from_files_sequential([list(map(str, files))], [stem])
+        if request.use_postprocessing and model.postprocessing is not None:
+            functions, arguments = pickle.loads((folder / model.postprocessing).read_bytes())  # noqa: S301
+            load_postprocess_save(mask, mask, reader, functions, arguments)
+        yield ReferenceMask(mask=Path(mask), is_mirrored=is_mirrored)
 
 
 def _load_predictor(request: ReferenceRequest, folder: Path, checkpoint: str) -> Any:
+    predictor_class = _Fp32Predictor if request.sums_in_fp32 else nnUNetPredictor
     # On a GPU nnU-Net computes in FP16, which is no reference for FP32.
-    predictor = nnUNetPredictor(
+    predictor = predictor_class(
         tile_step_size=request.step_size,
         use_mirroring=request.use_mirroring,
         device=torch.device("cpu"),
@@ -87,9 +101,7 @@ def compare_masks(request: MaskComparisonRequest) -> Iterator[MaskComparison]:
     """
     model = read_model(request.model)
     for reference, mask in request.pairs:
-        with redirect_stdout(sys.stderr):
-            comparison = _compare_pair(model, reference, mask)
-        yield comparison
+        yield _compare_pair(model, reference, mask)
 
 
 def _compare_pair(model: NnUNetModel, reference: Path, mask: Path) -> MaskComparison:
@@ -106,7 +118,7 @@ def _compare_pair(model: NnUNetModel, reference: Path, mask: Path) -> MaskCompar
     return MaskComparison(
         voxels=math.prod(found.shape),
         differing_voxels=int(differing),
-        has_equal_geometry=bool(np.allclose(expected.affine, found.affine, rtol=0, atol=_AFFINE_TOLERANCE)),
+        has_equal_geometry=bool(np.allclose(expected.affine, found.affine, rtol=0, atol=AFFINE_MILLIMETRES)),
         dice=_compute_dice(model, reference, mask),
     )
 

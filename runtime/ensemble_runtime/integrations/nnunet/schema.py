@@ -176,6 +176,7 @@ class ReferenceRequest(Schema):
     use_postprocessing: bool
     cases: tuple[tuple[Path, ...], ...] = Field(description="The files of each case, in the order of the channels.")
     destination: Path = Field(description="An existing folder.")
+    sums_in_fp32: bool = Field(False, description="Add up the logits in FP32, as the server does, and not in FP16.")
 
 
 class MaskComparisonRequest(Schema):
@@ -198,6 +199,7 @@ class ReferenceMask(Schema):
     """The mask that nnU-Net has predicted for one case."""
 
     mask: Path
+    is_mirrored: bool = Field(description="Whether mirroring was requested, and the trainer allows it.")
 
 
 EXPORT_FOLDS = Command(

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import shutil
+import struct
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -14,8 +16,9 @@ import pytest
 import yaml
 from onnx import numpy_helper
 
-from support.nnunet.commands import post_scan, run_ensemblectl, serve
-from support.nnunet.folders import predict_with_nnunet, provide_nnunet, provide_trained
+from support.fixed_profiles import pin_plan
+from support.nnunet.commands import import_folder, post_scan, run_ensemblectl, serve
+from support.nnunet.folders import predict_with_nnunet, provide_nnunet, provide_trained, provide_two_folds
 from support.nnunet.volumes import decode_volume, encode_volume
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -126,6 +129,54 @@ def test_verify_finds_windows_that_differ_from_nnunets(imported: Imported, tmp_p
 
     manifest.write_text(manifest.read_text().replace("allowPickle: true", "allowPickle: false"))
     assert "allowPickle" in run_ensemblectl(*command, code=65).stderr
+
+
+def scale_logits(checkpoint: Path, factor: float) -> None:
+    program = """
+import sys, torch
+checkpoint = torch.load(sys.argv[1], weights_only=False)
+for name, weights in checkpoint["network_weights"].items():
+    if "seg_layers" in name:
+        weights *= float(sys.argv[2])
+torch.save(checkpoint, sys.argv[1])
+"""
+    subprocess.run([provide_nnunet() / "python", "-c", program, checkpoint, str(factor)], check=True)
+
+
+def test_verify_explains_fp16_sums_but_not_another_model(tmp_path: Path) -> None:
+    trained = provide_trained("plain")
+    folder = shutil.copytree(trained.folder, tmp_path / "result", ignore=shutil.ignore_patterns("fold_[1-9]"))
+    checkpoint = folder / "fold_0/checkpoint_final.pth"
+    scale_logits(checkpoint, -0.01)  # logits that underflow give label 0, so the background must have another
+    scans = shutil.copytree(trained.images, tmp_path / "scans", ignore=shutil.ignore_patterns("scan_[1-9]*"))
+    (scans / "empty_0000.nii.gz").write_bytes(gzip.compress(b""))
+    command = ("verify", pin_plan(import_folder(folder, tmp_path)), "--data", scans, "-o", "json")
+
+    report = json.loads(run_ensemblectl(*command).stdout)
+    (check,) = report["transforms"]
+    (difference,) = check["deliberateDifferences"]
+    assert (check["result"], report["rows"], len(report["rejectedRows"])) == ("match", 1, 1)
+    assert "FP16" in difference["cause"]
+    assert difference["comparison"]["largestDifference"] > 1e-4
+
+    scale_logits(checkpoint, -1)
+    assert json.loads(run_ensemblectl(*command, code=79).stdout)["result"] == "mismatch"
+
+
+def test_masks_of_nnunetv2_predict_verify_a_server(tmp_path: Path) -> None:
+    trained = provide_two_folds()
+    masks = shutil.copytree(trained.expected, tmp_path / "masks")
+    with serve(pin_plan(import_folder(trained.folder, tmp_path))) as server:
+        command = ("verify", server.url, "--data", trained.images, "--expected", masks, "-o", "json")
+        run_ensemblectl(*command, "--strict")
+
+        moved = bytearray(gzip.decompress((masks / MASKS[1]).read_bytes()))
+        struct.pack_into("<f", moved, 292, 500.0)  # the first coordinate of the origin
+        (masks / MASKS[1]).write_bytes(gzip.compress(moved))
+        assert json.loads(run_ensemblectl(*command, code=79).stdout)["expected"][0]["mismatchedRows"] == [1]
+
+        (masks / MASKS[0]).write_bytes(gzip.compress(moved[:1000]))
+        assert "truncated" in run_ensemblectl(*command, code=65).stderr
 
 
 def test_evaluate_scores_fewer_folds_and_no_mirroring(imported: Imported) -> None:
