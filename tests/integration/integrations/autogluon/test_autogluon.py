@@ -205,7 +205,8 @@ def test_predictor_of_the_oldest_version_matches_autogluon(tmp_path: Path, model
     if model is None:
         assert spec["outputs"][0]["temperature"] != 1
     else:
-        assert list_fallbacks(messages) == ["KNeighbors_BAG_L1"]
+        # The fast path does not know this version's CatBoost models, so AutoGluon runs them.
+        assert list_fallbacks(messages) == ["KNeighbors_BAG_L1", "CatBoost_BAG_L1"]
     workspace.assert_verified("--strict")
 
 
