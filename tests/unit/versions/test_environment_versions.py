@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_operator.local.training.environment import TrainingEnvironmentError, provide_environment
+from ensemble_operator.local.training.environment import TrainingEnvironmentError, provide_training_environment
 from ensemble_operator.local.training.requirements import TrainedModel, TrainingVersions, merge_versions
 from ensemble_runtime.errors import ModelInvalidError
 
@@ -54,7 +54,7 @@ def test_failed_build_is_one_line_and_ignores_settings_beside_the_model(
     Path("uv.toml").write_text("invalid")
 
     with pytest.raises(TrainingEnvironmentError, match="uv cannot build") as caught:
-        provide_environment(merge(a="scikit-learn==1.3.99"))
+        provide_training_environment(merge(a="scikit-learn==1.3.99"))
 
     assert "\n" not in str(caught.value)
     assert "uv.toml" not in str(caught.value)

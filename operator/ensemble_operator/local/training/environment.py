@@ -58,7 +58,7 @@ class Environment:
     versions: Mapping[str, str]
 
 
-def provide_environment(versions: TrainingVersions) -> Environment:
+def provide_training_environment(versions: TrainingVersions) -> Environment:
     """Return an environment with these versions, and build it unless it is cached.
 
     Raises:

@@ -8,7 +8,7 @@ from urllib.parse import unquote
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.local.models import fetch_models
-from ensemble_operator.local.training.environment import Environment, provide_environment
+from ensemble_operator.local.training.environment import Environment, provide_training_environment
 from ensemble_operator.local.training.requirements import TrainedModel, merge_versions
 from ensemble_operator.messages import format_names, note, warn
 from ensemble_operator.runtime_client import set_default_python
@@ -38,7 +38,7 @@ def use_training_environment(models: Sequence[TrainedModel]) -> None:
         note("--training-env: the models record no other versions than the installed ones")
         return
 
-    _environment = provide_environment(versions)
+    _environment = provide_training_environment(versions)
     set_default_python(_environment.python)
     provided = {name: _environment.versions.get(name) for name in wanted}
     note(f"using the training environment {_environment.python.parents[1]}, with {', '.join(make_pins(provided))}")
