@@ -129,7 +129,7 @@ def build_inventory(
 
 @dataclass
 class _NodeUsage:
-    """What the pods of one node request."""
+    """The resource requests of one node's pods."""
 
     requests: Counter[str] = field(default_factory=Counter)
     preemptible: list[PodUsage] = field(default_factory=list)

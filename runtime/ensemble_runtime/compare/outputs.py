@@ -43,7 +43,7 @@ def relative_difference(
 ) -> float:
     """Return the largest error in a subsample of the float outputs. By default, this batch sets the scales.
 
-    Labels must be equal only if there are no floats, because rounding can flip the label of a near tie.
+    Labels must be equal only if there are not floats, because rounding can flip the label of a near tie.
     """
     if any(wanted.shape != output.shape for wanted, output in zip(expected, actual, strict=True)):
         return math.inf
