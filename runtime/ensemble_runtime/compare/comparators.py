@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from ensemble_runtime.vision.boxes import CLASS, SCORE, Array
+from ensemble_runtime.vision.boxes import CLASS, SCORE, Array, compute_iou
 
 _MAX_SAMPLED_VALUES = 100_000
 _ROW_SHARE = 0.05
@@ -92,7 +92,7 @@ def compare_boxes(expected: Array, actual: Array) -> list[tuple[Array, Array]]:
     actual = _remove_empty_boxes(actual)
     is_same_class = expected[:, None, CLASS] == actual[None, :, CLASS]
     shared_scores = np.minimum(expected[:, None, SCORE], actual[None, :, SCORE])
-    reproduced = shared_scores * _measure_overlaps(expected, actual) * is_same_class
+    reproduced = shared_scores * compute_iou(expected, actual) * is_same_class
     sides = ((expected[:, SCORE], reproduced), (actual[:, SCORE], reproduced.T))
     return [(scores, 1 - matches.max(axis=1, initial=0) / scores) for scores, matches in sides]
 
@@ -137,13 +137,3 @@ def _remove_empty_boxes(boxes: Array) -> Array:
     has_area = (boxes[:, 2:4] > boxes[:, :2]).all(axis=1)
     kept: Array = boxes[has_area & (boxes[:, SCORE] > 0)].astype(np.float64)
     return kept
-
-
-def _measure_overlaps(first: Array, second: Array) -> Array:
-    """Return the IoU of each pair of boxes."""
-    sides = np.minimum(first[:, None, 2:4], second[None, :, 2:4]) - np.maximum(first[:, None, :2], second[None, :, :2])
-    shared = sides.clip(0).prod(axis=-1)
-    first_areas = (first[:, 2:4] - first[:, :2]).prod(axis=-1)
-    second_areas = (second[:, 2:4] - second[:, :2]).prod(axis=-1)
-    overlaps: Array = shared / np.maximum(first_areas[:, None] + second_areas[None] - shared, np.finfo(np.float32).tiny)
-    return overlaps

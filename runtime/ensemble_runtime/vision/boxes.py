@@ -25,6 +25,18 @@ def sort_boxes(boxes: Array) -> Array:
     return ordered
 
 
+def compute_iou(first: Array, second: Array) -> Array:
+    """Return the IoU of each pair of boxes, (len(first), len(second)). It is 0 for boxes without an area."""
+    near = np.maximum(first[:, None, :2], second[None, :, :2])
+    far = np.minimum(first[:, None, 2:SCORE], second[None, :, 2:SCORE])
+    intersections = np.maximum(far - near, 0).prod(axis=-1)
+    first_areas = (first[:, 2:SCORE] - first[:, :2]).prod(axis=-1)
+    second_areas = (second[:, 2:SCORE] - second[:, :2]).prod(axis=-1)
+    unions = first_areas[:, None] + second_areas[None, :] - intersections
+    overlaps: Array = intersections / np.maximum(unions, np.finfo(np.float64).tiny)
+    return overlaps
+
+
 def suppress_overlaps(boxes: Array, threshold: float) -> Array:
     """Apply greedy NMS per class to the result of `sort_boxes`."""
     if not len(boxes):

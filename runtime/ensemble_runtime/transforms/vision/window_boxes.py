@@ -14,7 +14,7 @@ import numpy as np
 from ensemble_runtime.config.outputs import BOX_COLUMNS
 from ensemble_runtime.transforms.base import Array
 from ensemble_runtime.transforms.vision.window_grid import WindowGrid
-from ensemble_runtime.vision.boxes import CLASS, SCORE, sort_boxes
+from ensemble_runtime.vision.boxes import CLASS, SCORE, compute_iou, sort_boxes
 
 _Box = tuple[int, int]
 """The index of a window, and of a box among those of that window."""
@@ -74,7 +74,7 @@ def _find_neighbors(areas: Mapping[int, Array]) -> Iterator[tuple[int, int, Arra
 
 def _match_boxes(first: Array, second: Array, shared: Array, threshold: float) -> Iterator[tuple[int, int]]:
     """Yield the indices of the boxes of two windows that show one object. Each box has at most one match."""
-    overlaps = _compute_iou(_clip_corners(first[:, :SCORE], shared), _clip_corners(second[:, :SCORE], shared))
+    overlaps = compute_iou(_clip_corners(first[:, :SCORE], shared), _clip_corners(second[:, :SCORE], shared))
     is_same_class = first[:, None, CLASS] == second[None, :, CLASS]
     pairs = np.argwhere(is_same_class & (overlaps > threshold)).tolist()
     pairs.sort(key=lambda pair: -overlaps[pair[0], pair[1]])
@@ -85,18 +85,6 @@ def _match_boxes(first: Array, second: Array, shared: Array, threshold: float) -
             matched_first.add(i)
             matched_second.add(j)
             yield i, j
-
-
-def _compute_iou(first: Array, second: Array) -> Array:
-    """Return the IoU of each pair of boxes, (len(first), len(second)). It is 0 for boxes without an area."""
-    near = np.maximum(first[:, None, :2], second[None, :, :2])
-    far = np.minimum(first[:, None, 2:], second[None, :, 2:])
-    intersections = np.maximum(far - near, 0).prod(axis=-1)
-    first_areas = (first[:, 2:] - first[:, :2]).prod(axis=-1)
-    second_areas = (second[:, 2:] - second[:, :2]).prod(axis=-1)
-    unions = first_areas[:, None] + second_areas[None, :] - intersections
-    overlaps: Array = intersections / np.maximum(unions, np.finfo(np.float64).tiny)
-    return overlaps
 
 
 def _find_root(parents: dict[_Box, _Box], box: _Box) -> _Box:
