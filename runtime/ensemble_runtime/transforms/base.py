@@ -11,7 +11,7 @@ them.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
@@ -160,7 +160,8 @@ class BatchTransform(Transform[OptionsT]):
 
     def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
         """Process one item as a batch."""
-        return _BatchOfOne(self, item)
+        part = take_row(self.preprocess(_add_batch_axis(item)), 0)
+        return PostprocessedPart(part, lambda outputs: take_row(self.postprocess(_add_batch_axis(outputs)), 0))
 
 
 class OnePart(Split):
@@ -184,13 +185,16 @@ class OnePart(Split):
         return self.outputs
 
 
-class _BatchOfOne(OnePart):
-    def __init__(self, transform: BatchTransform[Any], item: Tensors) -> None:
-        super().__init__(take_row(transform.preprocess(_add_batch_axis(item)), 0))
-        self._transform = transform
+class PostprocessedPart(OnePart):
+    """The split of an item into one part, whose outputs a function turns into the item's result."""
+
+    def __init__(self, part: Tensors, postprocess: Callable[[Tensors], Tensors]) -> None:
+        super().__init__(part)
+        self._postprocess = postprocess
 
     def finish(self) -> Tensors:
-        return take_row(self._transform.postprocess(_add_batch_axis(self.outputs)), 0)
+        """Return the postprocessed outputs."""
+        return self._postprocess(self.outputs)
 
 
 def take_row(batch: Tensors, row: int) -> dict[str, Array]:

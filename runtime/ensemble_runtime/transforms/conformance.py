@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +15,7 @@ from ensemble_runtime.config.transforms.spec import TransformFile, TransformSpec
 from ensemble_runtime.transforms.base import Tensors, take_row
 from ensemble_runtime.transforms.chain import Chain, ItemRun, Row
 from ensemble_runtime.transforms.examples import make_example_item, make_row_outputs
-from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
+from ensemble_runtime.transforms.registry import ChainSpec, fetch_transform_files, load_chain
 
 _MAX_ROWS = 10_000
 _MEMBER = Member(name="member", model=ModelSource(uri="file:///member", format="Unread"))
@@ -48,7 +48,7 @@ def check_transform(
     spec = TransformSpec(
         type=name, options=dict(options or {}), files=sources or None, allow_pickle=True, allow_code=True
     )
-    ensemble = _Ensemble((spec,), inputs, outputs)
+    ensemble = ChainSpec((spec,), inputs, outputs, (_MEMBER,), Combination(), Serving())
     errors = list(check_transforms(ensemble))
     assert not errors, f"a manifest with this transform is rejected: {errors}"
     with tempfile.TemporaryDirectory() as cache:
@@ -60,16 +60,6 @@ def check_transform(
             _check_kept_outputs(traces[0])
         if chain.is_batched:
             _check_batch(chain, items, traces)
-
-
-@dataclass(frozen=True)
-class _Ensemble:
-    transforms: Sequence[TransformSpec]
-    inputs: Sequence[TensorSpec]
-    outputs: Sequence[TensorSpec]
-    members: Sequence[Member] = (_MEMBER,)
-    combination: Combination = field(default_factory=Combination)
-    serving: Serving = field(default_factory=Serving)
 
 
 @dataclass(frozen=True)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import pkgutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.config import Combination, Member, Serving, TensorSpec
 from ensemble_runtime.config.transforms.base import TransformOptions
 from ensemble_runtime.config.transforms.spec import (
     Transformable,
+    TransformSpec,
     derive_signatures,
     format_file_key,
     list_transform_files,
@@ -20,6 +23,18 @@ from ensemble_runtime.storage.cache import FetchedModel, fetch, verified_path
 from ensemble_runtime.transforms.base import BatchTransform, Transform, TransformContext
 from ensemble_runtime.transforms.chain import Chain
 from ensemble_runtime.util.installation import suggest_extras
+
+
+@dataclass(frozen=True)
+class ChainSpec:
+    """The fields of a spec that its transforms read."""
+
+    transforms: Sequence[TransformSpec]
+    inputs: Sequence[TensorSpec]
+    outputs: Sequence[TensorSpec]
+    members: Sequence[Member]
+    combination: Combination
+    serving: Serving
 
 
 def fetch_transform_files(ensemble: Transformable, cache: Path) -> dict[str, FetchedModel]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path, PurePosixPath
 from urllib.parse import unquote, urlsplit
@@ -12,13 +11,12 @@ import numpy as np
 
 from ensemble_runtime.backends.registry import get_backend, read_signature
 from ensemble_runtime.commands.library_check import LibraryCheckRequest, PhotoFiles
-from ensemble_runtime.config import Combination, Member, ModelFormat, Serving, TensorSpec
-from ensemble_runtime.config.transforms.spec import TransformSpec
+from ensemble_runtime.config import Member, ModelFormat, Serving
 from ensemble_runtime.storage.cache import MAX_MODEL_BYTES, fetch
 from ensemble_runtime.tools.hooks import load_hooks
 from ensemble_runtime.tools.metadata import read_sources
 from ensemble_runtime.tools.sibling_files import SiblingFiles
-from ensemble_runtime.transforms.registry import load_chain
+from ensemble_runtime.transforms.registry import ChainSpec, load_chain
 from ensemble_runtime.verification.libraries.base import Array, Reference, ReferenceFailedError
 from ensemble_runtime.verification.libraries.networks import open_network
 from ensemble_runtime.verification.libraries.photos import OpenPhotoReference, PhotoSubject
@@ -97,24 +95,12 @@ def _open_graph(member: Member, cache: Path) -> Callable[[Path], Array] | None:
     return run
 
 
-@dataclass(frozen=True)
-class _Ensemble:
-    """The fields of a spec that its transforms read."""
-
-    transforms: tuple[TransformSpec, ...]
-    inputs: tuple[TensorSpec, ...]
-    outputs: tuple[TensorSpec, ...]
-    members: tuple[Member, ...]
-    combination: Combination
-    serving: Serving
-
-
 def restore_boxes(request: LibraryCheckRequest, output: str, boxes: Array) -> Array:
     """Pass a member's served boxes back through the server's transforms, which map them to the photos' pixels."""
     photos = request.photos
     assert photos is not None
     chain = load_chain(
-        _Ensemble(photos.transforms, request.inputs, request.outputs, request.members, request.combination, Serving())
+        ChainSpec(photos.transforms, request.inputs, request.outputs, request.members, request.combination, Serving())
     )
 
     def restore(row: int, served: Array) -> Array:

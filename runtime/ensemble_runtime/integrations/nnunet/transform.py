@@ -33,7 +33,7 @@ from ensemble_runtime.integrations.nnunet.schema import MASK, PROBABILITIES, UNC
 from ensemble_runtime.transforms.base import (
     Array,
     InvalidItemError,
-    OnePart,
+    PostprocessedPart,
     Split,
     Tensors,
     Transform,
@@ -78,7 +78,8 @@ class NnUNet(Transform[NnUNetOptions]):
         volume, _, properties = self._preprocessor.run_case_npy(
             voxels, None, properties, self._plans, self._configuration, self._model.dataset
         )
-        return _Scan(self, {self._volume.name: np.asarray(volume, np.float32)}, properties, wanted)
+        part = {self._volume.name: np.asarray(volume, np.float32)}
+        return PostprocessedPart(part, lambda outputs: self.export(outputs, properties, wanted))
 
     def _check_files(self, item: Tensors) -> None:
         sizes = {}
@@ -196,17 +197,6 @@ class NnUNet(Transform[NnUNetOptions]):
             path = Path(folder, MASK + self.options.file_ending)
             self._reader.write_seg(voxels, str(path), properties)
             return np.fromfile(path, np.uint8)
-
-
-class _Scan(OnePart):
-    def __init__(self, transform: NnUNet, volume: Tensors, properties: Properties, wanted: frozenset[str]) -> None:
-        super().__init__(volume)
-        self._transform = transform
-        self._properties = properties
-        self._wanted = wanted
-
-    def finish(self) -> Tensors:
-        return self._transform.export(self.outputs, self._properties, self._wanted)
 
 
 def compute_uncertainty(probabilities: Array, *, has_regions: bool) -> Array:

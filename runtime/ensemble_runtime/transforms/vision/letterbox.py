@@ -13,7 +13,7 @@ from ensemble_runtime.transforms.base import (
     Array,
     InvalidItemError,
     ItemTooLargeError,
-    OnePart,
+    PostprocessedPart,
     Split,
     Tensors,
     Transform,
@@ -74,7 +74,8 @@ class Letterbox(Transform[LetterboxOptions]):
         for spec in self.context.parts.inputs:
             if spec.padding_of is not None:
                 part[spec.name] = np.array(fitted[spec.padding_of].padding, np.int32)
-        return _LetterboxSplit(part, self, fitted[self._images[0].name], (height, width), wanted)
+        image = fitted[self._images[0].name]
+        return PostprocessedPart(part, lambda outputs: self.restore(outputs, image, (height, width), wanted))
 
     def make_example(self) -> Tensors:
         """Return a full HD image."""
@@ -125,17 +126,3 @@ class Letterbox(Transform[LetterboxOptions]):
         values: Array = arranged.astype(np.float32, order="C")
         values /= 255
         return values
-
-
-class _LetterboxSplit(OnePart):
-    def __init__(
-        self, part: Tensors, transform: Letterbox, image: PaddedImage, size: tuple[int, int], wanted: frozenset[str]
-    ) -> None:
-        super().__init__(part)
-        self._transform = transform
-        self._image = image
-        self._size = size
-        self._wanted = wanted
-
-    def finish(self) -> Tensors:
-        return self._transform.restore(self.outputs, self._image, self._size, self._wanted)

@@ -14,7 +14,7 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.transforms.base import (
     InvalidItemError,
     ItemTooLargeError,
-    OnePart,
+    PostprocessedPart,
     Split,
     Tensors,
     Transform,
@@ -54,13 +54,13 @@ class Photo(Transform[PhotoOptions]):
             height, width, _ = content.shape
             placements = self._place_inputs((width, height), wanted)
             part = self._fill_inputs(Image.fromarray(content), None, placements)
-            return _PhotoSplit(part, self._outputs, (width, height), placements, wanted)
+            return self._make_split(part, (width, height), placements, wanted)
         try:
             with open_image(BytesIO(content.tobytes()), self._name, _FORMATS) as file:
                 placements = self._place_inputs(file.size, wanted)
                 image, reduced_area = self._decode(file)
                 part = self._fill_inputs(image, reduced_area, placements)
-                return _PhotoSplit(part, self._outputs, file.size, placements, wanted)
+                return self._make_split(part, file.size, placements, wanted)
         except DataError as error:
             if isinstance(error.__cause__, Image.DecompressionBombError):
                 raise ItemTooLargeError(self._format_pixel_error("too many")) from None
@@ -78,6 +78,10 @@ class Photo(Transform[PhotoOptions]):
         file = BytesIO()
         Image.fromarray((smooth + grain).clip(0, 255).astype(np.uint8)).save(file, "JPEG", quality=_EXAMPLE_QUALITY)
         return {self._name: np.frombuffer(file.getvalue(), np.uint8)}
+
+    def _make_split(self, part: Tensors, size: Size, placements: dict[str, Placement], wanted: frozenset[str]) -> Split:
+        placement = next(iter(placements.values()))
+        return PostprocessedPart(part, lambda outputs: self._outputs.restore(outputs, size, placement, wanted))
 
     def _place_inputs(self, size: Size, wanted: frozenset[str]) -> dict[str, Placement]:
         self._check_limits(size, wanted)
@@ -120,22 +124,3 @@ class Photo(Transform[PhotoOptions]):
             pixels = resize_and_crop(converted, reduced_area, placement, self._resizes[name].interpolation.name)
             part[name] = layout.to_row(pixels, self.options.pixels or "0-255")
         return part
-
-
-class _PhotoSplit(OnePart):
-    def __init__(
-        self,
-        part: Tensors,
-        outputs: PhotoOutputs,
-        size: Size,
-        placements: Mapping[str, Placement],
-        wanted: frozenset[str],
-    ) -> None:
-        super().__init__(part)
-        self._photo_outputs = outputs
-        self._size = size
-        self._placement = next(iter(placements.values()))
-        self._wanted = wanted
-
-    def finish(self) -> Tensors:
-        return self._photo_outputs.restore(self.outputs, self._size, self._placement, self._wanted)
