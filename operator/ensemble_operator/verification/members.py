@@ -5,12 +5,12 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.client.server import ServedModel
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_operator.messages import note_if_no_tty, progress
@@ -79,8 +79,7 @@ def start_server(manifest: Manifest) -> closing[OfflineServer]:
     if spec.devices.simulated:
         raise ManifestError("devices.simulated: simulated devices run no model; remove them to verify the ensemble")
     # Stored samples may be out of date, and would then keep the server from starting.
-    ensemble = manifest.ensemble.model_copy(update={"spec": spec.model_copy(update={"verification": None})})
-    offline = to_offline_manifest(replace(manifest, ensemble=ensemble), cascade=False)
+    offline = to_offline_manifest(update_spec(manifest, verification=None), cascade=False)
     return closing(OfflineServer(offline, (), quick=True))
 
 

@@ -21,7 +21,7 @@ from urllib.parse import unquote
 
 import numpy as np
 
-from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.choices import MEAN_AND_STD, Normalization
 from ensemble_operator.client.inference import predict
 from ensemble_operator.client.server import ServedModel
@@ -32,7 +32,6 @@ from ensemble_operator.verification.item_results import compare_pair
 from ensemble_operator.verification.members import start_server
 from ensemble_operator.verification.rows import Arrays, take_rows
 from ensemble_operator.verification.served_items import ServedItems
-from ensemble_operator.verification.transforms import update_spec
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.photo import CropRounding, Interpolation, PhotoOptions, Resize, get_photo_layout

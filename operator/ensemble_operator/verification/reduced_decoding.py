@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.client.server import ServedModel, describe_model
 from ensemble_operator.data.items import ConvertedImage
 from ensemble_operator.messages import note, note_if_no_tty
@@ -18,7 +18,6 @@ from ensemble_operator.reports.verification import VerificationReport
 from ensemble_operator.verification.item_results import compare_servers
 from ensemble_operator.verification.members import start_server
 from ensemble_operator.verification.rows import RowSource, SelectedRows, select_rows, take_rows
-from ensemble_operator.verification.transforms import update_spec
 from ensemble_runtime.commands.library_check import DeliberateDifference, MemberCheck
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.config import Precision

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -13,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
-from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.client.inference import is_ragged, predict
 from ensemble_operator.client.server import ServedModel
 from ensemble_operator.manifest_editor import set_verification
@@ -92,8 +91,7 @@ def _move_to_cpu(manifest: Manifest) -> Manifest:
 
     spec = manifest.ensemble.spec
     devices = type(spec.devices)(kinds=(DeviceKind.CPU,))
-    spec = spec.model_copy(update={"members": tuple(map(change, spec.members)), "devices": devices})
-    return replace(manifest, ensemble=manifest.ensemble.model_copy(update={"spec": spec}))
+    return update_spec(manifest, members=tuple(map(change, spec.members)), devices=devices)
 
 
 def _record(spec: EnsembleSpec, server: OfflineServer, inputs: Arrays) -> Samples:

@@ -12,7 +12,7 @@ from dataclasses import replace
 import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.local.models import fetch_models
 from ensemble_operator.local.training.selection import STACKING_MODEL, find_mismatches, list_trained_models
 from ensemble_operator.messages import format_names, note
@@ -25,7 +25,6 @@ from ensemble_operator.verification.members import (
     start_server,
 )
 from ensemble_operator.verification.rows import Arrays
-from ensemble_operator.verification.transforms import update_spec
 from ensemble_runtime.commands.library_check import MemberCheck, Outcome, UnverifiedReason
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.differences import ValuePair

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import tempfile
 from collections import Counter
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 
-from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.client.inference import RequestSender, is_ragged, split_rows
 from ensemble_operator.data.inputs import DataOptions
 from ensemble_operator.data.item_rows import ItemRows, split_items
@@ -78,12 +76,6 @@ def check_members_on_rows(
         is_mismatch = any(check.is_mismatch for check in checks)
         samples = record_samples(manifest, server, served_rows) if record and not is_mismatch else None
     return checks, samples
-
-
-def update_spec(manifest: Manifest, **changes: object) -> Manifest:
-    """Return a manifest with other values for some fields of its spec."""
-    spec: EnsembleSpec = manifest.ensemble.spec.model_copy(update=changes)
-    return replace(manifest, ensemble=manifest.ensemble.model_copy(update={"spec": spec}))
 
 
 def _keep_commonest_shape(rows: ItemRows) -> ItemRows:

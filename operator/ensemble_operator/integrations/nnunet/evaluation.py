@@ -8,12 +8,12 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.api.manifest import Manifest
+from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.client.server import describe_model
 from ensemble_operator.data.file_layout import Item
 from ensemble_operator.data.inputs import DataOptions
@@ -96,7 +96,7 @@ def evaluate_scans(
     if manifest.ensemble.spec.devices.simulated:
         raise ManifestError("devices.simulated: simulated devices run no model; remove them to evaluate the ensemble")
     members = tuple(member for member in manifest.ensemble.spec.members if not member.shadow)
-    manifest = _update_spec(manifest, members=members)
+    manifest = update_spec(manifest, members=members)
     full = _remove_transform(manifest, _CASCADE)
     plans = fetch_plans(full.ensemble.spec)
     cases = list_items([str(data)], describe_model(full.ensemble.metadata.name, full.ensemble.spec), DataOptions())
@@ -121,7 +121,7 @@ def _list_cheaper_variants(manifest: Manifest, full: Manifest) -> Iterator[Manif
         yield manifest
     folds = len(spec.members)
     for count in sorted({folds, (folds + 1) // 2, 1}, reverse=True):
-        fewer = _update_spec(full, members=spec.members[:count])
+        fewer = update_spec(full, members=spec.members[:count])
         if count < folds:
             yield fewer
         if _find_transform(spec, _FLIPS):
@@ -134,7 +134,7 @@ def _calibrate_cascade(runner: _Runner, full: Manifest, masks: Masks, plans: Pat
     position = _find_cascade_position(full.ensemble.spec)
     for threshold in _THRESHOLDS:
         cascade = _declare_cascade(plans, threshold)
-        variant = _update_spec(full, transforms=(*transforms[:position], cascade, *transforms[position:]))
+        variant = update_spec(full, transforms=(*transforms[:position], cascade, *transforms[position:]))
         (comparisons,) = compare_masks(plans, [(masks.files, runner.run(variant).files)])
         if find_lowest_dice(comparisons) >= agreement:
             return threshold
@@ -173,14 +173,9 @@ def _score_runs(runs: Sequence[_Run], plans: Path, truth: dict[str, Path] | None
     ]
 
 
-def _update_spec(manifest: Manifest, **changes: object) -> Manifest:
-    spec = manifest.ensemble.spec.model_copy(update=changes)
-    return replace(manifest, ensemble=manifest.ensemble.model_copy(update={"spec": spec}))
-
-
 def _remove_transform(manifest: Manifest, type_name: str) -> Manifest:
     transforms = manifest.ensemble.spec.transforms or ()
-    return _update_spec(manifest, transforms=tuple(spec for spec in transforms if spec.type != type_name))
+    return update_spec(manifest, transforms=tuple(spec for spec in transforms if spec.type != type_name))
 
 
 def _find_transform(spec: EnsembleSpec, type_name: str) -> TransformSpec | None:
