@@ -72,8 +72,8 @@ def format_number(value: float) -> str:
     return f"{value:.3g}"
 
 
-def format_names(names: Iterable[str]) -> str:
+def format_names(names: Iterable[str], limit: int = _MAX_NAMES) -> str:
     """Join the first few names, and count the rest."""
     listed = list(names)
-    rest = len(listed) - _MAX_NAMES
-    return ", ".join(listed[:_MAX_NAMES]) + (f" and {rest} more" if rest > 0 else "")
+    rest = len(listed) - limit
+    return ", ".join(listed[:limit]) + (f" and {rest} more" if rest > 0 else "")

@@ -71,8 +71,7 @@ def find_model_files(arguments: Iterable[str]) -> tuple[list[ModelFile], Skipped
 def report_skipped(skipped: SkippedFiles) -> None:
     """Print one line for each reason."""
     for reason, paths in skipped.items():
-        rest = len(paths) - _MAX_SKIPPED_NAMES
-        listed = ", ".join(map(str, paths[:_MAX_SKIPPED_NAMES])) + (f" and {rest} more" if rest > 0 else "")
+        listed = format_names(map(str, paths), _MAX_SKIPPED_NAMES)
         note(f"skipped {listed} ({reason})")
 
 

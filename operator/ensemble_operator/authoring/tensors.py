@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from ensemble_operator.authoring.evidence import (
     InspectedModel,
+    Names,
     most_common,
     require_equal,
 )
@@ -31,6 +32,17 @@ class EnsembleTensor:
     examples: tuple[str, ...] = ()
     fields: Mapping[str, object] = field(default_factory=dict)
     """Further manifest fields, such as `kind` and `columns`."""
+
+
+@dataclass(frozen=True)
+class InferredInputs:
+    """The ensemble's inputs, and for each member its `inputs`, `columns` and `categories`."""
+
+    tensors: tuple[EnsembleTensor, ...]
+    names: list[dict[str, str]]
+    columns: list[Names]
+    categories: Sequence[dict[str, Names]] = ()
+    """Empty if no member lists any."""
 
 
 def map_names(

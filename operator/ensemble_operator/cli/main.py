@@ -76,6 +76,10 @@ def _html_option(subject: str) -> Any:
     return typer.Option(callback=check_html_path, help=f"Also write the {subject} as an HTML report with charts.")
 
 
+def _shape_option(text: str, alias: str) -> Any:
+    return typer.Option("--shape", alias, metavar="INPUT=N,N", help=text)
+
+
 def _job_option(text: str, *names: str, **limits: Any) -> Any:
     return typer.Option(*names, help=text, rich_help_panel="Kubernetes Job", **limits)
 
@@ -197,12 +201,7 @@ def init(
     encoding: EncodingOption = None,
     shape: Annotated[
         list[str] | None,
-        typer.Option(
-            "--shape",
-            "--row-shape",
-            metavar="INPUT=N,N",
-            help="An input's shape without the batch axis, if no file records it; -1 is variable.",
-        ),
+        _shape_option("An input's shape without the batch axis, if no file records it; -1 is variable.", "--row-shape"),
     ] = None,
     image: Annotated[
         str | None,
@@ -347,12 +346,7 @@ def export(
     ] = None,
     shape: Annotated[
         list[str] | None,
-        typer.Option(
-            "--shape",
-            "--row-shape",
-            metavar="INPUT=N,N",
-            help="An input's shape without the batch axis; -1 is variable. Repeatable.",
-        ),
+        _shape_option("An input's shape without the batch axis; -1 is variable. Repeatable.", "--row-shape"),
     ] = None,
     prefix: Annotated[
         str | None, typer.Option(metavar="KEY", help="Use only a checkpoint's weights below this key, e.g. model_ema.")
@@ -665,12 +659,7 @@ def partition(
     rows: Annotated[int, typer.Option("--rows", "--batch-size", min=1, max=65_536, help="Batch size.")] = 1,
     shape: Annotated[
         list[str] | None,
-        typer.Option(
-            "--shape",
-            "--batch-shape",
-            metavar="INPUT=N,N",
-            help="An input's shape with the batch axis, if the model has variable dimensions.",
-        ),
+        _shape_option("An input's shape with the batch axis, if the model has variable dimensions.", "--batch-shape"),
     ] = None,
     html: Annotated[Path | None, _html_option("schedule")] = None,
     output: OutputOption = OutputFormat.TABLE,
@@ -689,6 +678,7 @@ def partition(
         ensemblectl partition model.onnx --devices gpu,cpu --shape x=1,64,256 --html partition.html
     """
     from ensemble_operator.cli.commands.partition import show_partition
+    from ensemble_operator.local.partitioning import partition_model
     from ensemble_runtime.config import Partition, PartitionObjective
 
     if objective is PartitionGoal.MEMORY and latency_ms is None:
@@ -698,7 +688,8 @@ def partition(
         raise typer.BadParameter(f"got '{devices}', expected two, e.g. gpu,cpu", param_hint="--devices")
     target = Partition(objective=PartitionObjective[objective.name], latency_ms=latency_ms)
     shapes = parse_shapes(shape or [])
-    show_partition(file, target, names, simulated=simulated_gpu, rows=rows, shapes=shapes, html=html, output=output)
+    report = partition_model(file, target, names, simulated=simulated_gpu, rows=rows, shapes=shapes)
+    show_partition(file, report, html, output)
 
 
 @app.command(rich_help_panel=_PREDICT)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.evidence import Hints, InspectedModel, Names, most_common, require_equal
@@ -15,7 +15,7 @@ from ensemble_operator.authoring.inputs.column_names import (
     name_columns,
 )
 from ensemble_operator.authoring.inputs.table_inputs import as_table_model, build_table_inputs, list_unnamed_examples
-from ensemble_operator.authoring.tensors import EnsembleTensor, map_names, merge_tensors, with_fields
+from ensemble_operator.authoring.tensors import InferredInputs, map_names, merge_tensors, with_fields
 from ensemble_operator.messages import format_names
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.model_description import FeatureUse
@@ -24,17 +24,6 @@ from ensemble_runtime.tables.columns import find_columns, match_columns
 
 _MAX_INPUTS = 64
 """The limit of a manifest."""
-
-
-@dataclass(frozen=True)
-class InferredInputs:
-    """The ensemble's inputs, and for each member its `inputs`, `columns` and `categories`."""
-
-    tensors: tuple[EnsembleTensor, ...]
-    names: list[dict[str, str]]
-    columns: list[Names]
-    categories: Sequence[dict[str, Names]] = ()
-    """Empty if no member lists any."""
 
 
 def infer_inputs(models: Sequence[InspectedModel], hints: Hints, decisions: Decisions) -> InferredInputs:
@@ -157,7 +146,7 @@ def _infer_table(models: Sequence[InspectedModel], hints: Hints, decisions: Deci
         return _infer_plain_table(models, names, decisions)
     table = build_table_inputs(models, names, hints, decisions)
     _report_subsets(models, table.columns, decisions)
-    return InferredInputs(table.tensors, [{} for _ in models], table.columns, table.categories)
+    return table
 
 
 def _number_columns(models: Sequence[InspectedModel], decisions: Decisions) -> ColumnNames | None:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from ensemble_operator.authoring.decisions import Decisions
 from ensemble_operator.authoring.evidence import Hints, InspectedModel, Names, most_common
 from ensemble_operator.authoring.inputs.column_names import ColumnNames, list_features
 from ensemble_operator.authoring.inputs.column_types import ColumnUse, TypedColumn, decide_column, name_categories
 from ensemble_operator.authoring.inputs.null_words import choose_literal_values
-from ensemble_operator.authoring.tensors import EnsembleTensor, merge_tensors, with_fields
+from ensemble_operator.authoring.tensors import EnsembleTensor, InferredInputs, merge_tensors, with_fields
 from ensemble_operator.messages import format_names
 from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.config.formats import format_info
@@ -27,18 +27,9 @@ _MAX_EXAMPLES = 65536
 _EXAMPLE_ROWS = 3
 
 
-@dataclass(frozen=True)
-class TableInputs:
-    """The inputs, and for each member its `columns` and `categories`."""
-
-    tensors: tuple[EnsembleTensor, ...]
-    columns: list[Names]
-    categories: list[dict[str, Names]]
-
-
 def build_table_inputs(
     models: Sequence[InspectedModel], names: ColumnNames, hints: Hints, decisions: Decisions
-) -> TableInputs:
+) -> InferredInputs:
     """Return inputs with the columns that any model takes.
 
     Raises:
@@ -65,7 +56,8 @@ def build_table_inputs(
                 "the target with --labels",
                 is_guess=model.signature.class_name is None,
             )
-    return TableInputs(tuple(tensor for tensor, _ in tensors), subsets, [categories[model.file] for model in models])
+    listed_categories = [categories[model.file] for model in models]
+    return InferredInputs(tuple(tensor for tensor, _ in tensors), [{} for _ in models], subsets, listed_categories)
 
 
 def _collect_uses(models: Sequence[InspectedModel], per_model: Sequence[Names]) -> dict[str, list[ColumnUse]]:
