@@ -18,6 +18,7 @@ from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelS
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.model_description import ModelEvidence, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.tables.columns import format_names
 
 logger = logging.getLogger(__name__)
 
@@ -288,8 +289,8 @@ def match_tensors(
     """
     indices = {name: _resolve_override(field, found, name, wanted) for name, wanted in overrides.items()}
     if unknown := indices.keys() - {spec.name for spec in specs}:
-        known = _format_names([spec.name for spec in specs])
-        raise ModelInvalidError(f"`{field}` names {_format_names(sorted(unknown))}; the manifest has {known}")
+        known = format_names([spec.name for spec in specs])
+        raise ModelInvalidError(f"`{field}` names {format_names(sorted(unknown))}; the manifest has {known}")
     by_name = {name: index for index, name in enumerate(found) if name is not None}
     for spec in specs:
         if spec.name in by_name and by_name[spec.name] not in indices.values():
@@ -344,7 +345,7 @@ def _warn_matched_by_elimination(field: str, manifest_name: str, model_name: str
 
 
 def _mismatch_error(field: str, found: Sequence[str | None], specs: Sequence[TensorSpec]) -> ModelInvalidError:
-    known = _format_names([spec.name for spec in specs])
+    known = format_names([spec.name for spec in specs])
     counts = f"the model has {len(found)} {field}, the manifest has {len(specs)} ({known})"
     if not found:
         return ModelInvalidError(counts)
@@ -356,9 +357,4 @@ def _mismatch_error(field: str, found: Sequence[str | None], specs: Sequence[Ten
 
 
 def _format_model_names(found: Sequence[str | None]) -> str:
-    return _format_names([name or f"unnamed {index}" for index, name in enumerate(found)])
-
-
-def _format_names(names: Sequence[str]) -> str:
-    shown = ", ".join(names[:12])
-    return f"{shown} and {len(names) - 12} more" if len(names) > 12 else shown
+    return format_names([name or f"unnamed {index}" for index, name in enumerate(found)])

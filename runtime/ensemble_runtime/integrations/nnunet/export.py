@@ -5,9 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pickle
-import sys
 import warnings
-from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +36,7 @@ def export_folds(request: FoldExportRequest) -> ExportedFolds:
     Raises:
         ModelInvalidError: nnU-Net cannot load the folder, or it uses a feature that cannot be served.
     """
-    with redirect_stdout(sys.stderr), warnings.catch_warnings():  # nnU-Net and the exporter print progress
+    with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         try:
             return _export(request)
