@@ -14,7 +14,7 @@ from ensemble_operator.evaluation.ensemble import EvaluateOptions
 
 @dataclass(frozen=True)
 class EvaluatorResult:
-    """What `evaluate` prints and writes."""
+    """The results that `evaluate` prints and writes."""
 
     document: Mapping[str, object]
     """The report for `--output json` and `yaml`, with only JSON types."""

@@ -65,7 +65,7 @@ def _run_checks(spec: EnsembleSpec | None) -> Iterator[Finding]:
         cause, _, remedy = str(error).partition("; ")
         yield Finding("engines", "error", cause, remedy or "fix the manifest or the errors above")
     for member in (member for member in spec.members if member.partition):
-        yield Finding(f"{member.name}: partition engines", "skipped", "they are verified when the server starts")
+        yield Finding(f"{member.name}: partition engines", "skipped", "they are checked when the server starts")
 
 
 def _estimate_shared_bytes(spec: EnsembleSpec) -> int:

@@ -21,7 +21,7 @@ from typing import IO
 SAVED_OBJECT_SUFFIXES = (".pkl", ".pickle", ".joblib", ".skops")
 """For remote files, whose content is not at hand."""
 READ_ERRORS = (OSError, EOFError, KeyError, ValueError, RuntimeError, zipfile.BadZipFile, zlib.error, lzma.LZMAError)
-"""What `read_chunks` raises for an unreadable or damaged file."""
+"""The errors that `read_chunks` raises for an unreadable or damaged file."""
 
 _CHUNK_BYTES = 2**20
 _MAX_OPCODES = 2048

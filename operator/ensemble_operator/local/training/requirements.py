@@ -20,7 +20,7 @@ OLDEST_VERSIONS = {PYTHON: "3.11", SCIKIT_LEARN: "1.3", XGBOOST: "2.0", "autoglu
 PROJECT = "ensemblectl"
 
 _TRUSTED_PACKAGES = {PYTHON, SCIKIT_LEARN, XGBOOST, "catboost", "joblib", "lightgbm", "numpy", "pandas", "scipy"}
-"""What a model may name without the opt-in for code. skops is left out: its older versions trust too much."""
+"""The packages that a model may name without the opt-in for code. Older versions of skops trust too much."""
 _UNDECLARED_LIMITS = (
     (SCIKIT_LEARN, "1.4.2", "numpy<2"),
     (SCIKIT_LEARN, "1.5", "scipy<1.14"),

@@ -39,7 +39,7 @@ _CATEGORY_DTYPES = {9: "i1", 10: "u1", 11: "i2", 12: "u2", 13: "i4", 14: "u4", 1
 """The dtype of integer categories, by its number in the file."""
 _OWN_ATTRIBUTES = ("best_iteration", "best_score", "best_ntree_limit", "best_msg", "scikit_learn")
 _VECTOR_INTERCEPT = re.compile(rb'base_score("\s*:\s*"|SL.{8})\[', re.DOTALL)
-"""How XGBoost writes the intercept since 3.1, in JSON or UBJSON."""
+"""The form of the intercept since XGBoost 3.1, in JSON or UBJSON."""
 
 
 class XGBoostBackend(TabularBackend):

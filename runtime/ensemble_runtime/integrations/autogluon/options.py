@@ -1,4 +1,4 @@
-"""What the operator reads: the format of the folds, and the options of the transform for the feature generator."""
+"""The format of the folds, and the options of the feature generator's transform. The operator reads both."""
 
 from __future__ import annotations
 

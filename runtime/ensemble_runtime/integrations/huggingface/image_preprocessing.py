@@ -75,7 +75,7 @@ _PROCESSOR_DEFAULTS: dict[str, dict[str, Any]] = {
     "rtdetr": {"default_to_square": False, "do_normalize": False},
     "yolos": _DETECTOR,
 }
-"""What each processor assumes for the settings that a file omits, where that differs from ViT's."""
+"""The defaults of each processor for the settings that a file omits, where they differ from ViT's."""
 _UNSUPPORTED_PROCESSORS = ("donut", "imagegpt", "perceiver", "pplcnet", "siglip2", "textnet")
 """They have steps of their own, which their files need not mention."""
 _PROCESSORS_WITHOUT_CROP = ("gemma3", "rtdetr", "segformer")

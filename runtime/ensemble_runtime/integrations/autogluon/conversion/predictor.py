@@ -142,7 +142,7 @@ def _make_rows(predictor: Any, dtypes: Dtypes, sample_rows: Array | None) -> Row
         training, _ = predictor.load_data_internal(return_y=False)
         parts.append(to_matrix(training.head(_TRAINING_ROWS), dtypes))
     if not parts:
-        raise DataError("the predictor has no training data, on which its folds could be verified; pass --data FILE")
+        raise DataError("the predictor has no training data, on which its folds could be checked; pass --data FILE")
     real = np.concatenate(parts)
 
     random = np.random.default_rng(0)
