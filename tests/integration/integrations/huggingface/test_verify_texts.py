@@ -27,6 +27,7 @@ def verify(manifest: str) -> dict:
     return member
 
 
+@pytest.mark.timeout(900)
 def test_wrong_truncation_side_is_found_and_named(export, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}
