@@ -169,6 +169,10 @@ bench-photos: $(DEV_READY) ## 1080p JPEGs per CPU core beside the plan, and smal
 bench-yolo: $(DEV_READY) ## Three YOLO detectors beside Ultralytics with ensemble-boxes (needs wrk; installs Ultralytics)
 	$(BIN)/python -m benchmarks.workloads.yolo $(ARGS)
 
+.PHONY: bench-records
+bench-records: $(DEV_READY) ## JSON records for tree ensembles, beside their libraries and ONNX Runtime behind mosec (needs wrk)
+	$(BIN)/python -m benchmarks.workloads.records $(ARGS)
+
 bench-trees: $(DEV_READY) ## Only the LightGBM and XGBoost folds (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.trees $(ARGS)
 

@@ -1,4 +1,5 @@
--- wrk: POST one body over and over. Arguments: the body's file, seconds to warm up, seconds to count.
+-- wrk: POST bodies over and over. Arguments: their file, seconds to warm up, seconds to count, and the file's layout:
+-- "whole" for one body, or "lines" for one on each line.
 -- With a warm-up, only answers that arrive within the counted seconds are counted.
 local ffi = require("ffi")
 ffi.cdef [[
@@ -18,11 +19,23 @@ function setup(thread)
   table.insert(threads, thread)
 end
 
+local function send_in_turn(lines)
+  local requests, index = {}, 0
+  for body in lines:gmatch("[^\n]+") do
+    table.insert(requests, wrk.format("POST", nil, nil, body))
+  end
+  request = function()
+    index = index % #requests + 1
+    return requests[index]
+  end
+end
+
 function init(args)
   local file = assert(io.open(args[1], "rb"))
   wrk.method = "POST"
   wrk.body = file:read("*a")
   file:close()
+  if args[4] == "lines" then send_in_turn(wrk.body) end
   warm, seconds, counted = tonumber(args[2]), tonumber(args[3]), 0
   if warm > 0 then
     local from

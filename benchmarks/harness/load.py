@@ -6,7 +6,7 @@ import json
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,6 +27,8 @@ class Target:
     url: str
     headers: dict[str, str]
     body: bytes
+    further_bodies: Sequence[bytes] = ()
+    """wrk sends these and `body` in turn. If there are any, no body may contain a line break."""
 
 
 @dataclass(frozen=True)
@@ -77,12 +79,13 @@ def wrk(target: Target, connections: int, seconds: float, warm: float = 0, threa
         raise RuntimeError("wrk is not installed; on Debian: apt-get install wrk")
     with tempfile.TemporaryDirectory() as folder:
         body = Path(folder) / "body"
-        body.write_bytes(target.body)
+        body.write_bytes(b"\n".join([target.body, *target.further_bodies]))
+        layout = "lines" if target.further_bodies else "whole"
         headers = [part for name, value in target.headers.items() for part in ("-H", f"{name}: {value}")]
         total = max(1, round(warm + seconds + (0.5 if warm else 0)))
         done = subprocess.run(
             ["wrk", f"-t{threads}", f"-c{connections}", f"-d{total}s", "--timeout", "60s", "-s", str(SCRIPT),
-             *headers, target.url, "--", str(body), str(warm), str(seconds)],
+             *headers, target.url, "--", str(body), str(warm), str(seconds), layout],
             capture_output=True, text=True, check=True,
         )  # fmt: skip
     found = json.loads(done.stdout.splitlines()[-1])
