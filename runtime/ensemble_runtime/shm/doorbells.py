@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 
+from ensemble_runtime.devices import resources
 from ensemble_runtime.shm.transform_link import TransformLink
 
 _SEMAPHORE_BYTES = 64
@@ -98,8 +99,11 @@ class Doorbells:
     def create(workers: int, gateways: int = 1, polling: Collection[int] = (), transform_workers: int = 0) -> Doorbells:
         """Create the doorbells; the prediction processes in `polling` get an eventfd."""
         semaphores = Semaphore.create_many(2 * workers)
+        processes = workers + gateways + transform_workers + 1  # and the combiner
+        # A small pod sees all cores of its node, but spinning on them would use up its quota.
+        cores = min(len(os.sched_getaffinity(0)), resources.core_quota())
         return Doorbells(
-            spins=len(os.sched_getaffinity(0)) >= workers + gateways + transform_workers + 1,  # and the combiner
+            spins=cores >= processes,
             workers=tuple(os.eventfd(0, os.EFD_CLOEXEC) if p in polling else semaphores[p] for p in range(workers)),
             turns=semaphores[workers:],
             combiner=os.eventfd(0, os.EFD_CLOEXEC),

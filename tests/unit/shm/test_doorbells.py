@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from ensemble_runtime.devices import resources
 from ensemble_runtime.shm.arena import Geometry
 from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, ring, wait_for_ring, wait_for_ring_timeout
 from support.stepped_pipeline import make_config
@@ -39,6 +40,13 @@ def test_synchronous_workers_need_no_descriptor() -> None:
     many = Doorbells.create(500)
     assert _descriptors() - before == 2 * opened
     assert len(few.workers) < len(many.workers)
+
+
+@pytest.mark.parametrize(("quota", "spins"), [(0.5, False), (2.9, False), (3, True), (math.inf, True)])
+def test_processes_spin_only_if_the_quota_has_a_core_for_each(quota, spins, monkeypatch) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(96)))
+    monkeypatch.setattr(resources, "core_quota", lambda: quota)
+    assert Doorbells.create(workers=1, gateways=1).spins is spins
 
 
 def test_siblings_share_a_member() -> None:

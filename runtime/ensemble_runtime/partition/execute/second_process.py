@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.devices.resources import release_memory_eagerly, retain_freed_memory
+from ensemble_runtime.devices.resources import core_quota, release_memory_eagerly, retain_freed_memory
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError
 from ensemble_runtime.partition.execute.sessions import descriptor_path, make_run_callable, open_session
 from ensemble_runtime.util.process import die_with_pipe
@@ -66,6 +66,8 @@ class FlagChannel:
         self._poll = select.poll()
         for descriptor in (own, peer):
             self._poll.register(descriptor, select.POLLIN)
+        has_core_for_each_process = core_quota() >= 2
+        self._spins = _SPINS if has_core_for_each_process else range(1)
         self._lock = Lock()
         self._lock.acquire()
 
@@ -92,8 +94,8 @@ class FlagChannel:
         return True
 
     def spin(self, flags: memoryview, flag: int, sequence: int) -> bool:
-        """Busy-wait for a flag for about 1 ms, and return whether it is set."""
-        for _ in _SPINS:
+        """Busy-wait for a flag for about 1 ms if the CPU quota allows it, and return whether it is set."""
+        for _ in self._spins:
             if flags[flag] == sequence:
                 if not _TOTAL_STORE_ORDER:
                     self._fence()
