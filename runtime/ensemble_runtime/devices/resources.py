@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 import gc
 import math
+import resource
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -64,6 +65,13 @@ def read_process_memory(process: int | str = "self") -> dict[str, int]:
         name, _, value = line.partition(":")
         if value.endswith(" kB"):
             sizes[name] = int(value.split()[0]) * 1024
+
+    # gVisor reports neither the anonymous part of the resident size nor its peak. A zombie has no sizes at all.
+    if "VmRSS" in sizes and "VmHWM" not in sizes:
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 if process == "self" else 0
+        sizes["VmHWM"] = max(peak, sizes["VmRSS"])
+    if "VmRSS" in sizes:
+        sizes.setdefault("RssAnon", sizes["VmRSS"])
     return sizes
 
 

@@ -11,6 +11,7 @@ import errno
 import logging
 import mmap
 import os
+import tempfile
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -292,7 +293,9 @@ class Arena:
         """
         fd = None
         try:
-            fd = os.open(SHM, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
+            # Without O_TMPFILE, as under gVisor, this creates a named file and unlinks it.
+            with tempfile.TemporaryFile(dir=SHM) as file:
+                fd = os.dup(file.fileno())
             size = _measure_size(config, fd)
             _check_capacity(size, fd)
             os.ftruncate(fd, size)

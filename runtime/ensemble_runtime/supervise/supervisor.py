@@ -198,7 +198,9 @@ class Supervisor:
 
     def run(self) -> int:
         """Start all processes and supervise them until a signal to stop."""
-        adopt_orphans()
+        if not adopt_orphans():
+            # The fork server's workers could not be supervised, so each worker imports its libraries itself.
+            self._records.pop(FORK_SERVER, None)
         wakeup, signals = socket.socketpair()
         wakeup.setblocking(False)
         signals.setblocking(False)
@@ -284,8 +286,10 @@ class Supervisor:
         return self._kinds[process] is DeviceKind.CPU
 
     def _needs_fork_server(self, role: str) -> bool:
-        if role in self._transform_workers:  # they share its libraries, if there is one
-            return FORK_SERVER in self._records
+        if FORK_SERVER not in self._records:
+            return False
+        if role in self._transform_workers:  # they share its libraries
+            return True
         return role.isdigit() and self._from_fork_server(int(role))
 
     def _start_due_processes(self) -> None:

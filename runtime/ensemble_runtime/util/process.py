@@ -28,9 +28,13 @@ _CRASH_SIGNALS = {
 }
 
 
-def adopt_orphans() -> None:
-    """Become a child subreaper, so that orphaned worker processes become children of the supervisor."""
-    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+def adopt_orphans() -> bool:
+    """Become a child subreaper, and return whether orphaned descendants now become children of this process."""
+    try:
+        _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+    except OSError:  # older releases of gVisor have no subreapers
+        return os.getpid() == 1
+    return True
 
 
 def die_with_parent(parent: int, number: int = signal.SIGKILL) -> None:

@@ -36,6 +36,7 @@ from ensemble_runtime.config.model_description import (
     TensorSignature,
 )
 from ensemble_runtime.devices.binding import thread_count
+from ensemble_runtime.devices.resources import read_process_memory
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.storage.external_data import external_data_folder
@@ -256,7 +257,7 @@ def format_class(label: object) -> str:
 
 def _limit_memory(further_bytes: int) -> None:
     """Limit the growth of this process, since a corrupt length makes XGBoost fill all memory."""
-    used = int(Path("/proc/self/statm").read_text().split()[5]) * mmap.PAGESIZE
+    used = read_process_memory()["VmData"]
     soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
     if soft == resource.RLIM_INFINITY or used + further_bytes < soft:
         resource.setrlimit(resource.RLIMIT_DATA, (used + further_bytes, hard))
