@@ -141,6 +141,7 @@ class Reconciler:
             image_full=settings.runtime_image_full,
             gpu_images=settings.gpu_images,
             find_gpu_platform=cache.find_gpu_platform,
+            platforms=settings.platforms,
             pull_policy=settings.image_pull_policy,
             model_cache_claim=settings.model_cache_claim or None,
             model_cache_mib=settings.model_cache_mib,

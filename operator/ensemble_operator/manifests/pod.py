@@ -1,20 +1,25 @@
-"""Builds pod specs, and the ResourceClaims and templates of pods that claim specific GPUs."""
+"""Builds pods, and the ResourceClaims and templates of pods that claim specific GPUs.
+
+Every pod comes from `build_pod`, and every container from `build_container`. Only they apply `spec.placement` and the
+installation's settings, so that no kind of pod can miss one.
+"""
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 
-from ensemble_operator.api.placement import Placement, Spot
+from ensemble_operator.api.placement import Placement
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.static import SPOT_LABELS
 from ensemble_operator.inventory.usage import CONTAINER, MANAGED_BY, MANAGER, SHARED_GPU
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests import model_volumes as models
+from ensemble_operator.manifests.container import build_container
 from ensemble_operator.manifests.exposure import TOKEN_FOLDER
 from ensemble_operator.manifests.model_volumes import CACHE, FetchStep
+from ensemble_operator.manifests.node_selection import build_node_selection, build_tolerations
 from ensemble_operator.manifests.objects import (
     Object,
     add_volume,
@@ -41,76 +46,64 @@ PRE_STOP_SECONDS = 5
 _PRE_STOP_COMMAND = f"kill -s USR1 1; sleep {PRE_STOP_SECONDS}"
 """The signal makes each response close its connection, so that clients do not reuse one that is about to close."""
 _SLACK_SECONDS = 5
-GPU_TAINT = {"key": "nvidia.com/gpu", "operator": "Exists"}
 DISPOSABLE_VOLUMES = {"cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes": "tmp,shm,cache"}
 """The annotation that tells Cluster Autoscaler that the pod's emptyDir volumes hold nothing worth keeping."""
 
 
-def build_pod_spec(
-    *,
-    node: str | None,
-    devices: Sequence[Device],
-    resources: Resources,
-    image: str,
-    command: list[str],
-    config_map: str,
-    placement: Placement,
-    settings: PodSettings,
-    claims: tuple[str, ...] = (),
-    fetches: Iterable[FetchStep] = (),
-    pins: str | None = None,
-    claim_template: str | None = None,
-) -> Object:
-    """Build the part of the spec that serving and profiling pods share.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """What distinguishes one serving, profiling or scoring pod from the other pods of its ensemble."""
 
-    Args:
-        node: The node that the plan names, or None to let the scheduler choose.
-        devices: The pod's devices. If their node is only planned, the pod selects its pool, which an autoscaler grows.
-        image: The image of all containers.
-        command: The arguments of `ensemble-runtime`.
-        config_map: The ConfigMap to mount at CONFIG_FOLDER.
-        claims: PersistentVolumeClaims that hold models.
-        fetches: The downloads of the init containers.
-        pins: The file in which the init containers record the digests of their downloads.
-        claim_template: The ResourceClaimTemplate for GPUs that are claimed by UUID.
-    """
+    node: str | None
+    """The node that the plan names, or None to let kube-scheduler choose."""
+    devices: Sequence[Device]
+    resources: Resources
+    image: str
+    """The image of all containers."""
+    command: Sequence[str]
+    """The arguments of `ensemble-runtime`."""
+    config_map: str
+    """The ConfigMap to mount at CONFIG_FOLDER."""
+    claims: tuple[str, ...] = ()
+    """The PersistentVolumeClaims that hold models."""
+    fetches: Sequence[FetchStep] = ()
+    """The downloads of the init containers."""
+    pins: str | None = None
+    """The file in which the init containers record the digests of their downloads."""
+    claim_template: str | None = None
+    """The ResourceClaimTemplate for GPUs that are claimed by UUID."""
+    is_evictable: bool = False
+    """Whether Cluster Autoscaler may evict the pod despite its emptyDir volumes."""
+    tolerates_gpu_nodes: bool = True
+    """Whether the pod may run on tainted GPU nodes even without a GPU."""
 
-    def build_container(name: str, arguments: list[str], amounts: Object, secret: str | None, *, gpus: bool) -> Object:
-        # The user ID has no passwd entry, and libraries look up the user's name and home.
-        environment = {"HOME": "/tmp", "USER": "ensembles"}  # noqa: S108  # in the container, a volume of its own
-        if not gpus:
-            # If the NVIDIA container runtime is the default, it would otherwise expose all GPUs of the node.
-            environment["NVIDIA_VISIBLE_DEVICES"] = "void"
-        return {
-            "name": name,
-            "image": image,
-            "imagePullPolicy": settings.pull_policy,
-            "command": ["ensemble-runtime", *arguments],
-            "env": [{"name": variable, "value": value} for variable, value in environment.items()],
-            **({"envFrom": [{"secretRef": {"name": secret}}]} if secret else {}),
-            "resources": _override_resources(amounts, placement),
-            "securityContext": {
-                "allowPrivilegeEscalation": False,
-                "capabilities": {"drop": ["ALL"]},
-                "readOnlyRootFilesystem": True,
-            },
-            "terminationMessagePolicy": "FallbackToLogsOnError",
-            "volumeMounts": [
-                {"name": "config", "mountPath": CONFIG_FOLDER, "readOnly": True},
-                {"name": "tmp", "mountPath": "/tmp"},  # noqa: S108  # in the container
-                {"name": "shm", "mountPath": "/dev/shm"},  # noqa: S108  # in the container
-                {"name": "cache", "mountPath": CACHE},
-                *models.build_claim_mounts(claims),
-            ],
+    @property
+    def has_gpus(self) -> bool:
+        """Whether any device is a GPU."""
+        return any(device.kind is DeviceKind.GPU for device in self.devices)
+
+
+@dataclass(frozen=True, slots=True)
+class PodTemplate:
+    """The result of `build_pod`. Callers add to it what only their kind of pod needs."""
+
+    spec: Object
+    labels: dict[str, str]
+    annotations: dict[str, str]
+
+    def to_pod(self, metadata: Object) -> Object:
+        """Return the Pod. The labels and annotations in `metadata` are added to those of the template."""
+        merged = {
+            "labels": self.labels | metadata["labels"],
+            "annotations": self.annotations | metadata["annotations"],
         }
+        return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata | merged, "spec": self.spec}
 
-    user, cache_claim = settings.user, settings.model_cache_claim
-    cache = {"emptyDir": {}} if cache_claim is None else {"persistentVolumeClaim": {"claimName": cache_claim}}
-    shm = {"medium": "Memory", "sizeLimit": format_memory(resources.shared_memory_bytes)}
-    tolerations = [each.model_dump(mode="json", by_alias=True, exclude_none=True) for each in placement.tolerations]
-    uses_gpus = any(device.kind is DeviceKind.GPU for device in devices)
-    arguments = ["--log-level", settings.log_level, *command]
-    main = build_container(CONTAINER, arguments, resources.container(settings.rules), None, gpus=uses_gpus)
+
+def build_pod(workload: Workload, placement: Placement, settings: PodSettings) -> PodTemplate:
+    """Build a pod with the ensemble's placement and the installation's settings."""
+    main = _build_main_container(workload, placement, settings)
+    user = settings.user
     spec: Object = {
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
@@ -120,34 +113,83 @@ def build_pod_spec(
             "fsGroupChangePolicy": "OnRootMismatch",
             "seccompProfile": {"type": "RuntimeDefault"},
         },
-        "tolerations": [dict(GPU_TAINT), *tolerations],
+        "tolerations": build_tolerations(placement, on_gpu_nodes=workload.has_gpus or workload.tolerates_gpu_nodes),
         "containers": [main],
-        "volumes": [
-            {"name": "config", "configMap": {"name": config_map}},
-            {"name": "tmp", "emptyDir": {}},
-            {"name": "shm", "emptyDir": shm},
-            {"name": "cache", **cache},
-            *models.build_claim_volumes(claims),
-        ],
+        "volumes": _build_volumes(workload, settings),
+        **build_node_selection(workload.node, workload.devices, placement, settings.platforms),
     }
-    if selector := {**dict(devices[0].awaits), **placement.node_selector}:
-        spec["nodeSelector"] = selector
-    if node is not None and not devices[0].awaits:
-        spec["affinity"] = _build_node_affinity(node, devices, placement)
-    claim = {"resourceClaimTemplateName": claim_template} if claim_template else None
-    if devices[0].share is not None and devices[0].driver is not None:
-        claim = {"resourceClaimName": make_shared_claim_name(devices[0])}
-    if claim:
+    if claim := _find_gpu_claim(workload):
         spec["resourceClaims"] = [{"name": "gpus", **claim}]
         main["resources"]["claims"] = [{"name": "gpus"}]
-    cache_limit = ["--cache-mib", str(settings.model_cache_mib)] if settings.model_cache_mib else []
-    for i, fetch in enumerate(fetches):
-        arguments = ["fetch", "--cache", CACHE, *cache_limit, *(["--pins", pins] if pins else [])]
-        arguments.append(f"{CONFIG_FOLDER}/{fetch.file}")
-        amounts = replace(resources, gpus=()).container(settings.rules)
-        container = build_container(f"fetch-{i}", arguments, amounts, fetch.secret, gpus=False)
-        spec.setdefault("initContainers", []).append(container)
-    return spec | _collect_placement_fields(placement, settings)
+    if workload.fetches:
+        spec["initContainers"] = _build_fetch_containers(workload, placement, settings)
+    spec |= _collect_placement_fields(placement, settings)
+    annotations = (DISPOSABLE_VOLUMES if workload.is_evictable else {}) | placement.annotations
+    return PodTemplate(spec, dict(placement.labels), annotations)
+
+
+def _build_main_container(workload: Workload, placement: Placement, settings: PodSettings) -> Object:
+    return build_container(
+        CONTAINER,
+        ["--log-level", settings.log_level, *workload.command],
+        settings,
+        image=workload.image,
+        resources=_override_resources(workload.resources.container(settings.rules), placement),
+        mounts=_build_mounts(workload),
+        has_gpus=workload.has_gpus,
+    )
+
+
+def _build_fetch_containers(workload: Workload, placement: Placement, settings: PodSettings) -> list[Object]:
+    options = ["--cache", CACHE]
+    if settings.model_cache_mib:
+        options += ["--cache-mib", str(settings.model_cache_mib)]
+    if workload.pins:
+        options += ["--pins", workload.pins]
+    resources = replace(workload.resources, gpus=())
+    return [
+        build_container(
+            f"fetch-{i}",
+            ["fetch", *options, f"{CONFIG_FOLDER}/{fetch.file}"],
+            settings,
+            image=workload.image,
+            resources=_override_resources(resources.container(settings.rules), placement),
+            mounts=_build_mounts(workload),
+            secret=fetch.secret,
+        )
+        for i, fetch in enumerate(workload.fetches)
+    ]
+
+
+def _build_volumes(workload: Workload, settings: PodSettings) -> list[Object]:
+    cache_claim = settings.model_cache_claim
+    cache = {"emptyDir": {}} if cache_claim is None else {"persistentVolumeClaim": {"claimName": cache_claim}}
+    shm = {"medium": "Memory", "sizeLimit": format_memory(workload.resources.shared_memory_bytes)}
+    return [
+        {"name": "config", "configMap": {"name": workload.config_map}},
+        {"name": "tmp", "emptyDir": {}},
+        {"name": "shm", "emptyDir": shm},
+        {"name": "cache", **cache},
+        *models.build_claim_volumes(workload.claims),
+    ]
+
+
+def _build_mounts(workload: Workload) -> list[Object]:
+    return [
+        {"name": "config", "mountPath": CONFIG_FOLDER, "readOnly": True},
+        {"name": "tmp", "mountPath": "/tmp"},  # noqa: S108  # in the container
+        {"name": "shm", "mountPath": "/dev/shm"},  # noqa: S108  # in the container
+        {"name": "cache", "mountPath": CACHE},
+        *models.build_claim_mounts(workload.claims),
+    ]
+
+
+def _find_gpu_claim(workload: Workload) -> Object | None:
+    """Return the source of the pod's ResourceClaim, if it gets its GPUs through DRA."""
+    device = workload.devices[0]
+    if device.share is not None and device.driver is not None:
+        return {"resourceClaimName": make_shared_claim_name(device)}
+    return {"resourceClaimTemplateName": workload.claim_template} if workload.claim_template else None
 
 
 def add_serving_settings(spec: Object, serving: Serving) -> None:
@@ -193,19 +235,6 @@ def _override_resources(resources: Object, placement: Placement) -> Object:
     """Override a container's resources with those in `placement.resources`."""
     stated = {"requests": placement.resources.requests, "limits": placement.resources.limits}
     return resources | {side: {**resources.get(side, {}), **given} for side, given in stated.items() if given}
-
-
-def _build_node_affinity(node: str, devices: Iterable[Device], placement: Placement) -> Object:
-    """Pin by affinity instead of `nodeName`, so that a pod that does not fit stays pending instead of failing.
-
-    Karpenter and Kueue ignore `matchFields`, so the term also states the GPU type and the spot constraint as labels.
-    """
-    wanted = [(key, "In", value) for key, value in sorted({label for d in devices for label in d.type_labels})]
-    wanted += [(key, "NotIn", value) for key, value in sorted(SPOT_LABELS) if placement.spot is Spot.NEVER]
-    term = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]}
-    if wanted:
-        term["matchExpressions"] = [{"key": key, "operator": how, "values": [value]} for key, how, value in wanted]
-    return {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}}
 
 
 def _build_probe(path: str, scheme: Object, *, period: int, failures: int) -> Object:

@@ -7,7 +7,9 @@ files. The container that runs the models therefore never sees the credentials, 
 from __future__ import annotations
 
 from ensemble_operator.inventory.usage import UPLOAD_CONTAINER
+from ensemble_operator.manifests.container import build_container
 from ensemble_operator.manifests.objects import Object, add_volume
+from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.config import Serving
 from ensemble_runtime.config.prediction_log import PredictionLog
 from ensemble_runtime.errors import ManifestError
@@ -57,7 +59,7 @@ def compute_uploader_requests(serving: Serving) -> tuple[int, int]:
     return _UPLOAD_MILLIS, (_LIBRARY_MIB + 2 * log.buffer_mib) << 20
 
 
-def add_log_destination(spec: Object, serving: Serving) -> None:
+def add_log_destination(spec: Object, serving: Serving, settings: PodSettings) -> None:
     """Add the volume of the prediction log to the spec of a head pod, and the sidecar if the log has a Secret.
 
     Raises:
@@ -74,24 +76,22 @@ def add_log_destination(spec: Object, serving: Serving) -> None:
     elif log is not None and log.secret_name:
         # No `sizeLimit`, at which the kubelet would evict the pod. The server limits the spool.
         add_volume(spec, {"emptyDir": {}}, mount)
-        spec.setdefault("initContainers", []).append(_build_uploader(spec["containers"][0], serving, log, mount))
+        uploader = _build_uploader(spec["containers"][0]["image"], serving, log, mount, settings)
+        spec.setdefault("initContainers", []).append(uploader)
         spec["terminationGracePeriodSeconds"] += _UPLOAD_SECONDS
 
 
-def _build_uploader(server: Object, serving: Serving, log: PredictionLog, spool: Object) -> Object:
+def _build_uploader(image: str, serving: Serving, log: PredictionLog, spool: Object, settings: PodSettings) -> Object:
     """Build the sidecar, which the kubelet stops after the server.
 
     It shares only the spool: in a shared home directory, a model could plant a configuration for the store's client.
     """
     millis, size = compute_uploader_requests(serving)
     amounts = {"cpu": f"{millis}m", "memory": f"{size >> 20}Mi"}
-    return {
-        **{key: server[key] for key in ("image", "imagePullPolicy", "securityContext", "terminationMessagePolicy")},
-        "name": UPLOAD_CONTAINER,
-        "restartPolicy": "Always",
-        "command": ["ensemble-runtime", "upload", _FOLDER, log.uri],
-        "env": [{"name": "HOME", "value": "/"}, {"name": "NVIDIA_VISIBLE_DEVICES", "value": "void"}],
-        "envFrom": [{"secretRef": {"name": log.secret_name}}],
-        "resources": {"requests": amounts, "limits": dict(amounts)},  # equal, so that the pod's cores stay exclusive
-        "volumeMounts": [spool],
-    }
+    # Equal requests and limits keep the pod's cores exclusive.
+    resources = {"requests": amounts, "limits": dict(amounts)}
+    arguments = ["upload", _FOLDER, log.uri]
+    container = build_container(
+        UPLOAD_CONTAINER, arguments, settings, image=image, resources=resources, mounts=[spool], secret=log.secret_name
+    )
+    return container | {"restartPolicy": "Always"}

@@ -21,7 +21,7 @@ from ensemble_operator.manifests.objects import (
     hash_json,
     make_profiling_name,
 )
-from ensemble_operator.manifests.pod import CONFIG_FOLDER, FILE_OPTIONS, build_claim_template, build_pod_spec
+from ensemble_operator.manifests.pod import CONFIG_FOLDER, FILE_OPTIONS, Workload, build_claim_template, build_pod
 from ensemble_operator.manifests.resource_limits import MEMORY, ResourceLimits
 from ensemble_operator.manifests.resources import MIB, TORCH_BYTES, Resources
 from ensemble_operator.manifests.runtime_config import to_runtime_device
@@ -112,7 +112,7 @@ def build_profiling_objects(
     partition = None if second is None else member.partition
     key = digest or member.model.uri, type_, member.precision.value, partition
     name = make_profiling_name(key, hash_profiling_inputs(ensemble.spec, member))
-    placement, common_labels = ensemble.spec.placement, labels.build_common_labels(owner.name, labels.PROFILER)
+    common_labels = labels.build_common_labels(owner.name, labels.PROFILER)
     is_claimed = device.driver is not None
     # Without a Secret, the container downloads the files itself.
     is_private = any(source.secret_name for source in member.sources)
@@ -121,7 +121,7 @@ def build_profiling_objects(
     files = Member(name=member.name, model=pinned.model, prepare=member.prepare)
     fetches = model_volumes.plan_fetch_steps([files] if is_private else [], unpinned=True)
     options = [*FILE_OPTIONS, *(["--pins", PINS_FILE] if fetches else [])]
-    spec = build_pod_spec(
+    workload = Workload(
         node=device.node,
         devices=[device],
         resources=_compute_device_resources(device, settings.rules)
@@ -130,18 +130,17 @@ def build_profiling_objects(
         image=settings.image(ensemble, [device]),
         command=["profile" if second is None else "partition", *options, f"{CONFIG_FOLDER}/{REQUEST_FILE}"],
         config_map=name,
-        placement=placement,
-        settings=settings,
         claims=model_volumes.list_claims(member.sources),
         fetches=fetches,
         pins=PINS_FILE,
         claim_template=name if is_claimed else None,
     )
-    spec |= {"restartPolicy": "Never", "activeDeadlineSeconds": DEADLINE_SECONDS}
+    template = build_pod(workload, ensemble.spec.placement, settings)
+    template.spec.update(restartPolicy="Never", activeDeadlineSeconds=DEADLINE_SECONDS)
     devices = [device] if second is None else [device, second]
-    annotations = placement.annotations | labels.annotate_devices(devices, [])
+    annotations = labels.annotate_devices(devices, [])
     annotations[labels.ROW_BYTES] = str(ensemble.spec.row_bytes)
-    metadata = owner.metadata(name, placement.labels | common_labels, annotations)
+    metadata = owner.metadata(name, common_labels, annotations)
 
     profiled = model_volumes.resolve_member_in_pod(pinned).model_copy(update={"partition": partition})
     inputs = [_dump_tensor(tensor) for tensor in ensemble.spec.inputs]
@@ -161,7 +160,7 @@ def build_profiling_objects(
     return [
         build_config_map(owner.metadata(name, common_labels), data),
         *([build_claim_template(owner.metadata(name, common_labels), [device], settings)] if is_claimed else []),
-        {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec},
+        template.to_pod(metadata),
     ]
 
 

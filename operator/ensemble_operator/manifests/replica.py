@@ -22,13 +22,13 @@ from ensemble_operator.manifests.objects import (
 from ensemble_operator.manifests.pod import (
     CONFIG_FILE,
     CONFIG_FOLDER,
-    DISPOSABLE_VOLUMES,
     FILE_OPTIONS,
+    Workload,
     add_serving_settings,
     add_shard_settings,
     add_update_volume,
     build_claim_template,
-    build_pod_spec,
+    build_pod,
 )
 from ensemble_operator.manifests.prediction_log import add_log_destination
 from ensemble_operator.manifests.resource_limits import MEMORY, ResourceLimits
@@ -80,7 +80,6 @@ def build_replica_objects(
     owner = Owner.of(ensemble, uid)
     spec_version = hash_version(ensemble.spec, digests)
     pod_revision = pod_revision or PodRevision(spec_version)
-    placement = ensemble.spec.placement
     common_labels = labels.build_common_labels(owner.name)
 
     def name_pod(part: PodPlan) -> str:
@@ -104,29 +103,29 @@ def build_replica_objects(
         resources = compute_resources(part, plan, config, torch=has_torch)
         spare = _compute_update_bytes(ensemble.spec, part, plan, settings.rules, resources.memory_bytes)
         is_simulated = part.of(DeviceKind.SIMULATED) == part.devices
-        spec = build_pod_spec(
+        workload = Workload(
             node=None if is_simulated else part.node,
             devices=part.devices,
             resources=replace(resources, memory_bytes=resources.memory_bytes + spare),
             image=image,
             command=["serve", *FILE_OPTIONS, *(["--fetched"] if fetches else []), f"{CONFIG_FOLDER}/{CONFIG_FILE}"],
             config_map=config_name,
-            placement=placement,
-            settings=settings,
             claims=model_volumes.list_ensemble_claims(ensemble.spec),
             fetches=fetches,
             claim_template=name if claimed else None,
+            is_evictable=True,
         )
+        template = build_pod(workload, ensemble.spec.placement, settings)
+        spec = template.spec
         add_serving_settings(spec, config.serving)
         add_update_volume(spec)
         if part.head:
             mount_serving_secrets(spec, ensemble.spec.serving)
-            add_log_destination(spec, ensemble.spec.serving)
+            add_log_destination(spec, ensemble.spec.serving, settings)
         if config.remotes or config.shard:
             add_shard_settings(spec, owner.name, name)
 
         pod_labels = {
-            **placement.labels,
             **common_labels,
             labels.PLAN: plan.digest,
             labels.REVISION: pod_revision,
@@ -142,8 +141,6 @@ def build_replica_objects(
         limit = parse_quantity(spec["containers"][0]["resources"]["limits"][MEMORY])
         model_bytes = sum(get_cell_bytes(cell, plan) for cell in part.cells)
         annotations = {
-            **DISPOSABLE_VOLUMES,
-            **placement.annotations,
             **labels.annotate_devices(part.devices, part.cells),
             **labels.annotate_stage_ratios(cascade.reached if cascade else ()),
             **labels.annotate_transform_cores(_get_transform_cores(part, plan)),
@@ -152,7 +149,7 @@ def build_replica_objects(
             labels.MOVABLE: "true",
         }
         metadata = owner.metadata(name, pod_labels, annotations)
-        objects.append({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+        objects.append(template.to_pod(metadata))
     return objects
 
 

@@ -12,15 +12,13 @@ from dataclasses import dataclass
 import yaml
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
-from ensemble_operator.api.placement import Spot
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU
-from ensemble_operator.inventory.static import SPOT_LABELS
 from ensemble_operator.manifests import model_volumes as volumes
 from ensemble_operator.manifests.labels import COMPONENT, CONFIG, GROUP
 from ensemble_operator.manifests.objects import Object, dump_without_defaults, hash_json
-from ensemble_operator.manifests.pod import CONFIG_FOLDER, DISPOSABLE_VOLUMES, GPU_TAINT, build_pod_spec
+from ensemble_operator.manifests.pod import CONFIG_FOLDER, Workload, build_pod
 from ensemble_operator.manifests.resources import MIB, Resources
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.config import DeviceKind, Member
@@ -31,7 +29,6 @@ _MAX_ANNOTATION_BYTES = 250_000
 _RETRIES = 4
 _PERMANENT_EXIT_CODES = (2, 65, 67, 68)
 """Invalid usage, manifest, data or model. A retry would fail in the same way."""
-_GPU_SHARING_LABELS = (f"{GPU}.sharing-strategy", "cloud.google.com/gke-gpu-sharing-strategy")
 
 
 @dataclass(frozen=True)
@@ -87,19 +84,21 @@ def build_scoring_job(
         "priority_class_name": options.priority_class,
         "resources": placement.resources.model_copy(update=other_resources),
     }
-    pod = build_pod_spec(
+    workload = Workload(
         node=None,
         devices=devices,
         resources=Resources(1000 * cores, memory, memory, requested_gpus, exclusive=True),
         image=options.image or settings.image(ensemble, devices),
         command=[],
         config_map="",
-        placement=placement.model_copy(update=own),
-        settings=settings,
         claims=tuple(claims),
         fetches=fetches,
         claim_template=template["metadata"]["name"] if template else None,
+        is_evictable=True,
+        tolerates_gpu_nodes=False,
     )
+    pod_template = build_pod(workload, placement.model_copy(update=own), settings)
+    pod = pod_template.spec
     files = {_MANIFEST_FILE: _dump_manifest(ensemble, profiles)} | {x.file: x.request for x in fetches}
     if (size := sum(len(text.encode()) for text in files.values())) > _MAX_ANNOTATION_BYTES:
         raise ManifestError(
@@ -114,17 +113,15 @@ def build_scoring_job(
         name = f"claim-{claims.index(claim)}"
         next(x for x in pod["volumes"] if x["name"] == name)["persistentVolumeClaim"]["readOnly"] = False
         next(x for x in pod["containers"][0]["volumeMounts"] if x["name"] == name)["readOnly"] = False
-    if not gpus:
-        pod["tolerations"].remove(GPU_TAINT)
-    pod |= _build_affinity(placement.spot, gpus) | {"restartPolicy": "Never"}
+    pod["restartPolicy"] = "Never"
     labels = {
         "app.kubernetes.io/name": "ensemble-runtime",
         "app.kubernetes.io/instance": ensemble.metadata.name,
         "app.kubernetes.io/part-of": "ensembles",
         COMPONENT: "scoring",
     }
-    inherited = {key: value for key, value in placement.labels.items() if not key.startswith("kueue.x-k8s.io/")}
-    annotations = DISPOSABLE_VOLUMES | placement.annotations | {f"{GROUP}/{file}": text for file, text in files.items()}
+    inherited = {key: value for key, value in pod_template.labels.items() if not key.startswith("kueue.x-k8s.io/")}
+    annotations = pod_template.annotations | {f"{GROUP}/{file}": text for file, text in files.items()}
     job = {
         "completionMode": "Indexed",
         "completions": options.parallelism,
@@ -233,17 +230,3 @@ def _configure_container(pod: Object, arguments: Sequence[str], options: JobOpti
         {"name": "cache", "mountPath": f"{volumes.CACHE}/models"},
     ]
     pod["shareProcessNamespace"] = True  # as PID 1, ensemblectl would ignore SIGTERM
-
-
-def _build_affinity(spot: Spot, gpus: int) -> Object:
-    """Apply `placement.spot`, and avoid time-sliced GPUs, on which a request does not exclude serving ensembles."""
-    avoided = [(key, "NotIn", ["time-slicing", "time-sharing", "mps"]) for key in _GPU_SHARING_LABELS if gpus]
-    avoided += [(key, "NotIn", [value]) for key, value in sorted(SPOT_LABELS) if spot is Spot.NEVER]
-    choices = [[(key, "In", [value])] for key, value in sorted(SPOT_LABELS) if spot is Spot.ONLY] or [[]]
-    terms = [
-        {"matchExpressions": [{"key": key, "operator": how, "values": [*values]} for key, how, values in wanted]}
-        for choice in choices
-        if (wanted := avoided + choice)
-    ]
-    required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}
-    return {"affinity": {"nodeAffinity": required}} if terms else {}

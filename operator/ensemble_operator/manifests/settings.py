@@ -40,6 +40,8 @@ class PodSettings:
     """Container resource rules of the pod's namespace."""
     user: int | None = USER
     """User and group ID of all containers and volumes; None lets the namespace assign them."""
+    platforms: tuple[str, ...] = ()
+    """The platforms of the images, such as linux/amd64. It is empty if they are unknown."""
     gpu_images: Mapping[CudaBuild, str] = field(default_factory=dict)
     """The images to choose from for GPUs, in order of preference. Without a match, they get `image_full`."""
     find_gpu_platform: Callable[[Device], GpuPlatform] = field(default=lambda _: GpuPlatform(), compare=False)

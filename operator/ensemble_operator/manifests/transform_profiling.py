@@ -15,7 +15,7 @@ from ensemble_operator.manifests.objects import (
     hash_json,
     make_profiling_name,
 )
-from ensemble_operator.manifests.pod import CONFIG_FOLDER, FILE_OPTIONS, build_pod_spec
+from ensemble_operator.manifests.pod import CONFIG_FOLDER, FILE_OPTIONS, Workload, build_pod
 from ensemble_operator.manifests.profiling import DEADLINE_SECONDS, PINS_FILE, REQUEST_FILE
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, Resources
 from ensemble_operator.manifests.settings import PodSettings
@@ -45,28 +45,27 @@ def build_transform_profiling_objects(ensemble: InferenceEnsemble, uid: str, set
     fetches = model_volumes.plan_fetch_steps(files, unpinned=True)
     options = [*FILE_OPTIONS, *(["--pins", PINS_FILE] if fetches else [])]
     any_cpu = [Device("", "", DeviceKind.CPU, "", 0)]
-    pod = build_pod_spec(
+    workload = Workload(
         node=None,
         devices=any_cpu,
         resources=_RESOURCES,
         image=settings.image(ensemble, any_cpu),
         command=["profile-transforms", *options, f"{CONFIG_FOLDER}/{REQUEST_FILE}"],
         config_map=name,
-        placement=spec.placement,
-        settings=settings,
         claims=model_volumes.list_claims(sources),
         fetches=fetches,
         pins=PINS_FILE,
     )
-    pod |= {"restartPolicy": "Never", "activeDeadlineSeconds": DEADLINE_SECONDS}
+    template = build_pod(workload, spec.placement, settings)
+    template.spec.update(restartPolicy="Never", activeDeadlineSeconds=DEADLINE_SECONDS)
 
     request = build_profile_request(spec, model_volumes.resolve_transforms_in_pod(spec.transforms))
     data = {REQUEST_FILE: json.dumps(request)} | {fetch.file: fetch.request for fetch in fetches}
     common_labels = labels.build_common_labels(owner.name, labels.PROFILER)
-    annotations = spec.placement.annotations | labels.annotate_devices([], [])
+    annotations = labels.annotate_devices([], [])
     annotations[labels.ROW_BYTES] = str(spec.row_bytes)
-    metadata = owner.metadata(name, spec.placement.labels | common_labels, annotations)
+    metadata = owner.metadata(name, common_labels, annotations)
     return [
         build_config_map(owner.metadata(name, common_labels), data),
-        {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod},
+        template.to_pod(metadata),
     ]
