@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
+from ensemble_operator.api.runtime_releases import CURRENT_RELEASE
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
 from ensemble_operator.manifests.resource_limits import ResourceLimits
@@ -45,16 +46,28 @@ class PodSettings:
     gpu_images: Mapping[CudaBuild, str] = field(default_factory=dict)
     """The images to choose from for GPUs, in order of preference. Without a match, they get `image_full`."""
     find_gpu_platform: Callable[[Device], GpuPlatform] = field(default=lambda _: GpuPlatform(), compare=False)
+    runtime_release: int = CURRENT_RELEASE
+    """The release of the runtime in the pod's image. See `api.runtime_releases`."""
 
     def image(self, ensemble: InferenceEnsemble, devices: Sequence[Device]) -> str:
         """Return the ensemble's own image, or else the smallest one that can serve the members on these devices."""
         if ensemble.spec.placement.image is not None:
             return ensemble.spec.placement.image
-        models = [member.model for member in ensemble.spec.members]
-        stacking = ensemble.spec.combination.model
+        return self.images[self.select_variant(ensemble.spec, devices)]
+
+    @property
+    def images(self) -> dict[str, str]:
+        """The images by variant."""
+        for_gpus = {build.image: image for build, image in self.gpu_images.items()}
+        return {"onnx": self.image_onnx, "full": self.image_full, **for_gpus}
+
+    def select_variant(self, spec: EnsembleSpec, devices: Sequence[Device]) -> str:
+        """Return the key in `images` of the smallest image that can serve the members on these devices."""
+        models = [member.model for member in spec.members]
+        stacking = spec.combination.model
         formats = {model.format for model in (*models, *([stacking] if stacking else []))}
         needs_full = any(format_info(name).image == "full" for name in formats)
         platforms = {self.find_gpu_platform(device) for device in devices if device.kind is DeviceKind.GPU}
-        if platforms and (build := select_build(platforms, ensemble.spec.gpu_frameworks, self.gpu_images)):
-            return self.gpu_images[build]
-        return self.image_full if needs_full or platforms else self.image_onnx
+        if platforms and (build := select_build(platforms, spec.gpu_frameworks, self.gpu_images)):
+            return build.image
+        return "full" if needs_full or platforms else "onnx"

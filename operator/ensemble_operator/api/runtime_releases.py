@@ -1,0 +1,56 @@
+"""What the runtime of each release accepts.
+
+An ensemble keeps its runtime when the operator is upgraded, so the operator also builds pods for the previous release.
+A runtime rejects unknown fields, subcommands and flags, and ignores unknown environment variables. Therefore:
+
+- A manifest field that reaches the runtime is listed in `NEWER_FIELDS`.
+- Anything that the operator adds by itself depends on `PodSettings.runtime_release`.
+
+`tests/unit/manifests/test_previous_runtime.py` checks both with the source of the previous release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from ensemble_operator.api.ensemble import EnsembleSpec
+
+CURRENT_RELEASE = 5
+UNRECORDED_RELEASE = 4
+"""The last release whose operator did not record runtimes."""
+
+NEWER_FIELDS: Mapping[str, int] = {
+    "members.model.trainedWith": 5,
+    "members.prepare.trainedWith": 5,
+    "combination.model.trainedWith": 5,
+    "inputs.literalValues": 5,
+    "outputs.literalValues": 5,
+    "transforms.options.channelOrder": 5,
+    "transforms.options.resize.interpolation=OpenCVLinear": 5,
+}
+"""The first release whose runtime accepts a field of the spec, or one of its values. Paths have no list indices."""
+
+
+def list_newer_fields(spec: EnsembleSpec, release: int) -> list[str]:
+    """Return the keys of `NEWER_FIELDS` that a spec uses, and that the runtime of a release would reject."""
+    if release >= CURRENT_RELEASE:
+        return []
+    document = spec.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+    fields = []
+    for field, first_release in NEWER_FIELDS.items():
+        path, _, new_value = field.partition("=")
+        values = list(_find_values(document, path.split(".")))
+        is_used = new_value in values if new_value else bool(values)
+        if is_used and first_release > release:
+            fields.append(field)
+    return fields
+
+
+def _find_values(document: object, path: Sequence[str]) -> Iterator[object]:
+    if isinstance(document, list):
+        for item in document:
+            yield from _find_values(item, path)
+    elif not path:
+        yield document
+    elif isinstance(document, dict) and path[0] in document:
+        yield from _find_values(document[path[0]], path[1:])
