@@ -8,6 +8,8 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from ensemble_runtime.config import TensorSpec
+
 NUMBERS = ["age", "fare paid", "debt"]
 CITIES = ["Oslo", "Bern", " Rome", "10"]
 
@@ -21,6 +23,17 @@ def make_table(rows: int = 400, seed: int = 0, *, categories: bool = True) -> pd
         table.insert(1, "city", pd.Categorical(random.choice(CITIES, rows), sorted(CITIES)))
         table["zone"] = pd.Categorical(random.choice([30, 10, 20], rows), [10, 20, 30])
     return table
+
+
+def make_inputs(table: pd.DataFrame, datatype: str = "FP64") -> tuple[tuple[TensorSpec, ...], list[np.ndarray]]:
+    """Return the specs and arrays of a table, with its columns in reverse order."""
+    texts = [name for name in table if name == "city"]
+    numbers = [name for name in reversed(list(table)) if name not in texts]
+    specs = [TensorSpec(name="x", datatype=datatype, shape=(len(numbers),), columns=numbers)]
+    if texts:
+        specs.append(TensorSpec(name="t", datatype="BYTES", shape=(1,), columns=texts, examples=["Oslo"], max_bytes=16))
+    columns = [table[numbers].astype(float), table[texts].astype(object).fillna("")]
+    return tuple(specs), [x.to_numpy().astype(spec.numpy) for x, spec in zip(columns, specs, strict=False)]
 
 
 def make_target(table: pd.DataFrame, classes: int = 2) -> np.ndarray:

@@ -8,19 +8,22 @@ from dataclasses import replace
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import find_working_length
+from ensemble_runtime.backends.trees.model import TabularModel
 from ensemble_runtime.backends.wrappers import PostprocessedFusedModel, strip_postprocessing
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.devices.binding import thread_count
-from ensemble_runtime.engines.autotune import ModelBenchmark, Policy, autotune, is_beside_serving
+from ensemble_runtime.engines.autotune import Choice, ModelBenchmark, Policy, autotune, is_beside_serving
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate
 from ensemble_runtime.engines.decisions import StoredDecision
 from ensemble_runtime.engines.fusion.group import FusionGroup, tuning_batch_sizes
-from ensemble_runtime.engines.guard import PaddedModel, unwrap_engine, unwrap_reference
+from ensemble_runtime.engines.guard import EngineGuard, GuardedModel, PaddedModel, unwrap_engine, unwrap_reference
 from ensemble_runtime.engines.registry import find_candidates, open_artifacts
-from ensemble_runtime.engines.tuning_cache import TuningCache
+from ensemble_runtime.engines.trees.fusion import GroupBenchmark
+from ensemble_runtime.engines.trees.nodes import MIN_CACHED_BYTES, TOLERANCE
+from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.members.postprocess import read_outputs
-from ensemble_runtime.members.preprocess import PreprocessedModel
+from ensemble_runtime.members.preprocess import ColumnsModel, PreprocessedModel
 from ensemble_runtime.storage.artifacts import ArtifactCache
 from ensemble_runtime.storage.cache import get_model_digest
 
@@ -59,12 +62,19 @@ def fuse_members(group: FusionGroup, batch_size: int, cache: TuningCache | None 
         read = read_outputs(group.outputs)
         fused = fuse_members(replace(group, models=stripped, outputs=read), batch_size, cache)
         return PostprocessedFusedModel(fused, group.models, len(read))
+    selecting = [model for model in group.models if isinstance(model, ColumnsModel)]
+    if len(selecting) == len(group.models) and all(model.parts == selecting[0].parts for model in selecting):
+        level = replace(group, models=[model.model for model in selecting], inputs=selecting[0].given)
+        return replace(selecting[0], model=fuse_members(level, batch_size, cache))
     preprocessed = [model for model in group.models if isinstance(model, PreprocessedModel)]
     if len(preprocessed) == len(group.models):
         members = [member.model_copy(update={"prepare": None}) for member in group.members]
         models = [model.model for model in preprocessed]
         downstream = replace(group, members=members, models=models, inputs=preprocessed[0].given)
         return preprocessed[0].before(fuse_members(downstream, batch_size, cache))
+    is_tabular = all(isinstance(unwrap_engine(model), TabularModel) for model in group.models)
+    if is_tabular and group.device.kind is DeviceKind.CPU:
+        return _autotune_tabular_group(group, batch_size, cache or TuningCache())
     return _autotune_group(group, batch_size, cache)
 
 
@@ -101,21 +111,52 @@ def _autotune_group(group: FusionGroup, batch_size: int, cache: TuningCache | No
         key="fusion",
         known=stored.engines,
     )
-    fused = choices[batch_size].result
-    if len(set(choices.values())) > 1:
-        fused = BatchSizeRouter({size: choice.result for size, choice in choices.items()})
+    fused = _route_by_size(choices)
     fallback = SequentialModel(list(map(unwrap_reference, group.models)))
     fused = benchmark.guard(subject, choices.values(), fused, fallback, cache)
     stored.save(choices, benchmark.scales, cache)
     return PaddedModel(fused) if group.device.kind is DeviceKind.GPU else fused
 
 
-def _read_decision(group: FusionGroup, sizes: Sequence[int]) -> StoredDecision:
+def _autotune_tabular_group(group: FusionGroup, batch_size: int, cache: TuningCache) -> Model:
+    """Tune a group with the rows, batch sizes and tolerance of the tree engines."""
+    reference: Model = SequentialModel(group.models)
+    subject = f"fusion group of '{group.members[0].name}'"
+    benchmark = GroupBenchmark(replace(group, models=list(map(unwrap_engine, group.models))), reference, batch_size)
+    stored = _read_decision(group, benchmark.sizes, MIN_CACHED_BYTES)
+    if stored.try_postponing(subject, cache):
+        return reference
+    choices = autotune(
+        subject,
+        reference,
+        stored.candidates,
+        benchmark,
+        policy=Policy.PER_SIZE,
+        cache=cache,
+        key="fusion",
+        known=stored.engines,
+    )
+    engines = sorted({choice.engine for choice in choices.values()} - {REFERENCE})
+    if not engines:
+        stored.save(choices, None, cache)
+        return reference
+    scales = stored.scales or benchmark.measure_scales()
+    stored.save(choices, scales, cache)
+    libraries = SequentialModel(list(map(unwrap_reference, group.models)))
+    return GuardedModel(_route_by_size(choices), libraries, EngineGuard(subject, engines, TOLERANCE, cache, scales))
+
+
+def _route_by_size(choices: Mapping[int, Choice[Model]]) -> Model:
+    models = {size: choice.result for size, choice in choices.items()}
+    return BatchSizeRouter(models) if len(set(choices.values())) > 1 else models[max(models)]
+
+
+def _read_decision(group: FusionGroup, sizes: Sequence[int], min_bytes: int = SMALL_MODEL_BYTES) -> StoredDecision:
     """Open the group's entry in the engine cache. It depends on the files of all members."""
     leader = group.members[0]
     candidates = fusion_candidates(group)
-    if not candidates or group.device.kind is not DeviceKind.CPU or group.file_bytes < SMALL_MODEL_BYTES:
+    if not candidates or group.device.kind is not DeviceKind.CPU or group.file_bytes < min_bytes:
         return StoredDecision(ArtifactCache(), leader, group.device, candidates, file_bytes=0)
     key = repr(("fused", [get_model_digest(path) for path in group.paths], sizes))
     artifacts = open_artifacts(leader, group.paths[0], (*group.inputs, *group.outputs), group.device, key)
-    return StoredDecision(artifacts, leader, group.device, candidates, group.file_bytes)
+    return StoredDecision(artifacts, leader, group.device, candidates, group.file_bytes, min_bytes=min_bytes)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from copy import copy
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Self
@@ -77,16 +78,22 @@ class ColumnSelection:
 
     def wrap(self, model: Model) -> Model:
         """Return a model that takes all inputs of the manifest."""
-        return _ColumnsModel(model, self._parts) if self._parts else model
+        return ColumnsModel(model, self._parts, self.specs) if self._parts else model
 
 
-class _ColumnsModel:
-    def __init__(self, model: Model, parts: Sequence[tuple[int, list[int] | None]]) -> None:
-        self._model, self._parts = model, parts
+@dataclass(frozen=True)
+class ColumnsModel:
+    """Passes some of the manifest's inputs and columns to a model."""
+
+    model: Model
+    parts: Sequence[tuple[int, list[int] | None]]
+    """Each selected input, with its selected columns or None for all."""
+    given: Specs
+    """The specs of the model's inputs."""
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
-        return self._model.predict([inputs[i] if own is None else inputs[i].take(own, -1) for i, own in self._parts])
+        return self.model.predict([inputs[i] if own is None else inputs[i].take(own, -1) for i, own in self.parts])
 
 
 class PreprocessedModel:

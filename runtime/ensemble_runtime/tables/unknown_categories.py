@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 RESPONSE_PARAMETER = "unknown_categories"
 """The response parameter with a request's counts: a string of JSON, `{MEMBER: {COLUMN: ROWS}}`."""
 
-Reports = dict[tuple[str, str], list[NDArray[np.bool_]]]
-"""The masks that were reported for each member and column, in order."""
+Reports = dict[tuple[tuple[str, ...], tuple[str, ...]], list[NDArray[np.bool_]]]
+"""The masks of shape (rows, columns) that were reported for some members and columns, in order."""
 
 _reports: ContextVar[Reports | None] = ContextVar("unknown_categories", default=None)
 
@@ -29,9 +29,14 @@ def report_unknown_categories(member: str, column: str, is_unknown: NDArray[np.b
         is_unknown: Shape (rows,). A null is not unknown. Report a categorical column even if no row is unknown: the
             server learns during the warm-up which models have categories, and spends nothing on the others.
     """
+    report_unknown_columns((member,), (column,), np.reshape(is_unknown, (-1, 1)))
+
+
+def report_unknown_columns(members: tuple[str, ...], columns: tuple[str, ...], is_unknown: NDArray[np.bool_]) -> None:
+    """Report several columns at once, for members with the same categories. The mask has the shape (rows, columns)."""
     reports = _reports.get()
     if reports is not None:
-        reports.setdefault((member, column), []).append(is_unknown)
+        reports.setdefault((members, columns), []).append(is_unknown)
 
 
 @contextmanager
@@ -47,9 +52,14 @@ def collect_unknown_categories() -> Iterator[Reports]:
 
 def find_unknown_rows(reports: Reports, rows: int) -> dict[tuple[str, str], NDArray[np.intp]]:
     """Return the positions with an unknown category in a batch of `rows` rows, for the columns that have any."""
-    # A batch may run in pieces. Anything after its rows is padding, or a second run by the engine's guard.
-    return {
-        key: np.flatnonzero(np.concatenate(masks)[:rows])
-        for key, masks in reports.items()
-        if any(map(np.count_nonzero, masks))
-    }
+    positions = {}
+    for (members, columns), masks in reports.items():
+        if not any(map(np.count_nonzero, masks)):
+            continue
+        # A batch may run in pieces. Anything after its rows is padding, or a second run by the engine's guard.
+        is_unknown = np.concatenate(masks)[:rows]
+        for column in np.flatnonzero(is_unknown.any(axis=0)):
+            unknown_rows = np.flatnonzero(is_unknown[:, column])
+            for member in members:
+                positions[member, columns[column]] = unknown_rows
+    return positions

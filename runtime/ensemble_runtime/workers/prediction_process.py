@@ -143,7 +143,7 @@ def _load_instance(
         trim_heap()
     is_fixed = arena.config.has_fixed_shapes
     adapters = {cell: _create_adapter(arena, cell, model) for cell, model in loaded.items()} if is_fixed else {}
-    adapters = add_recording(arena, adapters, {member for member, _ in reports})
+    adapters = add_recording(arena, adapters, {member for members, _ in reports for member in members})
     instance: ModelInstance
     if max(arena.geometry.in_flight[cell] for cell in cells) == 1:
         instance = SyncInstance(loaded, adapters)

@@ -28,11 +28,11 @@ from ensemble_runtime.engines.registry import load_engine
 from ensemble_runtime.engines.trees.nodes import ThresholdBenchmark
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.tables.unknown_categories import collect_unknown_categories
-from support.trees import make_table, make_target, predict, save, train
+from ensemble_runtime.tables.unknown_categories import collect_unknown_categories, find_unknown_rows
+from support.trees import make_inputs, make_table, make_target, predict, save, train
 
 LIBRARIES = ["XGBoost", "LightGBM", "CatBoost", "SKLearn"]
-ENGINES = ONNX, BITMASK = "trees.cpu.onnxruntime", "trees.cpu.bitmask"
+ENGINES = NUMBA, ONNX, BITMASK = "trees.cpu.numba", "trees.cpu.onnxruntime", "trees.cpu.bitmask"
 TABLE, NUMERIC = make_table(), make_table(categories=False)
 
 
@@ -43,15 +43,9 @@ def one_thread():
         yield
 
 
-def make_inputs(table: pd.DataFrame, datatype: str = "FP64") -> tuple[tuple[TensorSpec, ...], list[np.ndarray]]:
-    """Return the specs and arrays of a table, with its columns in reverse order."""
-    texts = [name for name in table if name == "city"]
-    numbers = [name for name in reversed(list(table)) if name not in texts]
-    specs = [TensorSpec(name="x", datatype=datatype, shape=(len(numbers),), columns=numbers)]
-    if texts:
-        specs.append(TensorSpec(name="t", datatype="BYTES", shape=(1,), columns=texts, examples=["Oslo"], max_bytes=16))
-    columns = [table[numbers].astype(float), table[texts].astype(object).fillna("")]
-    return tuple(specs), [x.to_numpy().astype(spec.numpy) for x, spec in zip(columns, specs, strict=False)]
+@pytest.fixture(autouse=True)
+def _walk_small_models(monkeypatch):
+    monkeypatch.setattr("ensemble_runtime.engines.trees.walk.MIN_CACHED_BYTES", 0)
 
 
 def open_target(path: Path, inputs: tuple[TensorSpec, ...], width: int, **source: Any) -> ModelTarget:
@@ -92,7 +86,7 @@ def check_model(model: Any, path: Path, table: pd.DataFrame, engines: tuple[str,
         ("CatBoost", 3, {}, ()),
         ("CatBoost", 0, {"loss_function": "Poisson"}, ()),
         ("CatBoost", 0, {"loss_function": "RMSEWithUncertainty"}, ()),
-        ("SKLearn", 3, {}, (ONNX,)),
+        ("SKLearn", 3, {}, (NUMBA, ONNX)),
         ("SKLearn", 0, {"max_depth": 6}, ENGINES),
     ],
 )
@@ -113,7 +107,7 @@ def linear(final: Any) -> Any:
     [
         (ensemble.HistGradientBoostingClassifier(max_iter=4), NUMERIC, 3, ENGINES),
         (ensemble.HistGradientBoostingRegressor(max_iter=4, loss="poisson"), NUMERIC, 0, ENGINES),
-        (ensemble.HistGradientBoostingClassifier(max_iter=4, categorical_features=["city"]), TABLE, 2, ()),
+        (ensemble.HistGradientBoostingClassifier(max_iter=4, categorical_features=["city"]), TABLE, 2, ENGINES),
         (linear(ensemble.GradientBoostingClassifier(n_estimators=4)), TABLE, 2, ENGINES),
         (linear(calibration.CalibratedClassifierCV(svm.LinearSVC(), cv=2)), TABLE, 2, ()),
         (linear(neural_network.MLPRegressor(hidden_layer_sizes=4, max_iter=3)), TABLE, 0, ()),
@@ -139,7 +133,7 @@ def test_missing_and_unknown_categories_count_as_missing(library, tmp_path):
         found = target.model.predict([numbers, cities])[0]
     np.testing.assert_allclose(found, predict(model, table), atol=1e-6)
     for column in ("city", "zone"):
-        assert np.flatnonzero(reports["m", column][0]).tolist() == list(range(0, len(table), 10))
+        assert find_unknown_rows(reports, len(table))["m", column].tolist() == list(range(0, len(table), 10))
 
 
 @pytest.mark.parametrize(("options", "engines"), [({"multi_strategy": "multi_output_tree"}, ()), ({}, ENGINES)])
@@ -184,7 +178,7 @@ def test_fp32_inputs_are_exact_at_fp64_thresholds(tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_bitmask_engine_equals_the_library_at_any_batch_size(seed, tmp_path):
+def test_engines_equal_the_library_at_any_batch_size(seed, tmp_path):
     random = np.random.default_rng(seed)
     shape = {"num_leaves": int(random.integers(2, 257)), "max_depth": seed + 2 if seed % 2 else -1}  # dense or sparse
     model = train("LightGBM", make_table(3000, seed), 0, **shape)
@@ -241,7 +235,9 @@ def test_pickle_is_not_loaded_without_opt_in(tmp_path):
     assert (tmp_path / "marker").exists()
 
 
-@pytest.mark.parametrize(("library", "engines"), list(zip(LIBRARIES, [ENGINES, ENGINES, (), (ONNX,)], strict=True)))
+@pytest.mark.parametrize(
+    ("library", "engines"), list(zip(LIBRARIES, [ENGINES, ENGINES, (), (NUMBA, ONNX)], strict=True))
+)
 def test_pickled_model_is_served_with_opt_in(library, engines, tmp_path):
     joblib.dump(model := train(library, TABLE), tmp_path / "model.pkl", compress=library == "SKLearn")
     check_model(model, tmp_path / "model.pkl", TABLE, engines, allow_pickle=True)

@@ -19,13 +19,13 @@ from threadpoolctl import threadpool_limits
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.backends.base import default_cpu_device
 from ensemble_runtime.backends.registry import get_backend
-from ensemble_runtime.backends.trees.features import FeatureReader
+from ensemble_runtime.backends.trees.features import _CodedColumns
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.engines.guard import GuardedModel
 from ensemble_runtime.errors import DigestMismatchError, EnsembleError, ModelInvalidError
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.storage.cache import fetch
-from ensemble_runtime.tables.unknown_categories import collect_unknown_categories
+from ensemble_runtime.tables.unknown_categories import collect_unknown_categories, find_unknown_rows
 from support.tables import ServedTable, init_table
 from support.trees import make_table, predict, save, train
 
@@ -135,7 +135,7 @@ def test_unknown_category_fails_only_its_batch_and_is_counted():
     assert_served(served, FRAME, predict(model, FRAME))
     with collect_unknown_categories() as reports, pytest.raises(ValueError, match="unknown categories"):
         served.predict_members(FRAME[:2].assign(rooms=[1, 99]))
-    assert reports[served.spec.members[0].name, "rooms"][0].tolist() == [False, True]
+    assert find_unknown_rows(reports, 2)[served.spec.members[0].name, "rooms"].tolist() == [1]
 
 
 def test_imputer_before_catboost_gets_the_nulls():
@@ -274,8 +274,8 @@ def test_engine_that_encodes_categories_wrongly_is_rejected(tmp_path, monkeypatc
     frame = FRAME[["debt", "city"]].astype({"city": "category"})
     served = init_table(save(fit_booster("LightGBM", frame), tmp_path))
     served.has_engines = True
-    read = FeatureReader.read_for_matrix
-    monkeypatch.setattr(FeatureReader, "read_for_matrix", lambda *arguments: (read(*arguments) + 1) % 3)
+    read = _CodedColumns.read
+    monkeypatch.setattr(_CodedColumns, "read", lambda *arguments: (read(*arguments) + 1) % 3)
     caplog.set_level("INFO")
     assert not isinstance(served.models[0], GuardedModel)
     assert "for a DataFrame of categories" in caplog.text

@@ -1,4 +1,4 @@
-"""CatBoost models in the `.cbm` format. No engine applies to them, since CatBoost's predictor is already vectorized."""
+"""CatBoost models in the `.cbm` format. They keep CatBoost's own evaluator, which is already vectorized."""
 
 from __future__ import annotations
 
@@ -62,10 +62,15 @@ def wrap_model(model: Any, threads: int) -> Estimator:
     parameters = json.loads(dict(model.get_metadata()).get("params") or "{}")
     loss = parameters.get("loss_function", {}).get("type", "")
     kind = _PREDICTION_TYPES.get(loss, "RawFormulaVal")
+    categorical = model.get_cat_feature_indices()
+    texts = model.get_text_feature_indices()
 
-    def predict(matrix: Array) -> Array:
+    def build_pool(matrix: Array) -> Any:
         # CatBoost makes its argument read-only, so it gets a view.
-        values: Array = catboost.CatBoost.predict(model, matrix.view(), kind, thread_count=threads)
+        return catboost.Pool(matrix.view(), cat_features=categorical, text_features=texts, thread_count=threads)
+
+    def predict(pool: Any) -> Array:
+        values: Array = catboost.CatBoost.predict(model, pool, kind, thread_count=threads)
         return values
 
     operator = classify_objective(is_classifier=loss in _ONE_LABEL, has_independent_labels=loss in _INDEPENDENT_LABELS)
@@ -76,6 +81,8 @@ def wrap_model(model: Any, threads: int) -> Estimator:
         None if loss == _UNCERTAINTY else LastOperator.LINEAR if is_raw else operator,
         loss,
         classes=list(model.classes_) if kind == "Probability" else (),
+        transform=build_pool,
+        transform_key="CatBoost",
         threshold=read_threshold(model) if loss in _ONE_LABEL else None,
         output_name="mean_variance" if loss == _UNCERTAINTY else "",
     )

@@ -9,6 +9,8 @@ import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import cycle
+from operator import getitem
 from typing import Any
 
 import numpy as np
@@ -28,7 +30,7 @@ from ensemble_runtime.config.model_description import FeatureUse
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.tables.parsing import MISSING_VALUES, NULL_WORDS
-from ensemble_runtime.tables.unknown_categories import report_unknown_categories
+from ensemble_runtime.tables.unknown_categories import report_unknown_categories, report_unknown_columns
 from ensemble_runtime.tables.xgboost_categories import list_stored_names
 
 logger = logging.getLogger(__name__)
@@ -98,30 +100,29 @@ def is_exact_in_float32(values: Sequence[Any]) -> bool:
         return bool(np.array(values, np.float32).tolist() == list(values))
 
 
-class _CategoryIndex:
-    """Finds the code of each element of a column."""
+class _CategoryIndex(dict[Any, int]):
+    """Maps each element of a column to its position among the categories, or else to `_NULL` or `_UNKNOWN`."""
 
     def __init__(self, categories: Sequence[Any], column: Column, feature: Feature) -> None:
         self._ignores_padding = feature.lacks_categories  # `init` lists the stripped values of its sample
         self._column = column
         self._has_text = any(isinstance(value, str) for value in categories)
-        self._is_rounded = False
+        self.is_rounded = False
         self._numbers = {} if self._has_text else {value: code for code, value in enumerate(categories)}
-        self._codes: dict[Any, int]
         if column.is_text:
-            self._codes = self._index_spellings(categories)
+            self.update(self._index_spellings(categories))
             # An empty category is the model's own placeholder.
-            if b"" not in self._codes or not isinstance(feature.null, str):
-                self._codes[b""] = _NULL
+            if b"" not in self or not isinstance(feature.null, str):
+                self[b""] = _NULL
         elif self._has_text:
-            self._codes = {code: code for code in range(len(categories))}
+            self.update({code: code for code in range(len(categories))})
         else:
             has_fractions = any(value != int(value) for value in categories)
             was_float32 = has_fractions and is_exact_in_float32(categories)
-            self._is_rounded = was_float32 or column.datatype is Datatype.FP32
-            keys = np.array(categories, np.float32).tolist() if self._is_rounded else categories
-            self._codes = {key: code for code, key in enumerate(keys)}
-        self.is_ambiguous = len(self._codes) < len(categories)
+            self.is_rounded = was_float32 or column.datatype is Datatype.FP32
+            keys = np.array(categories, np.float32).tolist() if self.is_rounded else categories
+            self.update({key: code for code, key in enumerate(keys)})
+        self.is_ambiguous = len(self) < len(categories)
         """Whether the column's datatype rounds several categories to one value."""
 
     def _index_spellings(self, categories: Sequence[Any]) -> dict[bytes, int]:
@@ -134,17 +135,14 @@ class _CategoryIndex:
         return codes
 
     def find_codes(self, elements: Array) -> Array:
-        """Return the position of each element among the categories, or else `_NULL` or `_UNKNOWN`."""
-        known = self._codes
-        if self._column.is_text:
-            return np.array([known[x] if x in known else self._find_other(x) for x in elements.tolist()])
-        if self._is_rounded:
-            elements = elements.astype(np.float32, copy=False)
-        return np.array([known.get(x, _UNKNOWN if x == x else _NULL) for x in elements.tolist()])
+        """Return the code of each element."""
+        return _find_codes([self], elements)
 
-    def _find_other(self, element: bytes) -> int:
-        if self._ignores_padding and element.strip() in self._codes:
-            return self._codes[element.strip()]
+    def __missing__(self, element: Any) -> int:
+        if not self._column.is_text:
+            return _NULL if math.isnan(element) else _UNKNOWN
+        if self._ignores_padding and element.strip() in self:
+            return self[element.strip()]
         text = element.decode(errors="replace")
         if self._column.type is None and text.lower() in MISSING_VALUES:
             return _NULL
@@ -152,6 +150,14 @@ class _CategoryIndex:
             return self._numbers.get(float(text), _UNKNOWN) if "." in text else _UNKNOWN
         except ValueError:
             return _UNKNOWN
+
+
+def _find_codes(indexes: Sequence[_CategoryIndex], elements: Array) -> Array:
+    """Return the codes of (rows, columns) elements, given an index for each column. All indexes must round alike."""
+    if indexes[0].is_rounded:
+        elements = elements.astype(np.float32, copy=False)
+    codes = map(getitem, cycle(indexes), elements.ravel().tolist())
+    return np.fromiter(codes, np.intp, elements.size).reshape(elements.shape)
 
 
 class FeatureReader:
@@ -172,8 +178,8 @@ class FeatureReader:
                 f"`categories`: those of '{self.label}' differ from the model's; run `ensemblectl init` again"
             )
         self._is_coded = bool(self.categories) and (listed is not None or feature.use is FeatureUse.CODE)
-        self._index = _CategoryIndex(self.categories, column, feature) if self.categories else None
-        if self._index is not None and self._index.is_ambiguous:
+        self.index = _CategoryIndex(self.categories, column, feature) if self.categories else None
+        if self.index is not None and self.index.is_ambiguous:
             message = "member '%s': %s cannot distinguish the categories of column '%s'; run `ensemblectl init` again"
             logger.warning(message, member.name, column.datatype, self.label)
         if feature.has_text_categories and not column.is_text and column.name:
@@ -214,15 +220,11 @@ class FeatureReader:
 
     def report_unknown(self, elements: Array) -> None:
         """Report which rows have an unknown category."""
-        if self._index is not None:
-            report_unknown_categories(self._member, self.label, self._index.find_codes(elements) == _UNKNOWN)
+        if self.index is not None:
+            report_unknown_categories(self._member, self.label, self.index.find_codes(elements) == _UNKNOWN)
 
     def read_for_matrix(self, elements: Array) -> Array:
-        """Return numbers, the codes of categories with NaN for unknown ones, or the strings that CatBoost takes."""
-        if self._index is not None and self.feature.use is not FeatureUse.HASHED:
-            codes = self._index.find_codes(elements)
-            report_unknown_categories(self._member, self.label, codes == _UNKNOWN)
-            return np.where(codes < 0, np.nan, codes)
+        """Return numbers, or the strings that CatBoost takes. `_CodedColumns` reads the codes of categories."""
         if self.feature.use in (FeatureUse.HASHED, FeatureUse.TEXT):
             return self._spell(elements)
         return decode_elements(self.column, elements)
@@ -233,15 +235,15 @@ class FeatureReader:
 
         use = self.feature.use
         if self._is_coded:
-            assert self._index is not None
-            codes = np.maximum(self._index.find_codes(elements), _NULL)
+            assert self.index is not None
+            codes = np.maximum(self.index.find_codes(elements), _NULL)
             return pandas.Categorical.from_codes(codes, dtype=self._dtype)
         if use is FeatureUse.HASHED:
             return self._spell(elements)
         if use is FeatureUse.NUMBER and not self.column.holds_strings:  # as floats, nulls fit in
             return decode_elements(self.column, elements).astype(np.float64) if self.column.is_text else elements
-        if self._index is not None:
-            return self._read_categories(self._index.find_codes(elements), elements)
+        if self.index is not None:
+            return self._read_categories(self.index.find_codes(elements), elements)
         if use is FeatureUse.TEXT:
             return self._spell(elements)
         return self._restore_nulls(to_pandas(self.column, elements))
@@ -306,6 +308,24 @@ def _spell_number(number: float, column_type: ColumnType | None) -> str:
     return str(int(number)) if float(number).is_integer() else repr(number)
 
 
+class _CodedColumns:
+    """Categorical columns of one input. They are encoded together, which saves NumPy calls for small batches."""
+
+    def __init__(self, readers: Mapping[int, FeatureReader]) -> None:
+        """`readers` has the reader of each feature, by the feature's position."""
+        self.features = np.array(list(readers))
+        self._input = next(iter(readers.values())).column.input
+        self._positions = np.array([reader.column.position for reader in readers.values()])
+        self._indexes = [reader.index for reader in readers.values() if reader.index is not None]
+        self._labels = tuple(reader.label for reader in readers.values())
+
+    def read(self, tables: Sequence[Array], members: tuple[str, ...]) -> Array:
+        """Return the codes, with NaN for null and unknown categories, and report the unknown ones for these members."""
+        codes = _find_codes(self._indexes, tables[self._input].take(self._positions, axis=1))
+        report_unknown_columns(members, self._labels, codes == _UNKNOWN)
+        return np.where(codes < 0, np.nan, codes)
+
+
 class FeatureTable:
     """Gathers a model's features from the manifest's inputs."""
 
@@ -317,10 +337,13 @@ class FeatureTable:
         """
         pairs = _match_features(features, member, inputs)
         self.readers = [FeatureReader(member, feature, column) for feature, column in pairs]
+        self.members: tuple[str, ...] = (member.name,)
+        """The members for which `to_matrix` reports unknown categories."""
         has_strings = any(feature.use in (FeatureUse.HASHED, FeatureUse.TEXT) for feature in features)
         is_wide = any(x.datatype.itemsize > 4 or "INT" in x.datatype for x in inputs)
         self._dtype = np.dtype(object if has_strings else np.float64 if is_wide else np.float32)
         self._converted = [(i, reader) for i, reader in enumerate(self.readers) if not reader.is_plain_number]
+        self._coded, self._uncoded = self._group_converted()
         self._varying = [reader.column for reader in self.readers if reader.depends_on_dtype]
         self._copies = []
         for index in range(len(inputs)):
@@ -330,6 +353,26 @@ class FeatureTable:
         is_in_order = [column.position for _, column in pairs] == list(range(math.prod(inputs[0].shape)))
         self._is_passed_through = len(inputs) == 1 and is_in_order and not self._converted
         self._names = [feature.name or i for i, (feature, _) in enumerate(pairs)]
+
+    def _group_converted(self) -> tuple[list[_CodedColumns], dict[int, FeatureReader]]:
+        """Return the columns that a matrix holds as codes, and the other converted ones by feature."""
+        coded: dict[tuple[int, bool], dict[int, FeatureReader]] = {}
+        uncoded = {}
+        for i, reader in self._converted:
+            if reader.index is None or reader.feature.use is FeatureUse.HASHED:
+                uncoded[i] = reader
+            else:
+                coded.setdefault((reader.column.input, reader.index.is_rounded), {})[i] = reader
+        return [_CodedColumns(readers) for readers in coded.values()], uncoded
+
+    def describe_encoding(self) -> str:
+        """Return a key that is equal only for tables that read the same inputs alike."""
+        parts = []
+        for reader in self.readers:
+            # These fields differ between folds, and only inform `init`.
+            feature = replace(reader.feature, hashed_values=(), min_categories=0)
+            parts.append((feature, reader.column, list(reader.categories)))
+        return repr(parts)
 
     def require_numbers(self) -> None:
         """Check that no feature of a matrix would get strings instead of numbers.
@@ -353,7 +396,9 @@ class FeatureTable:
         matrix = np.empty((len(tables[0]), len(self.readers)), self._dtype)
         for index, features, positions in self._copies:
             matrix[:, features] = tables[index].take(positions, axis=1)
-        for i, reader in self._converted:
+        for columns in self._coded:
+            matrix[:, columns.features] = columns.read(tables, self.members)
+        for i, reader in self._uncoded.items():
             matrix[:, i] = reader.read_for_matrix(reader.column.select(tables))
         return matrix
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -126,11 +126,12 @@ def _read_forest(text: str) -> Forest:
     return Forest(trees, np.zeros(scores), _find_link(header.get("objective", "custom")) if is_plain else None)
 
 
+@cache  # folds get the same function
 def _find_link(objective: str) -> Transform | None:
     name, *options = objective.split(" ")
     if name in ("binary", "multiclassova", "cross_entropy"):
         slope = next((float(x.partition(":")[2]) for x in options if x.startswith("sigmoid:")), 1.0)
-        return lambda scores: sigmoid(slope * scores)
+        return sigmoid if slope == 1 else lambda scores: sigmoid(slope * scores)
     if name in ("poisson", "gamma", "tweedie"):
         return np.exp
     return (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, Self
@@ -63,9 +63,27 @@ class Forest:
     base: Array
     """The initial value of each score."""
     link: Transform | None
-    """None if the trees and a known function do not determine the prediction."""
+    """None if the trees and a known function do not determine the prediction. Equal links allow merging."""
     to_code: Transform = np.trunc
     """Rounds the value of a categorical feature to its code."""
+
+    def check(self, features: int) -> None:
+        """Check everything from which an engine derives an index.
+
+        Raises:
+            ValueError: An index is out of range, or a tree is malformed.
+        """
+        for tree in self.trees:
+            arrays = (tree.right, tree.feature, tree.threshold, tree.missing_left, tree.value)
+            if not len(tree.left) or any(len(array) != len(tree.left) for array in arrays):
+                raise ValueError("the arrays of a tree are empty or differ in length")
+            tree.check(features)
+            if not 0 <= tree.target <= len(self.base) - tree.value.shape[1]:
+                raise ValueError("a tree belongs to a class that does not exist")
+            for node, codes in tree.categories.items():
+                is_split = 0 <= node < len(tree.left) and tree.left[node] != -1
+                if not is_split or min(codes, default=0) < 0:
+                    raise ValueError("a categorical split refers to a node or category that does not exist")
 
     def has_float64_thresholds(self) -> bool:
         """Return whether the trees were trained on values that FP32 cannot hold.
@@ -107,6 +125,8 @@ class Estimator:
     classes: Sequence[Any] = ()
     transform: Callable[[Any], Array] = identity
     """Maps the features to the matrix that the trees read."""
+    transform_key: Hashable = None
+    """Equal for models whose `transform` has the same result for the same features. None compares the functions."""
     takes_frame: bool = False
     """Whether `transform` takes a DataFrame. Otherwise it takes the result of `FeatureTable.to_matrix`."""
     predict_frame: Callable[[Any], Array] | None = None
@@ -174,20 +194,45 @@ class TabularModel:
             return self.table.map_frames(self.estimator.transform, inputs)
         return self.estimator.transform(self.table.to_matrix(inputs))
 
+    @property
+    def has_engine(self) -> bool:
+        """Whether an engine has replaced the library's predictor."""
+        return self.predictor is not self.estimator.predict
+
+    @property
+    def uses_predictor(self) -> bool:
+        """Whether `predict` applies the predictor to the result of `encode`, and not the library to a DataFrame."""
+        return self._predict_frame is None
+
+    def describe_encoding(self) -> Hashable:
+        """Return a key that is equal only for models whose `encode` has the same result."""
+        return self.table.describe_encoding(), self.estimator.transform_key or self.estimator.transform
+
+    def share_encoder(self, models: Sequence[TabularModel]) -> Callable[[Sequence[Array]], Array]:
+        """Return an `encode` that reports unknown categories for all these models, which have this one's encoding."""
+        shared = copy(self)
+        shared.table = copy(self.table)
+        shared.table.members = tuple(name for model in models for name in model.table.members)
+        return shared.encode
+
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         if self._predict_frame is None:
             values = self.predictor(self.encode(inputs))
         else:
             values = self.table.map_frames(self._predict_frame, inputs)
-        if len(values) != len(inputs[0]):
-            raise RuntimeError(f"the model returned {len(values)} predictions for {len(inputs[0])} rows")
+        return [self.to_output(values, len(inputs[0]))]
+
+    def to_output(self, values: Array, rows: int) -> Array:
+        """Convert the predictions for so many rows to the manifest's output."""
+        if len(values) != rows:
+            raise RuntimeError(f"the model returned {len(values)} predictions for {rows} rows")
         values = values.reshape(len(values), -1)
         if self.is_classifier and values.shape[1] <= 2:
             if self._output.shape in ((), (1,)):
                 values = values[:, -1:]
             elif values.shape[1] == 1:
-                values = np.hstack((1 - values, values))
-        return [cast_output(values, self._output)]
+                values = np.concatenate((1 - values, values), axis=1)
+        return cast_output(values, self._output)
 
     def with_predictor(self, predictor: Transform) -> Self:
         """Return a copy that runs an engine's predictor on the result of `encode`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import zipfile
 from collections.abc import Callable, Iterator, Sequence
+from copy import copy
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -375,6 +376,8 @@ def _expose_forest(estimator: Estimator, head: Any, last: Any, method: str, conv
     """Split a model into the steps before its trees and the trees, which an engine can replace."""
     import pandas
 
+    if getattr(last, "is_categorical_", None) is not None:
+        return _expose_categorical_booster(estimator, head, last, method, convert)
     names = getattr(last, "feature_names_in_", None)
     is_float64 = hasattr(last, "_predictors")  # the other forests convert to FP32 themselves
 
@@ -392,7 +395,27 @@ def _expose_forest(estimator: Estimator, head: Any, last: Any, method: str, conv
     estimator = replace(estimator, predict=predict, transform=transform, read_forest=partial(_read_forest, last))
     if head is not None:
         return estimator
-    return replace(estimator, takes_frame=False, predict_frame=None, needs_float64=None)
+    return replace(estimator, takes_frame=False, predict_frame=None, needs_float64=None, transform_key=type(last))
+
+
+def _expose_categorical_booster(
+    estimator: Estimator, head: Any, last: Any, method: str, convert: Callable[[Any], Any]
+) -> Estimator:
+    """Split a HistGradientBoosting model after its built-in encoder, which puts the categorical features first."""
+    without_encoder = copy(last)
+    without_encoder._preprocessor = None
+    vars(without_encoder).pop("feature_names_in_", None)
+    # The library casts codes to one byte. Only the rows that verify an engine have larger ones.
+    limits = np.where(last._is_categorical_remapped, np.iinfo(np.uint8).max, np.inf)
+
+    def transform(frame: Any) -> Array:
+        features = convert(frame) if head is None else head.transform(convert(frame))
+        return np.ascontiguousarray(last._preprocess_X(features, reset=False), np.float64)
+
+    def predict(matrix: Array) -> Array:
+        return _to_array(getattr(without_encoder, method)(np.minimum(matrix, limits)))
+
+    return replace(estimator, predict=predict, transform=transform, read_forest=partial(_read_forest, last))
 
 
 def _walk(value: Any, seen: set[int]) -> Iterator[Any]:
@@ -422,7 +445,7 @@ def _is_forest(model: Any) -> bool:
     if not _type_name(model).startswith("sklearn."):
         return False
     if kind == "HistGradientBoosting":
-        return model.is_categorical_ is None
+        return True
     if kind == "GradientBoosting":
         return model.init is None and model.loss != "exponential"
     return kind in _AVERAGED and (model.n_outputs_ == 1 or not hasattr(model, "classes_"))
@@ -434,14 +457,17 @@ def _read_forest(model: Any) -> Forest:
         trees = [read_tree(member.tree_, 1 / len(members)) for member in members]
         return Forest(trees, np.zeros(trees[0].value.shape[1]), identity)
     if hasattr(model, "_predictors"):
-        trees = [_read_histogram_tree(tree, k) for stage in model._predictors for k, tree in enumerate(stage)]
+        trees = []
+        for stage in model._predictors:
+            for target, predictor in enumerate(stage):
+                trees.append(_add_categorical_splits(_read_histogram_tree(predictor, target), predictor, model))
         base = model._baseline_prediction.ravel()
     else:
         trees = [read_tree(x.tree_, model.learning_rate, k) for row in model.estimators_ for k, x in enumerate(row)]
         base = model._raw_predict_init(np.zeros((1, model.n_features_in_), np.float32)).ravel()
     if hasattr(model, "classes_"):
-        return Forest(trees, base, softmax if len(base) > 1 else sigmoid)
-    return Forest(trees, base, np.exp if model.loss in ("poisson", "gamma") else identity)
+        return Forest(trees, base, softmax if len(base) > 1 else sigmoid, np.floor)
+    return Forest(trees, base, np.exp if model.loss in ("poisson", "gamma") else identity, np.floor)
 
 
 def read_tree(tree: Any, weight: float, target: int = 0) -> Tree:
@@ -455,3 +481,19 @@ def _read_histogram_tree(tree: Any, target: int) -> Tree:
     left, right = (np.where(nodes["is_leaf"], -1, nodes[side].astype(int)) for side in ("left", "right"))
     thresholds, missing_left = nodes["num_threshold"], nodes["missing_go_to_left"] > 0
     return Tree(left, right, nodes["feature_idx"], thresholds, missing_left, nodes["value"][:, None], target)
+
+
+def _add_categorical_splits(tree: Tree, predictor: Any, model: Any) -> Tree:
+    """Add the categories of a histogram tree, in which unknown ones take the side of missing values."""
+    left, right, missing_left = tree.left.copy(), tree.right.copy(), tree.missing_left.copy()
+    categories = {}
+    for node in np.flatnonzero((predictor.nodes["is_categorical"] > 0) & (left >= 0)).tolist():
+        bitset = predictor.raw_left_cat_bitsets[predictor.nodes["bitset_idx"][node]]
+        codes = np.flatnonzero(np.unpackbits(bitset.astype("<u4").view(np.uint8), bitorder="little"))
+        if missing_left[node]:  # a `Tree` sends unknown categories right, so the children change sides
+            known_codes = model._bin_mapper.bin_thresholds_[tree.feature[node]].astype(int)
+            codes = np.setdiff1d(known_codes, codes)
+            left[node], right[node] = right[node], left[node]
+            missing_left[node] = False
+        categories[node] = codes.tolist()
+    return replace(tree, left=left, right=right, missing_left=missing_left, categories=categories)

@@ -104,6 +104,7 @@ def wrap_booster(booster: Any, threads: int, missing: float = np.nan) -> Estimat
         LastOperator.LINEAR if objective == "binary:logitraw" else operator,
         objective,
         transform=transform,
+        transform_key=("XGBoost", repr(missing)),
         predict_frame=predict_frame if any(feature.use is FeatureUse.CODE for feature in features) else None,
         read_forest=None if is_linear else lambda: _read_forest(booster, rounds),
         notes=_list_notes(booster, rounds),

@@ -95,9 +95,7 @@ class BitmaskForest:
     def __init__(self, nodes: Nodes) -> None:
         """Lay out the tables."""
         self._match_categories = partial(match_categories, nodes.tables, nodes.forest.to_code)
-        splits, levels = self._number_splits(nodes), [nodes.roots]
-        while len(parents := levels[-1][~nodes.is_leaf[levels[-1]]]):
-            levels.append(np.concatenate((nodes.left[parents], nodes.right[parents])))
+        splits, levels = self._number_splits(nodes), nodes.list_levels()
         depth, trees = len(levels) - 1, len(nodes.roots)
         is_dense = 0 < depth <= _MAX_DIGITS and trees << depth <= 2 * nodes.is_leaf.sum()
         self._layout = (_DenseLayout if is_dense else _SparseLayout)(nodes, splits, levels)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import cycle
@@ -20,6 +20,7 @@ from ensemble_runtime.backends.trees.model import Forest, TabularModel, Transfor
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.comparators import max_magnitude
 from ensemble_runtime.compare.outputs import are_outputs_close
+from ensemble_runtime.config import Device, TensorSpec
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.autotune import Benchmark, Policy, autotune, read_cpu_time, time_calls
 from ensemble_runtime.engines.base import Candidate, Engine, ModelTarget
@@ -27,8 +28,12 @@ from ensemble_runtime.engines.decisions import StoredDecision
 from ensemble_runtime.engines.guard import EngineGuard, GuardedModel
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 
-_MAX_NODES = 2_000_000
+MAX_NODES = 2_000_000
 """Building an engine takes several hundred bytes per node."""
+LARGE_FOREST_NODES = 200_000
+"""Converting a larger forest to ONNX costs much memory and start-up time."""
+HAS_KERNEL = "has kernel"
+"""A key of `ModelTarget.scratch`, which is set once the compiled engine has been built."""
 _MAX_TABLE_ENTRIES = 2**25
 MIN_CACHED_BYTES = 2**16
 """The engines of a smaller file are not cached. Even a small forest is timed at four batch sizes, so this is low."""
@@ -44,12 +49,13 @@ class Nodes:
         """Flatten the trees for matrices of `width` columns.
 
         Raises:
-            ValueError: The forest is too large.
+            ValueError: The forest is too large, or one of its indices is out of range.
         """
         self.forest, self.width, self.dtype = forest, width, dtype
         sizes = [len(tree.left) for tree in forest.trees]
-        if sum(sizes) > _MAX_NODES:
-            raise ValueError(f"got {sum(sizes)} nodes, expected at most {_MAX_NODES}")
+        if sum(sizes) > MAX_NODES:
+            raise ValueError(f"got {sum(sizes)} nodes, expected at most {MAX_NODES}")
+        forest.check(width)
 
         def join(name: str) -> Array:
             return np.concatenate([getattr(tree, name) for tree in forest.trees])
@@ -86,11 +92,21 @@ class Nodes:
                 row[list(known)], row[-1] = True, missing_left
                 self.feature[nodes], column = column, column + 1
 
+    def list_levels(self) -> list[Array]:
+        """Return the nodes at each depth, with all left children before the right ones."""
+        levels = [self.roots]
+        while len(parents := levels[-1][~self.is_leaf[levels[-1]]]):
+            levels.append(np.concatenate((self.left[parents], self.right[parents])))
+        return levels
+
+    def list_numeric_splits(self) -> list[Array]:
+        """Return the nodes that compare each feature with a threshold."""
+        order = np.argsort(self.feature, kind="stable")
+        return np.split(order, np.searchsorted(self.feature[order], np.arange(self.width + 1)))[1:-1]
+
     def list_thresholds(self) -> list[Array]:
         """Return the distinct thresholds of each feature, in ascending order."""
-        order = np.argsort(self.feature, kind="stable")
-        parts = np.split(self.threshold[order], np.searchsorted(self.feature[order], np.arange(self.width + 1)))
-        return [np.unique(part) for part in parts[1:-1]]
+        return [np.unique(self.threshold[splits]) for splits in self.list_numeric_splits()]
 
 
 def match_categories(tables: Mapping[int, Array], to_code: Transform, matrix: Array) -> list[Array]:
@@ -140,8 +156,8 @@ class TreeEngine(Engine[ModelTarget, Model]):
         """Return a function from a feature matrix to the sums of its leaves' scores, or None if it is unsupported."""
 
 
-_SIZES = (2, 16, 64, 256)
-_TOLERANCE = tolerances.CONVERTED_TABULAR.relative
+BATCH_SIZES = (2, 16, 64, 256)
+TOLERANCE = tolerances.CONVERTED_TABULAR.relative
 _PROBE_ROWS = 1024
 _MAX_PROBE_VALUES = 2**23
 _MISSING_RATE = 0.1
@@ -165,13 +181,13 @@ def tune_trees(target: ModelTarget, candidates: Sequence[Candidate[Model]], cach
         return reference
     assert isinstance(reference, TabularModel)
     predictors = [_get_predictor(choice.result) for choice in choices.values()]
-    model = reference.with_predictor(lambda matrix: predictors[bisect_left(_SIZES[:-1], len(matrix))](matrix))
+    model = reference.with_predictor(lambda matrix: predictors[bisect_left(BATCH_SIZES[:-1], len(matrix))](matrix))
     scales = stored.scales
     if scales is None:
         largest = max_magnitude(reference.predictor(benchmark.ordinary_rows[:16]))
         scales = [max(largest, float(reference.is_classifier))]
     stored.save(choices, scales, cache)
-    return GuardedModel(model, reference, EngineGuard(subject, engines, _TOLERANCE, cache, scales))
+    return GuardedModel(model, reference, EngineGuard(subject, engines, TOLERANCE, cache, scales))
 
 
 def _get_predictor(model: Model) -> Transform:
@@ -186,7 +202,7 @@ class ThresholdBenchmark(Benchmark[Model]):
     outside the range of the training data, so that all rows take the same path, which is much faster.
     """
 
-    sizes = _SIZES
+    sizes = BATCH_SIZES
 
     def __init__(self, target: ModelTarget) -> None:
         self._target, self._random = target, np.random.default_rng(0)
@@ -196,14 +212,7 @@ class ThresholdBenchmark(Benchmark[Model]):
         """Rows in which each feature is one of its thresholds or categories."""
         nodes = flatten_forest(self._target)
         assert nodes is not None, "an engine has been built"
-        count = max(_SIZES[-1], min(_PROBE_ROWS, _MAX_PROBE_VALUES // nodes.width))
-        matrix = np.zeros((count, nodes.width), nodes.dtype)
-        for feature, values in enumerate(nodes.list_thresholds()):
-            if feature in nodes.tables:
-                values = np.arange(nodes.tables[feature].shape[1])
-            if len(values := values[np.abs(values) < np.finfo(np.float32).max]):
-                matrix[:, feature] = self._random.permutation(np.resize(self._random.permutation(values), count))
-        return matrix
+        return draw_threshold_rows(nodes, self._random)
 
     @cached_property
     def _cases(self) -> list[tuple[str, Array, Array]]:
@@ -212,7 +221,7 @@ class ThresholdBenchmark(Benchmark[Model]):
         steps = self._random.integers(-1, 2, rows.shape)
         near = np.nextafter(rows, np.where(steps, np.copysign(np.inf, steps), rows).astype(rows.dtype))
         cases = [("at the split thresholds", near, predict(near)), ("for one row", near[:1], predict(near[:1]))]
-        gaps = np.where(self._random.random(rows.shape) < _MISSING_RATE, np.nan, rows)[: _SIZES[-1] - 1]
+        gaps = np.where(self._random.random(rows.shape) < _MISSING_RATE, np.nan, rows)[: BATCH_SIZES[-1] - 1]
         try:
             return [*cases, ("with missing values", gaps, predict(gaps))]
         except ValueError:  # scikit-learn's GradientBoosting rejects them
@@ -225,13 +234,13 @@ class ThresholdBenchmark(Benchmark[Model]):
         for description, matrix, expected in self._cases:
             actual = _get_predictor(result)(matrix).reshape(len(matrix), -1)
             expected = expected.reshape(len(matrix), -1)[:, -actual.shape[1] :]  # both probabilities, or the second
-            if not are_outputs_close([expected], [actual], _TOLERANCE, [scale]):
-                return f"outputs differ from the library's by more than {_TOLERANCE:g} {description}"
+            if not are_outputs_close([expected], [actual], TOLERANCE, [scale]):
+                return f"outputs differ from the library's by more than {TOLERANCE:g} {description}"
         if self._table_case is not None:
             inputs, expected_outputs = self._table_case
             scales = list(map(max_magnitude, expected_outputs))
-            if not are_outputs_close(expected_outputs, result.predict(inputs), _TOLERANCE, scales):
-                return f"outputs differ from the library's by more than {_TOLERANCE:g} for a DataFrame of categories"
+            if not are_outputs_close(expected_outputs, result.predict(inputs), TOLERANCE, scales):
+                return f"outputs differ from the library's by more than {TOLERANCE:g} for a DataFrame of categories"
         return None
 
     @cached_property
@@ -241,27 +250,58 @@ class ThresholdBenchmark(Benchmark[Model]):
         assert isinstance(model, TabularModel)
         if model.estimator.takes_frame or not any(reader.categories for reader in model.table.readers):
             return None
-        rows = self.ordinary_rows
-        inputs = [random_rows(spec, len(rows), 1, self._random) for spec in self._target.inputs]
-        tables = flatten_inputs(inputs)
-        for reader, numbers in zip(model.table.readers, rows.T, strict=True):
-            elements = reader.column.select(tables)
-            if reader.categories:
-                shuffled = self._random.permutation(np.array(reader.list_elements()))
-                elements[:] = self._random.permutation(np.resize(shuffled, len(rows)))
-            elif reader.is_plain_number:
-                elements[:] = numbers
+        inputs = draw_inputs(model, self._target.inputs, self.ordinary_rows, self._random)
         return inputs, model.predict(inputs)
 
     def time(self, best: Model, challenger: Model, size: int) -> Sequence[float]:
-        """See `Benchmark.time`. Batches vary, because the CPU would learn the branches of a repeated one."""
-        rows = self.ordinary_rows
+        """See `Benchmark.time`."""
+        matrix = self.ordinary_rows
 
-        def run(predict: Transform, starts: cycle[int]) -> None:
-            start = next(starts)
-            predict(rows[start : start + size])
+        def run(predict: Transform, rows: slice) -> None:
+            predict(matrix[rows])
 
-        starts = range(0, len(rows) - size + 1, size)
-        calls = [partial(run, _get_predictor(model), cycle(starts)) for model in (best, challenger)]
-        # CPU time excludes other members that load on the same core.
-        return time_calls(calls, read_cpu_time if thread_count(self._target.device) == 1 else perf_counter)
+        calls = [partial(run, _get_predictor(model)) for model in (best, challenger)]
+        return time_varied_batches(calls, len(matrix), size, self._target.device)
+
+
+def draw_threshold_rows(nodes: Nodes, random: np.random.Generator) -> Array:
+    """Return a matrix in which each feature is one of its thresholds or categories."""
+    count = max(BATCH_SIZES[-1], min(_PROBE_ROWS, _MAX_PROBE_VALUES // nodes.width))
+    matrix = np.zeros((count, nodes.width), nodes.dtype)
+    for feature, values in enumerate(nodes.list_thresholds()):
+        if feature in nodes.tables:
+            values = np.arange(nodes.tables[feature].shape[1])
+        if len(values := values[np.abs(values) < np.finfo(np.float32).max]):
+            matrix[:, feature] = random.permutation(np.resize(random.permutation(values), count))
+    return matrix
+
+
+def draw_inputs(
+    model: TabularModel, specs: Sequence[TensorSpec], matrix: Array, random: np.random.Generator
+) -> list[Array]:
+    """Return inputs with the numbers of a feature matrix, and with known, unknown and missing categories."""
+    inputs = [random_rows(spec, len(matrix), 1, random) for spec in specs]
+    tables = flatten_inputs(inputs)
+    for reader, numbers in zip(model.table.readers, matrix.T, strict=True):
+        elements = reader.column.select(tables)
+        if reader.categories:
+            shuffled = random.permutation(np.array(reader.list_elements()))
+            elements[:] = random.permutation(np.resize(shuffled, len(matrix)))
+        elif reader.is_plain_number:
+            elements[:] = numbers
+    return inputs
+
+
+def time_varied_batches(
+    calls: Sequence[Callable[[slice], object]], rows: int, size: int, device: Device
+) -> list[float]:
+    """Time each call on changing slices of `rows` rows, because the CPU would learn the branches of a repeated one."""
+
+    def run(call: Callable[[slice], object], starts: cycle[int]) -> None:
+        start = next(starts)
+        call(slice(start, start + size))
+
+    starts = range(0, rows - size + 1, size)
+    # CPU time excludes other members that load on the same core.
+    clock = read_cpu_time if thread_count(device) == 1 else perf_counter
+    return time_calls([partial(run, call, cycle(starts)) for call in calls], clock)

@@ -9,16 +9,27 @@ from onnx import helper, numpy_helper
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.onnx.model import session_options
 from ensemble_runtime.backends.trees.model import Transform
+from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.base import ModelTarget
-from ensemble_runtime.engines.trees.nodes import MIN_CACHED_BYTES, Nodes, TreeEngine, match_categories
+from ensemble_runtime.engines.trees.nodes import (
+    HAS_KERNEL,
+    LARGE_FOREST_NODES,
+    MIN_CACHED_BYTES,
+    Nodes,
+    TreeEngine,
+    match_categories,
+)
 
 
 class OnnxTreeEngine(TreeEngine):
-    """Walks each tree for each row. It has the least overhead per call, and suits trees of any depth."""
+    """Walks each tree for each row. It needs no numba, and can use several threads."""
 
     priority = 10
 
-    def compile(self, nodes: Nodes, target: ModelTarget) -> Transform:
+    def compile(self, nodes: Nodes, target: ModelTarget) -> Transform | None:
+        is_outpaced = HAS_KERNEL in target.scratch and thread_count(target.device) == 1
+        if is_outpaced and len(nodes.tree) > LARGE_FOREST_NODES:
+            return None
         options = session_options(target.device)
         graph = _read_or_convert(nodes, target)
         session = onnxruntime.InferenceSession(graph, options, providers=["CPUExecutionProvider"])

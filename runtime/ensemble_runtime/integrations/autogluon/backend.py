@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
+import pickle
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +13,7 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model, ModelBackend
 from ensemble_runtime.backends.trees.features import Feature
-from ensemble_runtime.backends.trees.model import Estimator, Forest, TabularModel, identity
+from ensemble_runtime.backends.trees.model import Estimator, Forest, TabularModel, Transform, identity
 from ensemble_runtime.config import Datatype, Device, Member, TensorSpec
 from ensemble_runtime.config.model_description import LastOperator, Signature, TensorSignature
 from ensemble_runtime.devices.binding import thread_count
@@ -55,12 +57,12 @@ class AutoGluonBackend(ModelBackend):
 class _Classes:
     """Converts the probabilities of a model to those of the predictor."""
 
-    positions: list[int]
+    positions: list[int] = field(hash=False)
     """The position of each of the model's classes among the predictor's, which include those too rare to train on."""
     count: int
     is_clipped: bool
 
-    def convert(self, values: Array) -> Array:
+    def __call__(self, values: Array) -> Array:
         """Return (rows, count) for one column per class of the model, or for the positive class alone."""
         values = values.reshape(len(values), -1)
         if len(self.positions) == 2:
@@ -81,6 +83,17 @@ class _Classes:
         return both
 
 
+@dataclass(frozen=True)
+class _FoldLink:
+    """Maps a forest's scores to the fold's output. It is equal for the folds of a model, so that they can be merged."""
+
+    link: Transform
+    finish: Transform
+
+    def __call__(self, scores: Array) -> Array:
+        return self.finish(self.link(scores))
+
+
 def load_fold(path: Path, threads: int, *, allow_pickle: bool) -> Estimator:
     """Load a fold's file.
 
@@ -96,18 +109,19 @@ def load_fold(path: Path, threads: int, *, allow_pickle: bool) -> Estimator:
         raise ModelInvalidError("holds a feature generator, which belongs in `transforms`; expected a fold")
     content: Mapping[str, Any] = read_content(path, allow_pickle=allow_pickle)
     model = LOADERS[content["kind"]](content["model"], threads)
-    finish = _Classes(**content["classes"]).convert if header.is_classifier else identity
+    finish: Transform = _Classes(**content["classes"]) if header.is_classifier else identity
 
     def read_forest() -> Forest:
         assert model.read_forest is not None
         forest = model.read_forest()
         link = forest.link
-        return forest if link is None else replace(forest, link=lambda scores: finish(link(scores)))
+        return forest if link is None else replace(forest, link=_FoldLink(link, finish))
 
     return Estimator(
         features=[Feature("")] * header.input_width,
         predict=lambda matrix: finish(model.predict(matrix)),
         operator=LastOperator.CLASSIFIER if header.is_classifier else LastOperator.REGRESSOR,
         transform=identity if content["encoder"] is None else Encoder(content["encoder"]).encode,
+        transform_key=hashlib.sha256(pickle.dumps(content["encoder"])).digest(),
         read_forest=read_forest if model.read_forest else None,
     )

@@ -17,12 +17,11 @@ import numpy as np
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees import lightgbm, sklearn, xgboost
 from ensemble_runtime.backends.trees.model import Estimator, Forest, Transform, identity, sigmoid, softmax
+from ensemble_runtime.engines.trees.compiler import has_numba
+from ensemble_runtime.engines.trees.nodes import LARGE_FOREST_NODES, MAX_NODES
 from ensemble_runtime.integrations.autogluon.features import to_frame
 
 Fields = Mapping[str, Any]
-
-_MAX_ENGINE_NODES = 200_000
-"""An engine copies a forest. For larger ones that costs much memory and start-up time, and gains little."""
 
 
 def load_lightgbm(fields: Fields, threads: int) -> Estimator:
@@ -95,7 +94,9 @@ def load_forest(fields: Fields, _threads: int) -> Estimator:
         converted = [sklearn.read_tree(tree, weight=1) for tree in trees]
         return Forest(converted, np.zeros(converted[0].value.shape[1]), average)
 
-    is_small = sum(tree.node_count for tree in trees) <= _MAX_ENGINE_NODES
+    # ONNX Runtime gains little on a large forest.
+    max_nodes = MAX_NODES if has_numba() else LARGE_FOREST_NODES
+    is_small = sum(tree.node_count for tree in trees) <= max_nodes
     return Estimator((), predict, None, read_forest=read_forest if is_small else None)
 
 
