@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from enum import StrEnum
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Annotated, Any, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, StringConstraints
@@ -125,14 +125,14 @@ class Datatype(Choice):
     BF16 = "BF16"
     BYTES = "BYTES"
 
-    @property
+    @cached_property
     def itemsize(self) -> int:
         """The size of one element in memory, in bytes. It is 0 for text, which a tensor's `max_bytes` bounds."""
         if self in _CONVERTED_TYPES:
             return {Datatype.BF16: 4, Datatype.BYTES: 0}[self]
         return 1 if self is Datatype.BOOL else int("".join(filter(str.isdigit, self.value))) // 8
 
-    @property
+    @cached_property
     def numpy(self) -> str:
         """The little-endian numpy type string, e.g. ``<f4``. BF16, which numpy lacks, is held as FP32."""
         if self in _CONVERTED_TYPES:
@@ -140,7 +140,7 @@ class Datatype(Choice):
         kind = {"B": "b", "U": "u", "I": "i", "F": "f"}[self.value[0]]
         return "|b1" if self is Datatype.BOOL else f"<{kind}{self.itemsize}"
 
-    @property
+    @cached_property
     def fractions(self) -> bool:
         """Whether elements are floating-point numbers."""
         return self is Datatype.BF16 or self.value.startswith("FP")

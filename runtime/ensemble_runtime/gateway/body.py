@@ -8,13 +8,14 @@ same reader.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 from ensemble_runtime.dispatch.port import Lease
 from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES, BufferedRequest, LargeBodyBuffer, view_body
 from ensemble_runtime.gateway.errors import RequestError, bad_request, payload_too_large
 from ensemble_runtime.gateway.protocol.images import is_image
 from ensemble_runtime.gateway.protocol.json_tensors import CHUNK_BYTES, count_commas
+from ensemble_runtime.gateway.protocol.packing import write_packed
 from ensemble_runtime.gateway.protocol.parser import InferRequest, is_gzip, undeclared_gzip
 from ensemble_runtime.gateway.protocol.staging import StagedInputs
 from ensemble_runtime.gateway.response import ResponseTemplate
@@ -39,7 +40,8 @@ class BodyReader:
 
     _view: memoryview
     """The unfilled part of the tensor that is being received."""
-    _next_views: Sequence[memoryview]
+    _next_views: list[memoryview]
+    """The tensors after it, last first."""
 
     def __init__(self, service: InferenceService, length: int | None, json_bytes: int) -> None:
         """`length` is the size of the body, if known in advance, and `json_bytes` that of its JSON header."""
@@ -89,6 +91,10 @@ class BodyReader:
 
     def start_tensors(self, request: InferRequest, lease: Lease, data: memoryview | bytes) -> None:
         """Direct the request's binary tensors to a lease, and consume their first bytes."""
+        if request.packed and not data:
+            write_packed(request.packed, lease)
+            self.is_complete = True
+            return
         service = self._service
         get_buffer = lease.input
         if (
@@ -104,7 +110,7 @@ class BodyReader:
             get_buffer(request.binary[0])[:] = data
             self.is_complete = True
             return
-        self._next_views = [get_buffer(index) for index in request.binary]
+        self._next_views = [get_buffer(index) for index in reversed(request.binary)]
         self._start_next_tensor()
         self.feed_tensors(data)
 
@@ -137,11 +143,11 @@ class BodyReader:
         self.held = b""
         self.staged = None
         self._view = _NO_BYTES
-        self._next_views = ()
+        self._next_views = []
 
     def _start_next_tensor(self) -> None:
         if self._next_views:
-            self._view, *self._next_views = self._next_views
+            self._view = self._next_views.pop()
         else:
             self._view = _NO_BYTES
             self.is_complete = True

@@ -396,7 +396,8 @@ class InferenceCall:
         assert request is not None
         staged = reader.staged
         if staged is None:
-            self._service.value_check.check(request, self._lease)
+            if not request.packed:
+                self._service.value_check.check(request, self._lease)
         elif staged.is_large:
             self._stage_in_thread(request, staged)
             return

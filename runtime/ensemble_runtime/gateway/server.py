@@ -170,8 +170,9 @@ async def serve(
             app = build_app(service, ui_port=True) if is_ui else build_metrics_app(service)
             ports.append(HttpPort(service, app, HeaderParser((), 0), closing, allowed.side, allowed.max_age_seconds))
             await ports[-1].start(listeners.at(name, config.listen, number), context if is_ui else None)
-    model = f"/v2/models/{config.name}"
-    targets = (f"{model}/infer", f"{model}/versions/{config.version}/infer")
+    targets = []
+    for model in (config.name, f"{config.name}/versions/{config.version}"):
+        targets += [f"/v2/models/{model}/infer", f"/v1/models/{model}:predict"]
     header_parser = HeaderParser(
         targets if config.shard is None else (SHARD_INFER_PATH,),
         service.max_body,

@@ -151,7 +151,7 @@ class InferenceService:
 
     def stage_inputs(self, request: InferRequest, lease: Lease) -> StagedInputs:
         """Return the writer of the inputs that cannot stream into their lease."""
-        return StagedInputs(self.inputs, request, lease, self.regions, self.value_check)
+        return StagedInputs(self.inputs, request, lease, self.regions, self.value_check, self.parser.decoder)
 
     def sample_request(self, lease: Lease) -> None:
         """Offer the rows of a request to the running analysis."""

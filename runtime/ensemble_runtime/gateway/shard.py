@@ -59,7 +59,7 @@ class ShardService(InferenceService):
         self.parser = ShardParser(self.config, pipeline.max_rows)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ShardRequest(InferRequest):
     """A request from the head."""
 

@@ -89,6 +89,15 @@ def convert_column(name: str, values: Array, column_type: str, datatype: str, ma
     return converted.reshape(values.shape)
 
 
+def spell_value(value: object, column_type: str) -> str:
+    """Return the spelling of one value in a BYTES input, without checking its size or characters.
+
+    Raises:
+        ValueError, OverflowError: The value does not fit the type.
+    """
+    return "" if value is None or _is_null(value) else _SPELLERS[column_type](value)
+
+
 def convert_untyped_texts(name: str, values: Array) -> Array:
     """Convert a column for a BYTES input without `columnTypes`, which takes any scalar as Python prints it.
 
@@ -135,10 +144,8 @@ class _Column:
         return np.array(texts, object)
 
     def _spell(self, position: int, value: object, max_bytes: int | None) -> str:
-        if _is_null(value):
-            return ""
         try:
-            return _check_text(_SPELLERS[self._type](value), max_bytes)
+            return _check_text(spell_value(value, self._type), max_bytes)
         except _UnfitValueError as error:
             raise self._make_error(position, str(error)) from None
         except UnicodeError:

@@ -15,7 +15,8 @@ from pydantic import ValidationError
 from ensemble_operator.data.files import TextFormat, read_rows
 from ensemble_operator.data.labels import split_labels
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.gateway.protocol.columns import Field, map_fields
+from ensemble_runtime.gateway.protocol.columns import Field
+from ensemble_runtime.gateway.protocol.matching import FieldMatcher
 from ensemble_runtime.gateway.ui import read_first_row
 from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.tables.csv_tables import read_table
@@ -45,7 +46,7 @@ def test_different_or_ambiguous_names_do_not_match(wanted, found):
 def test_gateway_matches_the_names_of_lightgbm():
     spec = TensorSpec(name="x", datatype="FP32", shape=(2,), columns=("length_(cm)", "_age"))
     fields = {name: Field((1,), None, [1.5]) for name in (" age", "length (cm)")}
-    assert {part.name: part.start for part in map_fields([spec], fields, 1).parts} == {"length (cm)": 0, " age": 1}
+    assert FieldMatcher([spec]).match(fields).names == (["length (cm)", " age"],)
 
 
 def test_web_ui_keeps_a_word_only_in_its_column():

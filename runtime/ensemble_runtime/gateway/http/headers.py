@@ -25,7 +25,7 @@ MAX_HEADER_BYTES = 16_384
 """The largest header block that the fast lane buffers, and the largest single header that aiohttp accepts."""
 _TRACE_LINE = re.compile(rb"\r\n(" + "|".join(TRACE_HEADERS).encode() + rb"):([ -~\t]*)(?=\r\n[^ \t])", re.IGNORECASE)
 """Matches a trace header. Folded headers do not match and are left to the parser."""
-REQUEST_LINE_PREFIX = b"POST /v2/"
+REQUEST_LINE_PREFIX = b"POST /v"
 _ENCODINGS = ("gzip", "deflate")
 _FALLBACK_HEADERS = frozenset(b"transfer-encoding content-encoding expect upgrade trailer te origin".split())
 
@@ -92,6 +92,7 @@ class RequestHeaders:
     """The authenticated client, if API keys are configured."""
     trace: Mapping[str, str] | None = None
     """The W3C Trace Context headers."""
+    is_v1: bool = False
 
 
 class HeaderParser:
@@ -134,6 +135,7 @@ class HeaderParser:
                 headers.encoding,
                 headers.client,
                 _merge_headers(traced),
+                headers.is_v1,
             )
         return self._parse_uncached(raw)
 
@@ -163,13 +165,15 @@ class HeaderParser:
         client = None
         if self._clients is not None and (client := self._clients.find(fields.get_single(b"authorization"))) is None:
             return None
-        json_bytes = fields.get_single(b"inference-header-content-length")
+        is_v1 = fields.url.startswith(b"/v1/")
+        json_bytes = None if is_v1 else fields.get_single(b"inference-header-content-length")
         headers = RequestHeaders(
             length=int(length),
             json_bytes=None if json_bytes is None else parse_length(json_bytes.decode("latin-1")),
             keep_alive=parser.should_keep_alive(),
             encoding=negotiate_encoding(b",".join(fields.values.get(b"accept-encoding", ())).decode("latin-1")),
             client=client,
+            is_v1=is_v1,
         )
         self._cache.put(raw, headers)
         return headers

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.dispatch.port import RequestOptions
 from ensemble_runtime.gateway.errors import bad_request, payload_too_large
 from ensemble_runtime.gateway.protocol.columns import Field
 from ensemble_runtime.gateway.protocol.parser import (
@@ -33,7 +34,7 @@ _MAX_RAW_FILE_BYTES = 2**32 - 1
 """The most that the length prefix of a BYTES element can state."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class FileRequest(InferRequest):
     """A request in which at least one input is given as files."""
 
@@ -175,12 +176,14 @@ class ItemParser(RequestParser):
 
     # Outputs.
 
-    def _add_parameters(self, request: InferRequest, document: dict[str, Any]) -> InferRequest:
-        request = super()._add_parameters(request, document)
-        indices = {choice.index for choice in request.outputs if choice.signal is None}
+    def _parse_choices(
+        self, document: dict[str, Any], parameters: dict[str, Any]
+    ) -> tuple[tuple[RequestedOutput, ...], RequestOptions]:
+        outputs, options = super()._parse_choices(document, parameters)
+        indices = {choice.index for choice in outputs if choice.signal is None}
         if not indices:  # only signals were requested
-            return request
-        return replace(request, options=replace(request.options, outputs=tuple(sorted(indices))))
+            return outputs, options
+        return outputs, replace(options, outputs=tuple(sorted(indices)))
 
     def _parse_outputs(self, document: dict[str, Any], parameters: dict[str, Any]) -> tuple[RequestedOutput, ...]:
         choices = super()._parse_outputs(document, parameters)

@@ -1,10 +1,8 @@
-"""Requests whose tensors are matched to the inputs by name and cast to their datatypes.
-
-These are requests with one tensor per column, as MLServer's pandas codec sends them, and all V1 requests.
-"""
+"""The fields of a request, and their conversion one at a time, which locates a wrong value."""
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,11 +15,10 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.config.member import TEXT_BYTES
-from ensemble_runtime.errors import DataError
 from ensemble_runtime.gateway.errors import RequestError, bad_request
-from ensemble_runtime.gateway.protocol.json_tensors import decode_tensor, list_elements
+from ensemble_runtime.gateway.protocol.json_tensors import decode_tensor, flatten, has_datatype, list_elements
+from ensemble_runtime.gateway.protocol.packing import STRUCT_CODES
 from ensemble_runtime.gateway.protocol.typed_inputs import convert_values, to_wire_format
-from ensemble_runtime.tables.columns import select_columns
 from ensemble_runtime.util.wire_elements import (
     decode_texts,
     decode_texts_into,
@@ -34,7 +31,7 @@ DISCARDED = -1
 """The buffer index of binary columns that no input reads."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Field:
     """A column or a whole input, as the client sent it.
 
@@ -53,6 +50,26 @@ class Field:
     size: int | None = None
     problem: str | None = None
     has_json_elements: bool = False
+
+    @property
+    def width(self) -> int:
+        """The number of elements per row."""
+        return prod(self.shape[1:])
+
+    def list_values(self, spec: TensorSpec) -> list[Any] | None:
+        """Return the flat JSON values for an input, or None if they are deferred or contradict their declaration."""
+        try:
+            values = flatten(self.data)
+            if self.has_json_elements:
+                values = list(map(orjson.loads, values))
+        except ValueError:
+            return None
+        if len(values) != prod(self.shape):
+            return None
+        if spec.column_types:  # they override the declared datatype
+            return values
+        is_valid = not self.has_json_elements and has_datatype(values, self.datatype or Datatype.FP64)
+        return values if is_valid else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +93,23 @@ class InputPart:
     datatype: Datatype
     source: NDArray[Any] | int
     has_json_elements: bool = False
+
+    def list_values(self, count: int, buffers: Mapping[int, bytearray]) -> Sequence[Any] | None:
+        """Return the `count` values of a binary field as Python objects, or None if only `write` can read them."""
+        if not isinstance(self.source, int):
+            return None
+        raw = buffers[self.source]
+        code = STRUCT_CODES.get(self.datatype)
+        if code is not None:
+            return struct.unpack(f"<{count}{code}", raw)
+        if self.datatype is not Datatype.BYTES:
+            return None
+        try:
+            return [
+                orjson.loads(text) if self.has_json_elements else text.decode() for text in decode_texts(raw, count)
+            ]
+        except ValueError:
+            return None
 
     def write(self, spec: TensorSpec, rows: NDArray[Any], buffers: Mapping[int, bytearray]) -> None:
         """Cast the values and write them into `rows`, the input as a matrix.
@@ -111,87 +145,15 @@ class InputPart:
         return from_bf16(raw) if self.datatype is Datatype.BF16 else np.frombuffer(raw, self.datatype.numpy)
 
 
-@dataclass(frozen=True, slots=True)
-class FieldMapping:
-    """The result of matching fields to inputs. The attributes correspond to those of `InferRequest`."""
-
-    rows: int
-    shapes: tuple[tuple[int, ...], ...]
-    parts: tuple[InputPart, ...]
-    binary: tuple[tuple[int, int], ...]
-    """The staging buffer and size of each binary field, in the order in which they follow the JSON."""
-    hint: str | None
-
-
-def map_fields(specs: Sequence[TensorSpec], fields: Mapping[str, Field], max_rows: int) -> FieldMapping:
-    """Match fields to inputs by the rules of `ensemblectl predict`. Fields that no input reads are not decoded.
+def read_part(name: str, field: Field, spec: TensorSpec, index: int, start: int, buffer: int) -> InputPart:
+    """Return the part for a field of input `index`. A binary field will arrive in the staging buffer `buffer`.
 
     Raises:
-        RequestError: 400 if columns are missing, or if a field has the wrong shape or values.
+        RequestError: 400 if the field has the wrong size or values.
     """
-    hints: list[str] = []
-    try:
-        if len(specs) == 1 and fields.keys() == {specs[0].name}:
-            selected = {specs[0].name: [specs[0].name]}
-        else:
-            selected = select_columns(specs, {name: _make_sample(x) for name, x in fields.items()}, warn=hints.append)
-    except DataError as error:
-        raise bad_request(f"inputs: {error.message.removeprefix('data: ')}"[:1000]) from None
-    used = dict.fromkeys(name for names in selected.values() for name in names)
-    rows = _count_rows({name: fields[name] for name in used}, max_rows)
-    buffers = {name: len(specs) + position for position, name in enumerate(used)}
-    shapes, parts = [], []
-    for index, spec in enumerate(specs):
-        names = selected[spec.name]
-        shapes.append(_resolve_shape(spec, {name: fields[name].shape[1:] for name in names}))
-        for position, name in enumerate(names):
-            field = fields[name]
-            datatype, source = _read_field(name, field, spec, position, buffers[name])
-            has_json = field.has_json_elements and field.size is not None  # inline ones are decoded already
-            parts.append(InputPart(name, index, position, prod(field.shape[1:]), datatype, source, has_json))
-    binary = tuple((buffers.get(name, DISCARDED), x.size) for name, x in fields.items() if x.size)
-    return FieldMapping(rows, tuple(shapes), tuple(parts), binary, "; ".join(hints)[:1000] or None)
-
-
-def _count_rows(fields: Mapping[str, Field], max_rows: int) -> int:
-    """Return the number of rows, after checking that the fields are complete and agree on it."""
-    for field in fields.values():
-        if field.problem:
-            raise bad_request(field.problem)
-    first = next(iter(fields))
-    rows = fields[first].shape[0]
-    if not 1 <= rows <= max_rows:
-        raise bad_request(f"inputs: got {rows} rows, expected 1 to {max_rows} per request")
-    for name, field in fields.items():
-        if field.shape[0] != rows:
-            raise bad_request(f"inputs: '{name}': got {field.shape[0]} rows, expected {rows} as in '{first}'")
-    return rows
-
-
-def _make_sample(field: Field) -> NDArray[Any]:
-    """Return an array with what `select_columns` inspects: whether a field is text, and whether it is a column."""
-    return np.full((1,) if prod(field.shape[1:]) == 1 else (1, 1), "text" if field.datatype is Datatype.BYTES else 0)
-
-
-def _resolve_shape(spec: TensorSpec, shapes: Mapping[str, tuple[int, ...]]) -> tuple[int, ...]:
-    """Return the row shape of an input that is read from fields of these row shapes."""
-    if all(prod(shape) == 1 for shape in shapes.values()):
-        found = tuple(len(shapes) if dim == -1 else dim for dim in spec.shape)
-        found = found if prod(found) == len(shapes) else (len(shapes),)
-    elif len(shapes) == 1:
-        (found,) = shapes.values()
-    else:
-        name = next(name for name, shape in shapes.items() if prod(shape) != 1)
-        raise bad_request(f"inputs: column '{name}': got {prod(shapes[name])} values per row, expected one")
-    if len(found) != len(spec.shape) or not all(
-        1 <= got <= spec.max_length if dim == -1 else got == dim for got, dim in zip(found, spec.shape, strict=True)
-    ):
-        expected = ", ".join(f"1..{spec.max_length}" if dim == -1 else str(dim) for dim in spec.shape)
-        raise bad_request(
-            f"inputs: '{spec.name}': got rows of shape {list(found)}, expected [{expected}]; the outermost array lists "
-            "the rows"
-        )
-    return found
+    datatype, source = _read_field(name, field, spec, start, buffer)
+    has_json = field.has_json_elements and field.size is not None  # inline ones are decoded already
+    return InputPart(name, index, start, field.width, datatype, source, has_json)
 
 
 def _read_field(

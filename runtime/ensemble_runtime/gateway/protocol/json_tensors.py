@@ -13,6 +13,7 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import cache
 from itertools import chain, pairwise
 from secrets import token_hex
 from typing import Any
@@ -172,10 +173,16 @@ def load_json(raw: bytes | bytearray | memoryview, max_arrays: int | None = MAX_
         orjson.JSONDecodeError: The JSON is invalid.
         ValueError: The JSON exceeds `MAX_METADATA_BYTES` or `max_arrays`.
     """
-    if len(raw) <= CHUNK_BYTES:
+    if len(raw) <= CHUNK_BYTES or (len(raw) <= MAX_METADATA_BYTES and _has_only_objects(bytes(raw))):
         return _loads(raw)
     parts, arrays = _extract_arrays(memoryview(raw), max_arrays)
-    return _restore_arrays(_loads(b"".join(parts)), arrays)
+    return _restore_arrays(_loads(b"".join(parts)), arrays) if arrays else _loads(raw)
+
+
+def _has_only_objects(text: bytes) -> bool:
+    """Return whether a document's only array starts with an object, as with records, so that none is numeric."""
+    start = text.find(b"[") + 1
+    return text.find(b"[", start) < 0 and text[start : start + _OVERLAP_BYTES].lstrip().startswith(b"{")
 
 
 def _loads(text: bytes | bytearray | memoryview) -> Any:
@@ -286,7 +293,7 @@ def decode_tensor(data: object, datatype: Datatype, count: int, max_bytes: int =
         if len({tuple(row.inspect()[0]) if type(row) is DeferredArray else None for row in data}) != 1:
             raise ValueError("expected nested arrays of equal length")
         return np.concatenate([decode_tensor(row, datatype, count // len(data), max_bytes) for row in data])
-    values = _flatten(data)
+    values = flatten(data)
     if len(values) != count:
         raise ValueError(f"expected {count} elements for the shape, got {len(values)}")
     return _convert_values(values, datatype, max_bytes)
@@ -304,7 +311,7 @@ def list_elements(data: object, count: int) -> NDArray[Any]:
         return np.concatenate([list_elements(row, count // len(data)) for row in data])
     # In a flat array, an inner array is one wrong element, which the caller can then locate.
     is_flat = type(data) is list and len(data) == count and any(type(value) is not list for value in data)
-    values = data if is_flat and isinstance(data, list) else _flatten(data)
+    values = data if is_flat and isinstance(data, list) else flatten(data)
     if len(values) != count:
         raise ValueError(f"expected {count} elements for the shape, got {len(values)}")
     return np.fromiter(values, object, count)
@@ -317,13 +324,18 @@ def _convert_values(values: list[Any], datatype: Datatype, max_bytes: int) -> ND
     if datatype is Datatype.BYTES:
         return np.frombuffer(encode_texts(validate_texts([value.encode() for value in values], max_bytes)), np.uint8)
     if datatype is not Datatype.BOOL:
-        bounds = np.iinfo(datatype.numpy)
-        if min(values) < bounds.min or max(values) > bounds.max:
-            raise ValueError(f"expected {datatype} values, from {bounds.min} to {bounds.max}")
+        bounds = _get_integer_range(datatype)
+        if min(values) not in bounds or max(values) not in bounds:
+            raise ValueError(f"expected {datatype} values, from {bounds[0]} to {bounds[-1]}")
     return np.fromiter(values, datatype.numpy, len(values))
 
 
-def _flatten(data: object) -> list[Any]:
+def flatten(data: object) -> list[Any]:
+    """Return the elements of nested JSON arrays in row-major order.
+
+    Raises:
+        ValueError: `data` is no array, or is ragged.
+    """
     if isinstance(data, dict):  # JavaScript serializes typed arrays as objects
         raise ValueError("expected an array, got an object; convert a typed array with Array.from")
     if not isinstance(data, list):
@@ -335,16 +347,37 @@ def _flatten(data: object) -> list[Any]:
     return data
 
 
-def _check_types(values: list[Any], datatype: Datatype) -> None:
-    allowed: set[type]
+def has_datatype(values: list[Any], datatype: Datatype) -> bool:
+    """Return whether JSON values have the types of `datatype`, and integers are within its range."""
+    allowed, _ = _get_json_types(datatype)
+    if not allowed.issuperset(map(type, values)):
+        return False
+    if allowed != {int}:
+        return True
+    bounds = _get_integer_range(datatype)
+    return min(values) in bounds and max(values) in bounds
+
+
+@cache
+def _get_integer_range(datatype: Datatype) -> range:
+    bounds = np.iinfo(datatype.numpy)
+    return range(bounds.min, bounds.max + 1)
+
+
+@cache
+def _get_json_types(datatype: Datatype) -> tuple[set[type], str]:
+    """Return the Python types of a datatype's JSON values, and their name in messages."""
     if datatype is Datatype.BOOL:
-        allowed, expected = {bool}, "true or false"
-    elif datatype.fractions:
-        allowed, expected = {int, float, type(None)}, "numbers"
-    elif datatype is Datatype.BYTES:
-        allowed, expected = {str}, "strings"
-    else:
-        allowed, expected = {int}, "integers"
+        return {bool}, "true or false"
+    if datatype.fractions:
+        return {int, float, type(None)}, "numbers"
+    if datatype is Datatype.BYTES:
+        return {str}, "strings"
+    return {int}, "integers"
+
+
+def _check_types(values: list[Any], datatype: Datatype) -> None:
+    allowed, expected = _get_json_types(datatype)
     found = set(map(type, values))
     if wrong := found - allowed:
         names = {"NoneType": "null", "str": "a string", "dict": "an object", "bool": "a boolean", "list": "an array"}

@@ -8,9 +8,10 @@ images and V1 requests are converted to the same `InferRequest`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
+from functools import cached_property
 from itertools import islice
 from math import prod
 from typing import Any, Generic, TypeVar
@@ -26,7 +27,8 @@ from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.dispatch.port import RequestOptions
 from ensemble_runtime.gateway.errors import RequestError, bad_request, payload_too_large
 from ensemble_runtime.gateway.protocol import v1
-from ensemble_runtime.gateway.protocol.columns import Field, InputPart, map_fields
+from ensemble_runtime.gateway.protocol.columns import Field, InputPart
+from ensemble_runtime.gateway.protocol.decoder import DecodedFields, FieldDecoder
 from ensemble_runtime.gateway.protocol.images import PIXELS_PER_MIB, EncodedImage, read_image_header
 from ensemble_runtime.gateway.protocol.json_tensors import (
     MAX_ARRAYS,
@@ -35,6 +37,7 @@ from ensemble_runtime.gateway.protocol.json_tensors import (
     list_elements,
     load_json,
 )
+from ensemble_runtime.gateway.protocol.packing import PackedInput
 from ensemble_runtime.gateway.protocol.shared_memory import RegionSlice
 from ensemble_runtime.gateway.protocol.typed_inputs import convert_values, to_wire_format
 from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encoded_size_bounds
@@ -59,6 +62,7 @@ REQUEST_PARAMETERS = frozenset(
 _OUTPUT_PARAMETERS = frozenset(
     {"binary_data", "classification", "shared_memory_byte_size", "shared_memory_offset", "shared_memory_region"}
 )
+_DATATYPES = dict(Datatype.__members__)
 _HOUR_US = 3_600_000_000
 _DEFAULT_OPTIONS = RequestOptions()
 
@@ -134,9 +138,12 @@ class RequestedOutput:
     """The class count of Triton's classification extension, or 0 to return the tensor itself."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class InferRequest:
-    """A validated inference request. Input indices follow the order of the configuration."""
+    """A validated inference request. Input indices follow the order of the configuration.
+
+    Only the parser may change a request, because calls share cached ones. A frozen class would be slow to construct.
+    """
 
     rows: int
     shapes: tuple[tuple[int, ...], ...]
@@ -164,6 +171,8 @@ class InferRequest:
     """The image to decode into the only input."""
     v1_key: str | None = None
     """The key of the tensors in the response to a V1 request."""
+    packed: Sequence[PackedInput] = ()
+    """All inputs, if they are decoded and checked already."""
 
 
 class RequestParser:
@@ -197,6 +206,7 @@ class RequestParser:
         self._max_elements = max_rows * sum(spec.row_bytes // spec.itemsize for spec in self._specs)
         self._max_pixels = config.serving.max_body_mib * PIXELS_PER_MIB
         self._column_count = sum(len(spec.columns or ()) for spec in self._specs)
+        self.decoder = FieldDecoder(self._specs, max_rows)
 
     def check_commas(self, found: int) -> None:
         """Reject a partly received JSON body that already has more commas than any valid request."""
@@ -228,7 +238,11 @@ class RequestParser:
             RequestError: 400 with the field, the expected value and the remedy.
         """
         document = _require_object(read_json(raw, None), "the request")
-        request = self._map_fields(v1.read_fields(document, self._specs, self._max_rows))
+        decoded = None if "inputs" in document else self.decoder.decode_records(document.get("instances"))
+        if decoded is None:
+            request = self._map_fields(v1.read_fields(document, self._specs, self._max_rows))
+        else:
+            request = _build_request(decoded)
         key = "predictions" if "instances" in document else "outputs"
         return self._complete_v1(request, document.get("parameters"), key)
 
@@ -248,10 +262,18 @@ class RequestParser:
         return self._add_parameters(request, {"parameters": parameters, "outputs": outputs})
 
     def _complete_v1(self, request: InferRequest, parameters: object, key: str) -> InferRequest:
-        return self._to_v1(self._add_parameters(request, {"parameters": parameters}), key)
+        if parameters is not None:
+            return self._to_v1(self._add_parameters(request, {"parameters": parameters}), key)
+        request.outputs, request.options = self._default_choices
+        request.v1_key = key
+        return request
 
     def _to_v1(self, request: InferRequest, key: str) -> InferRequest:
-        return replace(request, outputs=tuple(replace(x, binary=False) for x in request.outputs), v1_key=key)
+        request.outputs = tuple(
+            replace(choice, binary=False) if choice.binary else choice for choice in request.outputs
+        )
+        request.v1_key = key
+        return request
 
     def _add_parameters(self, request: InferRequest, document: dict[str, Any]) -> InferRequest:
         """Complete a request that has only its inputs with the document's ID, outputs and parameters."""
@@ -259,6 +281,24 @@ class RequestParser:
         request_id = document.get("id")
         if request_id is not None and not isinstance(request_id, str):
             raise bad_request(f"id: expected a string, got {_describe_type(request_id)}")
+        request.id = request_id
+        if not parameters and "outputs" not in document:
+            request.outputs, request.options = self._default_choices
+            return request
+        request.outputs, request.options = self._parse_choices(document, parameters)
+        hint = suggest_parameters(parameters, document.get("outputs") or ())
+        if hint is not None:
+            request.hint = hint if request.hint is None else f"{request.hint}; {hint}"
+        return request
+
+    @cached_property
+    def _default_choices(self) -> tuple[tuple[RequestedOutput, ...], RequestOptions]:
+        return self._parse_choices({}, {})
+
+    def _parse_choices(
+        self, document: dict[str, Any], parameters: dict[str, Any]
+    ) -> tuple[tuple[RequestedOutput, ...], RequestOptions]:
+        """Return the requested outputs, and the options that the parameters and those outputs imply."""
         outputs = self._parse_outputs(document, parameters)
         options = self._parse_options(parameters)
         if any(choice.signal for choice in outputs):
@@ -267,10 +307,7 @@ class RequestParser:
             options = replace(options, disagreement=True)
         if any(choice.member for choice in outputs):
             options = replace(options, individually=True)
-        hint = suggest_parameters(parameters, document.get("outputs") or ())
-        if request.hint is not None:
-            hint = request.hint if hint is None else f"{request.hint}; {hint}"
-        return replace(request, id=request_id, options=options, outputs=outputs, hint=hint)
+        return outputs, options
 
     def parse_raw(self, size: int) -> InferRequest:
         """Build the request for a raw body of `size` bytes: one row of the only input, with binary outputs.
@@ -365,7 +402,7 @@ class RequestParser:
             return False
         if isinstance(parameters, dict) and parameters.get("content_type") == "pd":
             return bool(tensors)
-        shapes = [tensor.get("shape") for tensor in tensors if tensor["name"] not in self._inputs]
+        shapes = (tensor.get("shape") for tensor in tensors if tensor["name"] not in self._inputs)
         has_column = any(isinstance(shape, list) and shape[1:] in ([], [1]) for shape in shapes)
         return has_column and (len(tensors) > 1 or self._column_count > 0)
 
@@ -373,25 +410,24 @@ class RequestParser:
         fields: dict[str, Field] = {}
         for position, tensor in enumerate(tensors):
             path, name, datatype = f"inputs[{position}]", tensor["name"], tensor.get("datatype")
-            parameters = _get_parameters(tensor, f"{path}.parameters")
+            parameters = _get_parameters(tensor, f"{path}.parameters") if "parameters" in tensor else None
             if name in fields:
                 raise bad_request(f"{path}.name: column {_format_value(name)} is given twice")
-            if not isinstance(datatype, str) or datatype not in Datatype.__members__:
+            if not isinstance(datatype, str) or datatype not in _DATATYPES:
                 raise bad_request(f"{path}.datatype: expected a datatype such as FP64, got {_format_value(datatype)}")
-            size = _get_integer(parameters, "binary_data_size", 1, self._max_bytes, f"{path}.parameters")
+            size = None
+            has_json = False
+            if parameters:
+                size = _get_integer(parameters, "binary_data_size", 1, self._max_bytes, f"{path}.parameters")
+                has_json = parameters.get("content_type") == "pd_json" and datatype == Datatype.BYTES
             if (size is None) == ("data" not in tensor):
                 raise bad_request(f"{path}: expected either `data` or `parameters.binary_data_size` for a column")
-            has_json = parameters.get("content_type") == "pd_json" and datatype == Datatype.BYTES
             shape = parse_shape(tensor, path)
-            fields[name] = Field(shape, Datatype(datatype), tensor.get("data"), size, has_json_elements=has_json)
+            fields[name] = Field(shape, _DATATYPES[datatype], tensor.get("data"), size, None, has_json)
         return fields
 
     def _map_fields(self, fields: Mapping[str, Field]) -> InferRequest:
-        found = map_fields(self._specs, fields, self._max_rows)
-        binary, size = tuple(index for index, _ in found.binary), sum(size for _, size in found.binary)
-        return InferRequest(
-            found.rows, found.shapes, (), binary, size, hint=found.hint, encoded_sizes=found.binary, parts=found.parts
-        )
+        return _build_request(self.decoder.decode(fields))
 
     def _binary_size(
         self, size: object, spec: TensorSpec, shape: tuple[int, ...], tensor: dict[str, Any], path: str, name: str
@@ -517,6 +553,18 @@ class RequestParser:
         )
 
 
+def _build_request(decoded: DecodedFields) -> InferRequest:
+    request = InferRequest(decoded.rows, decoded.shapes)
+    request.hint = decoded.hint
+    request.packed = decoded.packed
+    request.parts = decoded.parts
+    if decoded.binary:
+        request.encoded_sizes = decoded.binary
+        request.binary = tuple(buffer for buffer, _ in decoded.binary)
+        request.binary_bytes = sum(size for _, size in decoded.binary)
+    return request
+
+
 def is_gzip(raw: bytes | bytearray | memoryview) -> bool:
     """Return whether a body starts with the gzip magic number."""
     return bytes(raw[:2]) == b"\x1f\x8b"
@@ -546,11 +594,15 @@ def read_json(raw: bytes | bytearray | memoryview, max_arrays: int | None = MAX_
 def parse_shape(tensor: dict[str, Any], path: str) -> tuple[int, ...]:
     """Return the `shape` of a V2 tensor, or raise a 400 error."""
     shape = tensor.get("shape")
-    if not isinstance(shape, list) or not shape or any(type(dim) is not int or dim < 1 for dim in shape):
-        raise bad_request(
-            f"{path}.shape: expected an array of positive integers, the batch first, got {_format_value(shape)}"
-        )
-    return tuple(shape)
+    if isinstance(shape, list) and shape:
+        for dim in shape:
+            if type(dim) is not int or dim < 1:
+                break
+        else:
+            return tuple(shape)
+    raise bad_request(
+        f"{path}.shape: expected an array of positive integers, the batch first, got {_format_value(shape)}"
+    )
 
 
 def parse_query_value(text: str) -> object:

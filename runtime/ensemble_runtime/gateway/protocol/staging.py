@@ -1,7 +1,7 @@
 """Inputs that cannot stream into the arena and are written once the body is complete, and checks of input values.
 
-These inputs are JSON data, columns, images, tensors in shared memory, and the datatypes that need decoding: BYTES and
-BF16.
+These inputs are JSON tensors, unpacked columns, images, tensors in shared memory, and the datatypes that need
+decoding: BYTES and BF16.
 """
 
 from __future__ import annotations
@@ -17,18 +17,16 @@ from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.dispatch.port import Lease
 from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.protocol.columns import DISCARDED
+from ensemble_runtime.gateway.protocol.decoder import FieldDecoder
 from ensemble_runtime.gateway.protocol.json_tensors import CHUNK_BYTES
+from ensemble_runtime.gateway.protocol.packing import INLINE_COPY_BYTES, MAX_INLINE_PARSED_TEXTS, write_packed
 from ensemble_runtime.gateway.protocol.parser import InferRequest
 from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
 from ensemble_runtime.gateway.protocol.typed_inputs import TypedInputCheck, convert_values
 from ensemble_runtime.util.wire_elements import decode_texts, decode_texts_into, from_bf16, validate_texts
 
-_INLINE_COPY_BYTES = 1 << 22
-"""Copying this many bytes takes about a millisecond."""
 _MAX_INLINE_PARTS = 256
 """Casting this many columns takes about two milliseconds."""
-_MAX_INLINE_PARSED_TEXTS = 256
-"""Parsing this many timestamps takes one or two milliseconds."""
 _MAX_SCAN_BYTES = 1024
 """Up to this size, searching the bytes is faster than calling numpy."""
 _INFINITY_BYTES = {2: rb"\x00[\x7c\xfc]", 4: rb"\x80[\x7f\xff]", 8: rb"\xf0[\x7f\xff]"}
@@ -102,7 +100,10 @@ class StagedInputs:
         lease: Lease,
         regions: SharedMemoryRegistry,
         value_check: ValueCheck,
+        decoder: FieldDecoder | None = None,
     ) -> None:
+        """`decoder` packs the request's binary columns."""
+        self._decoder = decoder
         self._specs, self._request, self._lease, self._regions = specs, request, lease, regions
         self._value_check = value_check
         sizes = request.encoded_sizes
@@ -114,10 +115,10 @@ class StagedInputs:
         """Whether `write` would block the event loop for more than a millisecond or two."""
         if self._request.image is not None or len(self._request.parts) > _MAX_INLINE_PARTS:
             return True
-        if self._request.rows * self._value_check.parsed_texts_per_row > _MAX_INLINE_PARSED_TEXTS:
+        if self._request.rows * self._value_check.parsed_texts_per_row > MAX_INLINE_PARSED_TEXTS:
             return True
         encoded, rows = self._encoded.values(), map(self._lease.input, range(len(self._specs)))
-        return sum(map(len, encoded)) > CHUNK_BYTES or sum(map(len, rows)) > _INLINE_COPY_BYTES
+        return sum(map(len, encoded)) > CHUNK_BYTES or sum(map(len, rows)) > INLINE_COPY_BYTES
 
     def get_buffer(self, index: int) -> memoryview:
         """Return the destination of a tensor's bytes: a staging buffer if it needs decoding, otherwise the arena.
@@ -135,6 +136,15 @@ class StagedInputs:
         Raises:
             RequestError: An input's values are invalid.
         """
+        packed = None
+        if self._request.parts and self._decoder is not None:
+            packed = self._decoder.pack_parts(self._request.parts, self._request.rows, self._encoded)
+        if packed is None:
+            self._write_tensors()
+        else:
+            write_packed(packed, self._lease)
+
+    def _write_tensors(self) -> None:
         for index, array in self._request.arrays:
             self.get_buffer(index)[:] = array.data.cast("B")
         for index, region_slice in self._request.shared_inputs:

@@ -75,7 +75,7 @@ class TypedInputCheck:
         self._width = len(spec.column_types or ())
         self.columns = self._select_columns(spec)
         """The columns that need the check."""
-        self._screen = None if spec.text else _NumberScreen(spec, self.columns)
+        self.screen = None if spec.text else NumberScreen(spec, self.columns)
 
     @staticmethod
     def _select_columns(spec: TensorSpec) -> list[int]:
@@ -92,14 +92,14 @@ class TypedInputCheck:
         Raises:
             RequestError: 400 with the row and the column of a value that does not fit its type.
         """
-        if self._screen is not None and self._screen.is_valid(raw):
+        if self.screen is not None and self.screen.is_valid(raw):
             return
         table = np.frombuffer(raw, self._dtype).reshape(rows, -1, self._width)
         for column in self.columns:
             table[..., column] = _convert_column(self._spec, column, table[..., column])
 
 
-class _NumberScreen:
+class NumberScreen:
     """Recognizes valid numeric rows much faster than converting them column by column."""
 
     def __init__(self, spec: TensorSpec, columns: Sequence[int]) -> None:

@@ -1,0 +1,167 @@
+"""Decodes the requests whose fields are matched to the inputs by name.
+
+These are all V1 requests, and V2 requests with one tensor per column. Each takes the same steps: look up the match of
+its names, list each input's values in row-major order, and pack them. Fields that no input reads are not decoded.
+Binary fields, which have not arrived yet, and values that the packers decline become an `InputPart` for each field.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from math import prod
+from typing import Any
+
+from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.gateway.errors import bad_request
+from ensemble_runtime.gateway.protocol.columns import DISCARDED, Field, InputPart, read_part
+from ensemble_runtime.gateway.protocol.matching import FieldMatch, FieldMatcher
+from ensemble_runtime.gateway.protocol.packing import NumberPacker, PackedInput, TextPacker
+
+_MAX_UNPACKED_VALUES = 32
+"""A longer binary field is cast faster by NumPy than through Python objects."""
+
+
+@dataclass(slots=True)
+class DecodedFields:
+    """The inputs of a request, as either `packed` or `parts`. The attributes correspond to those of `InferRequest`."""
+
+    rows: int
+    shapes: tuple[tuple[int, ...], ...]
+    hint: str | None
+    packed: Sequence[PackedInput] = ()
+    parts: tuple[InputPart, ...] = ()
+    binary: tuple[tuple[int, int], ...] = ()
+    """The staging buffer and size of each binary field, in the order in which they follow the JSON."""
+
+
+class FieldDecoder:
+    """Decodes the fields of requests for one signature. Threads may share it."""
+
+    def __init__(self, specs: Sequence[TensorSpec], max_rows: int) -> None:
+        self._specs = specs
+        self._max_rows = max_rows
+        self._shapes = tuple(spec.shape for spec in specs)
+        self._is_typed = all(spec.column_types for spec in specs)
+        self._matcher = FieldMatcher(specs)
+        self._packers = [TextPacker(spec) if spec.text else NumberPacker(spec) for spec in specs]
+
+    def decode_records(self, records: Any) -> DecodedFields | None:
+        """Decode V1 instances with known keys and scalar values. Return None if they must be transposed to fields."""
+        if type(records) is not list or not 0 < len(records) <= self._max_rows or type(records[0]) is not dict:
+            return None
+        try:
+            match = self._matcher.get_cached(frozenset().union(*records))
+            if match is None:
+                return None
+            inputs = []
+            for get_values in match.getters:
+                values: list[Any] = []
+                for record in records:
+                    values += get_values(record)
+                inputs.append(values)
+        except (KeyError, TypeError):  # an instance lacks a column, or is no object
+            return None
+        # A column without a type must not mix Booleans and numbers, which only its field shows.
+        if not self._is_typed and len(records) > 1 and bool in map(type, chain.from_iterable(inputs)):
+            return None
+        packed = self._pack(inputs)
+        return None if packed is None else DecodedFields(len(records), self._shapes, match.hint, packed)
+
+    def decode(self, fields: Mapping[str, Field]) -> DecodedFields:
+        """Decode JSON fields, and check the sizes of binary ones.
+
+        Raises:
+            RequestError: 400 if columns are missing, or if a field has the wrong shape or values.
+        """
+        match = self._matcher.match(fields)
+        used = {name: fields[name] for name in chain.from_iterable(match.names)}
+        rows = _count_rows(used, self._max_rows)
+        shapes = tuple([_resolve_shape(spec, match.names[index], fields) for index, spec in enumerate(self._specs)])
+        sizes = {name: field.size for name, field in fields.items() if field.size}
+        packed = None if sizes else self._pack_fields(match, fields)
+        if packed is not None:
+            return DecodedFields(rows, shapes, match.hint, packed)
+
+        buffers = {name: len(self._specs) + position for position, name in enumerate(used)}
+        parts = []
+        for index, spec in enumerate(self._specs):
+            for position, name in enumerate(match.names[index]):
+                parts.append(read_part(name, fields[name], spec, index, position, buffers[name]))
+        binary = tuple((buffers.get(name, DISCARDED), size) for name, size in sizes.items())
+        return DecodedFields(rows, shapes, match.hint, parts=tuple(parts), binary=binary)
+
+    def pack_parts(
+        self, parts: Sequence[InputPart], rows: int, buffers: Mapping[int, bytearray]
+    ) -> list[PackedInput] | None:
+        """Pack short binary fields that have arrived in `buffers`. Return None if each must be written by itself."""
+        inputs: list[list[Sequence[Any]]] = [[] for _ in self._specs]
+        for part in parts:
+            count = rows * part.width
+            values = part.list_values(count, buffers) if count <= _MAX_UNPACKED_VALUES else None
+            if values is None:
+                return None
+            inputs[part.index].append(values)
+        return self._pack([_interleave(columns) for columns in inputs])
+
+    def _pack_fields(self, match: FieldMatch, fields: Mapping[str, Field]) -> list[PackedInput] | None:
+        inputs = []
+        for spec, get_fields in zip(self._specs, match.getters, strict=True):
+            columns = [field.list_values(spec) for field in get_fields(fields)]
+            if None in columns:
+                return None
+            inputs.append(_interleave(columns))
+        return self._pack(inputs)
+
+    def _pack(self, inputs: Sequence[Sequence[Any]]) -> list[PackedInput] | None:
+        packed_inputs = []
+        for index, packer in enumerate(self._packers):
+            packed = packer.pack(inputs[index])
+            if packed is None:
+                return None
+            packed_inputs.append(packed)
+        return packed_inputs
+
+
+def _interleave(columns: Sequence[Sequence[Any]]) -> Sequence[Any]:
+    """Return the values of columns of one length in row-major order."""
+    return columns[0] if len(columns) == 1 else list(chain.from_iterable(zip(*columns, strict=True)))
+
+
+def _count_rows(fields: Mapping[str, Field], max_rows: int) -> int:
+    """Return the number of rows, after checking that the fields are complete and agree on it."""
+    for field in fields.values():
+        if field.problem:
+            raise bad_request(field.problem)
+    first = next(iter(fields))
+    rows = fields[first].shape[0]
+    if not 1 <= rows <= max_rows:
+        raise bad_request(f"inputs: got {rows} rows, expected 1 to {max_rows} per request")
+    for name, field in fields.items():
+        if field.shape[0] != rows:
+            raise bad_request(f"inputs: '{name}': got {field.shape[0]} rows, expected {rows} as in '{first}'")
+    return rows
+
+
+def _resolve_shape(spec: TensorSpec, names: Sequence[str], fields: Mapping[str, Field]) -> tuple[int, ...]:
+    """Return the row shape of an input that is read from the fields with these names."""
+    wide = [name for name in names if fields[name].width != 1]
+    if not wide:
+        found = tuple([len(names) if dim == -1 else dim for dim in spec.shape])
+        found = found if prod(found) == len(names) else (len(names),)
+    elif len(names) == 1:
+        found = fields[names[0]].shape[1:]
+    else:
+        raise bad_request(f"inputs: column '{wide[0]}': got {fields[wide[0]].width} values per row, expected one")
+    if found == spec.shape:
+        return found
+    if len(found) != len(spec.shape) or not all(
+        1 <= got <= spec.max_length if dim == -1 else got == dim for got, dim in zip(found, spec.shape, strict=True)
+    ):
+        expected = ", ".join(f"1..{spec.max_length}" if dim == -1 else str(dim) for dim in spec.shape)
+        raise bad_request(
+            f"inputs: '{spec.name}': got rows of shape {list(found)}, expected [{expected}]; the outermost array lists "
+            "the rows"
+        )
+    return found

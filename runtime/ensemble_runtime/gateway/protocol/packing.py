@@ -1,0 +1,113 @@
+"""Converts all values of an input at once, from Python objects to the arena's format.
+
+A packer never reports an error. It returns None for values that are invalid, unusual or too many, and the caller then
+converts them column by column, which names the row and the column. Packed values need no further check.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from itertools import cycle
+from math import hypot, inf, nan
+from typing import Any
+
+import numpy as np
+
+from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
+from ensemble_runtime.dispatch.port import Lease
+from ensemble_runtime.gateway.protocol.typed_inputs import TypedInputCheck
+from ensemble_runtime.tables.column_values import spell_value
+
+INLINE_COPY_BYTES = 1 << 22
+"""Copying this many bytes takes about a millisecond."""
+MAX_INLINE_PARSED_TEXTS = 256
+"""Parsing this many timestamps takes one or two milliseconds."""
+_MAX_VALUES = 65_536
+"""Packing this many values holds the GIL for about a millisecond at a time."""
+
+STRUCT_CODES = {
+    Datatype.BOOL: "?",
+    Datatype.UINT8: "B",
+    Datatype.UINT16: "H",
+    Datatype.UINT32: "I",
+    Datatype.UINT64: "Q",
+    Datatype.INT8: "b",
+    Datatype.INT16: "h",
+    Datatype.INT32: "i",
+    Datatype.INT64: "q",
+    Datatype.FP32: "f",
+    Datatype.FP64: "d",
+}
+_VERBATIM_TYPES = frozenset((ColumnType.STRING.value, ColumnType.CATEGORY.value))
+"""In these columns, a string is its own spelling."""
+
+PackedInput = bytes | list[bytes]
+"""The bytes of a numeric input, or unpadded texts. Padding would multiply the memory of a queued request."""
+
+
+def write_packed(inputs: Sequence[PackedInput], lease: Lease) -> None:
+    """Copy all inputs of a request into its lease."""
+    for index, packed in enumerate(inputs):
+        buffer = lease.input(index)
+        if isinstance(packed, bytes):
+            buffer[:] = packed
+        else:
+            np.frombuffer(buffer, f"S{len(buffer) // len(packed)}")[:] = packed
+
+
+class NumberPacker:
+    """Packs the values of a numeric input. Null becomes NaN, and a Boolean 0 or 1."""
+
+    def __init__(self, spec: TensorSpec) -> None:
+        self._code = STRUCT_CODES.get(spec.datatype)
+        check = TypedInputCheck(spec)
+        self._screen = check.screen if check.columns else None
+
+    def pack(self, values: Sequence[Any]) -> bytes | None:
+        """Return the bytes of whole rows, given their values in row-major order."""
+        if self._code is None or len(values) > _MAX_VALUES:
+            return None
+        if self._code == "?" and set(map(type, values)) != {bool}:  # `struct` would take the truth of any object
+            return None
+        numbers = [nan if value is None else value for value in values]
+        try:
+            packed = struct.pack(f"<{len(numbers)}{self._code}", *numbers)
+        except (struct.error, OverflowError):
+            return None
+        if hypot(*numbers) == inf:  # unlike a sum, the norm of an infinity and a NaN is infinite
+            return None
+        if self._screen is not None and not self._screen.is_valid(memoryview(packed)):
+            return None
+        return packed
+
+
+class TextPacker:
+    """Packs the values of a BYTES input, in the spelling of their columns' types."""
+
+    def __init__(self, spec: TensorSpec) -> None:
+        self._max_bytes = spec.itemsize
+        self._types = [column_type.value for column_type in spec.column_types or ()]
+        self._max_values = min(_MAX_VALUES, INLINE_COPY_BYTES // spec.itemsize)
+        parsed_columns = len(TypedInputCheck(spec).columns)
+        if parsed_columns:
+            max_rows = MAX_INLINE_PARSED_TEXTS // parsed_columns
+            self._max_values = min(self._max_values, max_rows * len(self._types))
+
+    def pack(self, values: Sequence[Any]) -> list[bytes] | None:
+        """Return the texts of whole rows, given their values in row-major order."""
+        if len(values) > self._max_values:
+            return None
+        try:
+            if self._types:
+                values = [
+                    value if type(value) is str and column_type in _VERBATIM_TYPES else spell_value(value, column_type)
+                    for value, column_type in zip(values, cycle(self._types))
+                ]
+            joined = "\0".join(values).encode()
+        except (TypeError, ValueError, OverflowError):
+            return None
+        texts = joined.split(b"\0")
+        has_nul = len(texts) != len(values)
+        is_too_long = len(joined) > self._max_bytes and max(map(len, texts)) > self._max_bytes
+        return None if has_nul or is_too_long else texts
