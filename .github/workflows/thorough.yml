@@ -25,7 +25,7 @@ jobs:
           fetch-depth: 0  # the upgrade tests run earlier releases
       - uses: ./.github/actions/prepare-runner
       - name: Install the servers and clients that only the slow tests use
-        run: sudo apt-get install --yes --no-install-recommends default-jre-headless docker-registry haproxy npm runsc valgrind
+        run: sudo apt-get install --yes --no-install-recommends default-jre-headless haproxy npm runsc valgrind
       # The test cluster's nodes need root. With CI=true, a test whose requirements are missing fails.
       - name: Run the tests
         run: sudo env "PATH=$PATH" CI=true make ${{ matrix.target }}

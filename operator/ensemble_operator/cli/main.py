@@ -1041,6 +1041,36 @@ def bench(
     run_bench(address, port, connections=connections, rows=rows, seconds=seconds, data=data, output=output)
 
 
+@app.command(rich_help_panel=_CLUSTER)
+def push(
+    file: ManifestArgument,
+    destination: Annotated[
+        str,
+        typer.Argument(
+            metavar="DESTINATION", help="A folder in s3://, gs:// or az://, or a repository as oci://HOST/REPOSITORY."
+        ),
+    ],
+    secret: Annotated[
+        str | None, typer.Option(metavar="NAME", help="The Secret with which pods download from the destination.")
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="List the files, and upload nothing.")] = False,
+) -> None:
+    """Upload the local files of an ensemble, and print its manifest for a cluster.
+
+    Files are stored by digest and never overwritten, so earlier revisions keep working. The local manifest is not
+    changed. After a failure, run the same command again.
+
+    [bold]Examples[/]
+
+        ensemblectl push ensemble.yaml s3://models/churn --secret reader | kubectl apply -f -
+
+        ensemblectl push ensemble.yaml oci://registry.example.com/models/churn > deploy/churn.yaml
+    """
+    from ensemble_operator.cli.commands.push import push_ensemble
+
+    push_ensemble(file, destination, secret=secret, dry_run=dry_run)
+
+
 def status(
     name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="The ensemble's name. Default: all.")] = None,
     namespace: NamespaceOption = None,

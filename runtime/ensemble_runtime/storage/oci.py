@@ -6,27 +6,31 @@ which each entry names its host, and are sent to no other host.
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import hashlib
 import json
-import os
 import re
 import urllib.parse
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, replace
 from http import HTTPStatus
-from pathlib import Path, PurePosixPath
+from pathlib import PurePosixPath
 from typing import Any
 
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
 from ensemble_runtime.storage.archives import ArchivedFile, read_archive
 from ensemble_runtime.storage.download import HttpFile, HttpStatusError, Readable, open_http, read_document, redact_uri
+from ensemble_runtime.util.registry_logins import (
+    REPOSITORY_PATTERN,
+    find_credentials,
+    is_plain_http,
+    is_safe_token_service,
+    resolve_host,
+)
 
 _DIGEST = r"sha256:[0-9a-f]{64}"
 _URI = re.compile(
-    rf"oci://(?P<host>[A-Za-z0-9.-]+(:\d+)?)/(?P<repository>[a-z0-9]+(([._/]|__|-+)[a-z0-9]+)*)"
-    rf"(?=[:@])(:(?P<tag>\w[\w.-]{{0,127}}))?(@(?P<digest>{_DIGEST}))?(/(?P<file>.+))?"
+    rf"{REPOSITORY_PATTERN}(?=[:@])(:(?P<tag>\w[\w.-]{{0,127}}))?(@(?P<digest>{_DIGEST}))?(/(?P<file>.+))?"
 )
 _MANIFEST_TYPES = (
     "application/vnd.oci.image.manifest.v1+json",
@@ -40,11 +44,6 @@ _PACKED_FOLDER = "io.deis.oras.content.unpack"
 _BLOCK = 2**20
 _ARCHIVE_LISTINGS: dict[str, list[str]] = {}
 """The files of the archives that this process has read, by digest. Listing an archive downloads all of it."""
-_DOCKER_HUB = "registry-1.docker.io"
-_ALIASES = dict.fromkeys(("docker.io", "index.docker.io", "auth.docker.io"), _DOCKER_HUB)
-"""The hosts that share Docker Hub's credentials."""
-_CONFIG_VARIABLES = ("DOCKER_AUTH_CONFIG", ".dockerconfigjson")
-"""Environment variables that hold a Docker configuration. The second is the key of an image pull Secret."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,8 +80,8 @@ class Artifact:
         self._where = redact_uri(uri)
         if (parts := _URI.fullmatch(uri)) is None:
             raise self._error("expected oci://HOST/REPOSITORY:TAG/FILE or oci://HOST/REPOSITORY@sha256:DIGEST/FILE")
-        self._host, repository = _ALIASES.get(parts["host"], parts["host"]), parts["repository"]
-        self._origin = f"{'http' if _is_plain_http(self._host) else 'https'}://{self._host}"
+        self._host, repository = resolve_host(parts["host"]), parts["repository"]
+        self._origin = f"{'http' if is_plain_http(self._host) else 'https'}://{self._host}"
         self._repository, self._authorization = repository, ""
         self._login_remedy = f"check the repository, and the entry for {parts['host']} in the Docker configuration"
         self.file: str | None = parts["file"]
@@ -195,17 +194,16 @@ class Artifact:
     def _authenticate(self, challenge: str) -> str:
         """Return the Authorization header that answers a Basic or Bearer challenge."""
         scheme, _, rest = challenge.partition(" ")
-        credentials = _find_credentials(self._host)
+        credentials = find_credentials(self._host)
         if scheme.lower() != "bearer":
             return credentials
         parameters = dict(re.findall(r'(\w+)="([^"]*)"', rest))
         realm = urllib.parse.urlsplit(parameters.get("realm", ""))
-        allows_http = _is_plain_http(self._host) and _is_plain_http(realm.netloc)
-        if realm.scheme != "https" and not (realm.scheme == "http" and allows_http):
+        if not is_safe_token_service(self._host, realm.geturl()):
             raise self._error("the registry names no HTTPS token service; check the host")
         # The registry chooses the token service, and receives the token. So the service gets credentials only if the
         # user has stored the same ones for both hosts.
-        if credentials and credentials != _find_credentials(realm.netloc):
+        if credentials and credentials != find_credentials(realm.netloc):
             credentials = ""
             self._login_remedy = f"tokens come from {realm.netloc[:100]}; store the same credentials for that host"
         query = {"service": parameters.get("service", ""), "scope": f"repository:{self._repository}:pull"}
@@ -262,33 +260,3 @@ class _VerifiedReader:
             pass
         if self._left:
             raise ModelUnavailableError(f"model {self._where}: the download was truncated; try again")
-
-
-def _is_plain_http(host: str) -> bool:
-    """Return whether a registry is reached without TLS: on this machine, or by the user's choice."""
-    listed = os.environ.get("OCI_INSECURE_REGISTRIES", "").replace(",", " ").split()
-    return re.fullmatch(r"(localhost|127\.0\.0\.1)(:\d+)?", host) is not None or host in listed
-
-
-def _find_credentials(host: str) -> str:
-    """Return the Basic authorization header that the Docker configuration holds for a host, or an empty string."""
-    file = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker", "config.json")
-    texts = {name: os.environ[name] for name in _CONFIG_VARIABLES if os.environ.get(name)}
-    with contextlib.suppress(FileNotFoundError):
-        texts[str(file)] = file.read_text(errors="replace")
-    for source, text in texts.items():
-        try:
-            for key, entry in json.loads(text).get("auths", {}).items():
-                own = key.split("://")[-1].partition("/")[0]
-                if _ALIASES.get(own, own) == _ALIASES.get(host, host) and (pair := _read_entry(entry)):
-                    return f"Basic {base64.b64encode(pair).decode()}"
-        except (ValueError, TypeError, AttributeError):
-            raise ModelUnavailableError(f'{source}: invalid; expected {{"auths": {{HOST: {{"auth": ...}}}}}}') from None
-    return ""
-
-
-def _read_entry(entry: Mapping[str, str]) -> bytes:
-    """Return ``user:password``, or nothing if a credential helper holds them."""
-    if entry.get("password"):
-        return f"{entry.get('username', '')}:{entry['password']}".encode()
-    return base64.b64decode(entry.get("auth", ""))

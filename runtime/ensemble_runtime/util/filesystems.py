@@ -15,6 +15,7 @@ from typing import IO, Any
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.installation import suggest_extras
 
+BUCKET_SCHEMES = ("s3", "gs", "gcs", "az", "abfs", "abfss")
 _EXTRAS = {"s3": "s3", "gs": "gcs", "gcs": "gcs", "hf": "hf", "az": "azure", "abfs": "azure", "abfss": "azure"}
 
 

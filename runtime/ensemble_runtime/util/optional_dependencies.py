@@ -16,6 +16,7 @@ EXTRAS = {
     "autogluon": ("autogluon",),
     "cli": ("kubernetes", "matplotlib", "rich", "ruamel", "scipy", "typer", "yaml"),
     "data": ("pyarrow",),
+    "oci": ("oras",),
     "operator": ("kopf",),
     "grpc": ("google", "grpc", "grpc_reflection"),
     "otel": ("opentelemetry",),

@@ -11,6 +11,7 @@
   `apply(**spec)` applies or edits one, `wait()` waits for readiness, `predict(rows)` sends a request through the
   Service, and `load()` generates load and checks every response. node-2 and node-3 are empty when a test starts.
 - `room`: a new namespace.
+- `bucket`, `registry`: MinIO and an OCI registry, which require a login and which pods can reach.
 
 If ENSEMBLES_TEST_KUBECONFIG names a cluster, the chart is installed there and tests that need `machines` are skipped.
 ENSEMBLES_TEST_OPERATOR_IMAGE and ENSEMBLES_TEST_RUNTIME_IMAGE then name images that its nodes can pull.
@@ -24,12 +25,13 @@ from pathlib import Path
 
 import pytest
 
+from support.stores import RunningStore, run_registry, run_s3
 from support.testbed import binaries, enclosure
 from support.testbed.access import Access
 from support.testbed.chart import Chart, images
 from support.testbed.cluster import Cluster
 from support.testbed.foreign import Foreign
-from support.testbed.machines import Machines
+from support.testbed.machines import OUTSIDE_ADDRESS, Machines
 from support.testbed.served import Served
 
 KUBECONFIG = "ENSEMBLES_TEST_KUBECONFIG"
@@ -139,3 +141,15 @@ def room(request: pytest.FixtureRequest, foreign: Foreign | None) -> Iterator[st
     name = plane.namespace(enforce="restricted")
     yield name
     plane.admin.delete(f"/api/v1/namespaces/{name}")
+
+
+@pytest.fixture
+def bucket(machines: Machines, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningStore]:
+    with run_s3(tmp_path_factory.mktemp("bucket"), OUTSIDE_ADDRESS) as store:
+        yield store
+
+
+@pytest.fixture
+def registry(machines: Machines, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningStore]:
+    with run_registry(tmp_path_factory.mktemp("registry"), OUTSIDE_ADDRESS) as store:
+        yield store

@@ -17,6 +17,7 @@ PACKAGES = {
     "kube-proxy": "kubernetes-node=1.34.3",
     "helm": "kubernetes-helm=4.2.0",
     "coredns": "coredns=1.8.4",
+    "minio": "minio-server=2025.01.20.14.49.07",
     "actionlint": "actionlint=1.7.12",
 }
 

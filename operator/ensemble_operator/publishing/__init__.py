@@ -1,0 +1,1 @@
+"""`ensemblectl push`: publishes the files and the environment of a local ensemble for a cluster."""

@@ -1,0 +1,92 @@
+"""Turns a local manifest into one for a cluster. It edits the user's own fields, and adds no defaults."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import yaml
+
+from ensemble_operator.api.contradiction import Path as FieldPath
+from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.manifests.objects import Object
+from ensemble_operator.publishing.files import find_sources
+from ensemble_runtime.errors import ManifestError
+
+CREDENTIAL_FILES = {"tls": ("certificateFile", "keyFile"), "apiKeys": ("file",)}
+"""The fields of `serving` that name local files, but are never uploaded. A cluster reads Secrets instead."""
+
+
+def remove_local_settings(document: Object) -> None:
+    """Remove the paths of keys and certificates from an InferenceEnsemble.
+
+    Raises:
+        ManifestError: A setting works only on this machine, and has no replacement for a cluster.
+    """
+    serving = document["spec"].get("serving", {})
+    for name, fields in CREDENTIAL_FILES.items():
+        if name not in serving:
+            continue
+        if "secretName" not in serving[name]:
+            raise ManifestError(
+                f"spec.serving.{name}.secretName: missing; keys are never uploaded, so create a Secret and name it "
+                f"beside `{fields[-1]}`"
+            )
+        for field in fields:
+            serving[name].pop(field, None)
+    if serving.get("predictionLog", {}).get("uri", "").startswith("file://"):
+        raise ManifestError(
+            "spec.serving.predictionLog.uri: got a local folder, which is lost with its pod; "
+            "use an object store or pvc://CLAIM/path"
+        )
+
+
+def set_secret(document: Object, spec: EnsembleSpec, destination: str, secret: str) -> None:
+    """Name a Secret for the local files, and for the pinned ones in the destination's store that have none.
+
+    Raises:
+        ManifestError: A member would need two Secrets.
+    """
+    scheme, _, host, *_ = destination.split("/")
+    for field, source in find_sources(spec):
+        is_in_store = source.uri.startswith(f"{scheme}//{host}/") and source.sha256 is not None
+        if source.uri.startswith("file://") or (is_in_store and source.secret_name is None):
+            get_field(document, field)["secretName"] = secret
+
+    for index, member in enumerate(document["spec"]["members"]):
+        secrets = {member.get(role, {}).get("secretName") for role in ("model", "prepare")} - {None}
+        if len(secrets) > 1:
+            raise ManifestError(
+                f"spec.members[{index}]: got the Secrets {' and '.join(sorted(secrets))}, expected the same for "
+                "`model` and `prepare`; put the keys of both stores into one"
+            )
+
+
+def get_field(document: Object, field: FieldPath) -> Any:
+    """Return the value at a path."""
+    value: Any = document
+    for step in field:
+        value = value[step]
+    return value
+
+
+class _Dumper(yaml.SafeDumper):
+    def represent_str(self, data: str) -> yaml.ScalarNode:
+        """Also quote the strings that kubectl, unlike PyYAML, reads as booleans or numbers, such as y and 1e3."""
+        is_ambiguous = re.match(r"[-+.0-9]|[yYnN]$", data)
+        return self.represent_scalar("tag:yaml.org,2002:str", data, style='"' if is_ambiguous else None)
+
+    def represent_list(self, data: Any) -> yaml.SequenceNode:
+        """Write a list of scalars, such as a shape, on one line."""
+        is_flat = not any(isinstance(item, dict | list) for item in data)
+        return self.represent_sequence("tag:yaml.org,2002:seq", data, flow_style=is_flat)
+
+
+_Dumper.add_representer(str, _Dumper.represent_str)
+_Dumper.add_representer(list, _Dumper.represent_list)
+
+
+def format_documents(documents: Sequence[Object]) -> str:
+    """Return resources as YAML. It is ASCII, so that its bytes do not depend on the locale."""
+    return yaml.dump_all(documents, Dumper=_Dumper, sort_keys=False, width=120)
