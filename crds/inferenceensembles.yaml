@@ -2487,6 +2487,28 @@ spec:
                       type: string
                 required:
                 - version
+              runtime:
+                description: The runtime images, and whether they are the default.
+                type: object
+                properties:
+                  state:
+                    description: 'Compared with the operator''s default images: Current, Outdated, Upgrading, RolledBack,
+                      Pinned.'
+                    maxLength: 1024
+                    type: string
+                  images:
+                    description: The images of the pods.
+                    maxItems: 8
+                    type: array
+                    items:
+                      maxLength: 1024
+                      type: string
+                  blockedBy:
+                    description: Why the ensemble cannot be upgraded at present.
+                    maxLength: 1024
+                    type: string
+                required:
+                - state
               selector:
                 description: Label selector of the pods, for autoscalers.
                 maxLength: 2048
@@ -2694,6 +2716,10 @@ spec:
     - name: Bottleneck
       type: string
       jsonPath: .status.bottleneck
+      priority: 1
+    - name: Runtime
+      type: string
+      jsonPath: .status.runtime.state
       priority: 1
     subresources:
       status: {}

@@ -59,6 +59,10 @@ runtime:
     digest: ""
   # Choose the image by each GPU's driver and compute capability. If false, every GPU gets the full image.
   matchGpus: true
+  # Roll out these images to the ensembles that run others. The operator then gets permission to patch ensembles.
+  autoUpgrade: false
+  # Number of ensembles that autoUpgrade moves at a time.
+  maxConcurrentUpgrades: 2
   # Pull policy of these images.
   pullPolicy: IfNotPresent
   # Platforms of these images, e.g. [linux/amd64, linux/arm64]. Other nodes are not used. Default: the operator's platform.

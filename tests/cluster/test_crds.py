@@ -226,7 +226,7 @@ def test_columns_of_kubectl_get(control_plane: ControlPlane, namespace: str) -> 
     assert narrow[0].split() == ["NAME", "READY", "REASON", "MEMBERS", "DEVICES", "RATE", "AGE"]
     assert narrow[1].split()[:6] == ["digits", "True", "NoProfile", "2/2", "3", "1234.5"]
     wide = control_plane.kubectl("get", "ie", "-o", "wide", namespace=namespace).splitlines()
-    assert wide[0].split() == [*narrow[0].split(), "NODES", "PLAN", "BOTTLENECK"]
+    assert wide[0].split() == [*narrow[0].split(), "NODES", "PLAN", "BOTTLENECK", "RUNTIME"]
     assert "0a1b2c3d" in wide[1]
     assert "NoProfile" in wide[1]
 

@@ -19,6 +19,7 @@ from ensemble_operator.controller.metrics import Metrics
 from ensemble_operator.controller.rollout.in_place import PodReport
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.revision import RUNTIME_ANNOTATION
 from ensemble_runtime.config.analysis import AnalysisSums, Share
 from ensemble_runtime.config.updates import Update, UpdatePhase, UpdateState
 from support.memory_cluster import InProcessScheduler
@@ -27,6 +28,8 @@ from support.testbed.kwok import resource_slice
 
 GOOD, OTHER, UNPROFILED, TOO_LARGE, CRASHING = (letter * 64 for letter in "abcde")
 """Model digests. Pods with the last one never become ready."""
+BROKEN_TAG = "broken"
+"""Pods with an image of this tag never become ready."""
 GPU = "nvidia.com/gpu"
 DRA_QUOTA = "gpu.nvidia.com.deviceclass.resource.k8s.io/devices"
 _SOURCES = (
@@ -57,6 +60,10 @@ def is_available(pod: Body) -> bool:
 def get_model(pod: Body) -> str:
     """Return the digest of the model that a serving pod is to serve."""
     return Update.parse(pod["metadata"]["annotations"][labels.UPDATE].encode()).current.members["a"].sha256
+
+
+def get_image(pod: Body) -> str:
+    return pod["spec"]["containers"][0]["image"]
 
 
 def _merge_patch(target: Body, patch: Body) -> Body:
@@ -134,6 +141,8 @@ class ApiServer:
     async def patch(self, resource: Resource, namespace: str, name: str, uid: str, fields: Body) -> Body | None:
         self._check_write(resource.kind)
         body = self.objects.get((resource.kind, namespace, name))
+        if body is not None and resource is resources.ENSEMBLES:
+            fields = _merge_patch(fields, {"metadata": {"generation": body["metadata"]["generation"] + 1}})
         return body and self.update(body, fields)
 
     async def apply_status(self, body: Body) -> Body:
@@ -176,7 +185,7 @@ class SimulatedCluster:
             if dra:
                 self.api.store(resource_slice(f"n{index}", count=1))
         self.api.store({"kind": "PriorityClass", "metadata": {"name": "high"}, "value": 1000})
-        self.restart_operator()
+        self.upgrade_operator("1")
 
     @contextmanager
     def simulate_time(self) -> Iterator[None]:
@@ -185,13 +194,25 @@ class SimulatedCluster:
         with mock.patch("time.monotonic", lambda: self.api.seconds), mock.patch.object(reconciler, "datetime", clock):
             yield
 
+    def upgrade_operator(self, tag: str, **settings: Any) -> None:
+        """Restart it with other default images and settings."""
+        self.settings = Settings(
+            runtime_image_onnx=f"runtime:{tag}-onnx", runtime_image_full=f"runtime:{tag}-full", **settings
+        )
+        self.restart_operator()
+
+    def forget_runtimes(self) -> None:
+        """Make the pods and revisions look like those of a release that recorded no runtime."""
+        for body in (*self.api.list_objects("Pod"), *self.api.list_objects("ControllerRevision")):
+            if RUNTIME_ANNOTATION in body["metadata"].get("annotations", {}):
+                self.api.update(body, {"metadata": {"annotations": {RUNTIME_ANNOTATION: None}}})
+
     def restart_operator(self) -> None:
-        settings = Settings(runtime_image_onnx="onnx", runtime_image_full="full")
+        worker = InProcessScheduler()
+        worker.scheduler.allow_custom_code = self.settings.allow_custom_code
         sources = {getattr(resources, name): "" for name in _SOURCES}
         self.metrics = Metrics()
-        self.operator = reconciler.Reconciler(
-            settings, self.api, ObjectCache(), InProcessScheduler(), self.metrics, sources
-        )
+        self.operator = reconciler.Reconciler(self.settings, self.api, ObjectCache(), worker, self.metrics, sources)
 
     def add_ensemble(self, namespace: str, **spec: Any) -> None:
         """Add the namespace's only ensemble, which has its name, and the profiles of its models."""
@@ -279,7 +300,8 @@ class SimulatedCluster:
         """Make the scheduled serving pods ready."""
         for _, namespace, _ in [key for key in self.api.objects if key[0] == "InferenceEnsemble"]:
             for pod in self.list_pods(namespace):
-                if "nodeName" in pod["spec"] and not is_available(pod) and get_model(pod) != CRASHING:
+                crashes = get_model(pod) == CRASHING or BROKEN_TAG in get_image(pod)
+                if "nodeName" in pod["spec"] and not is_available(pod) and not crashes:
                     ready = {"type": "Ready", "status": "True", "lastTransitionTime": self.api.now.isoformat()}
                     self.api.update(pod, {"status": {"conditions": [ready]}})
 

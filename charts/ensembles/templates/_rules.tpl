@@ -55,6 +55,13 @@
   verbs: [list, create, patch]
 {{- end -}}
 
+{{/* With runtime.autoUpgrade, the operator sets spec.restartedAt. */}}
+{{- define "ensembles.rules.upgrades" -}}
+- apiGroups: [ensembles.dev]
+  resources: [inferenceensembles]
+  verbs: [patch]
+{{- end -}}
+
 {{/* Read access to the cluster's inventory. */}}
 {{- define "ensembles.rules.cluster" -}}
 - apiGroups: [""]

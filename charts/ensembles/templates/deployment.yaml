@@ -75,6 +75,10 @@ spec:
             {{- end }}
             - name: ENSEMBLES_MATCH_GPUS
               value: {{ hasKey .Values.runtime "matchGpus" | ternary .Values.runtime.matchGpus true | quote }}
+            - name: ENSEMBLES_UPGRADE_RUNTIMES
+              value: {{ .Values.runtime.autoUpgrade | default false | quote }}
+            - name: ENSEMBLES_MAX_RUNTIME_UPGRADES
+              value: {{ .Values.runtime.maxConcurrentUpgrades | default 2 | quote }}
             - name: ENSEMBLES_IMAGE_PULL_POLICY
               value: {{ .Values.runtime.pullPolicy }}
             - name: ENSEMBLES_RUNTIME_PLATFORMS

@@ -37,6 +37,9 @@ subjects:
 
 {{- if .Values.rbac.create }}
 {{- $objects := include "ensembles.rules.objects" . }}
+{{- if .Values.runtime.autoUpgrade }}
+{{- $objects = printf "%s\n%s" $objects (include "ensembles.rules.upgrades" .) }}
+{{- end }}
 {{- $cluster := include "ensembles.rules.cluster" . }}
 {{- if $scoped }}
 {{- include "ensembles.role" (dict "root" . "name" $name "namespace" .Release.Namespace "rules" $objects) }}

@@ -44,6 +44,7 @@ _ENSEMBLE_COLUMNS = [
     _column("Nodes", "integer", ".status.nodes", wide=True),
     _column("Plan", "string", ".status.plan", wide=True),
     _column("Bottleneck", "string", ".status.bottleneck", wide=True),
+    _column("Runtime", "string", ".status.runtime.state", wide=True),
 ]
 _SCALE = {
     "specReplicasPath": ".spec.replicas",

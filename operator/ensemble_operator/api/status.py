@@ -14,6 +14,7 @@ from ensemble_runtime.config.analysis import Verdict
 Text = Annotated[str, StringConstraints(max_length=1024)]
 LongText = Annotated[str, StringConstraints(max_length=32768)]
 MAX_ENGINES = 16
+MAX_IMAGES = 8
 MAX_SCALING_DECISIONS = 5
 IN_PLACE = "InPlace"
 COMMAND_ANNOTATION = "ensembles.dev/rollout-command"
@@ -164,6 +165,24 @@ class RolloutStatus(Schema):
     )
 
 
+class RuntimeState(StrEnum):
+    """How the images of an ensemble compare with the operator's default ones."""
+
+    CURRENT = "Current"
+    OUTDATED = "Outdated"
+    UPGRADING = "Upgrading"
+    ROLLED_BACK = "RolledBack"
+    PINNED = "Pinned"
+
+
+class RuntimeStatus(Schema):
+    """The runtime images of an ensemble."""
+
+    state: Text = Field(description=f"Compared with the operator's default images: {', '.join(RuntimeState)}.")
+    images: tuple[Text, ...] | None = Field(None, max_length=MAX_IMAGES, description="The images of the pods.")
+    blocked_by: Text | None = Field(None, description="Why the ensemble cannot be upgraded at present.")
+
+
 class EnsembleStatus(Schema):
     """The most recently observed state and plan. Fields that a newer operator wrote are ignored."""
 
@@ -177,6 +196,7 @@ class EnsembleStatus(Schema):
     ready_replicas: int | None = Field(None, ge=0, description="Replicas that are ready.")
     autoscaling: AutoscalingStatus | None = Field(None, description="State of the built-in autoscaler.")
     rollout: RolloutStatus | None = Field(None, description="The version that serves, and the latest change to it.")
+    runtime: RuntimeStatus | None = Field(None, description="The runtime images, and whether they are the default.")
     selector: str | None = Field(None, max_length=2048, description="Label selector of the pods, for autoscalers.")
     members: str | None = Field(None, max_length=64, description="Ready members out of all members, e.g. 3/4.")
     devices: int | None = Field(None, ge=0, description="Devices that the plan uses.")

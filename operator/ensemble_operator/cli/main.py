@@ -1128,6 +1128,33 @@ def restart(name: NameArgument, namespace: NamespaceOption = None, context: Cont
     typer.echo(f"restarting {name}", err=True)
 
 
+def upgrade(
+    names: Annotated[list[str] | None, typer.Argument(help="The ensembles to upgrade.", show_default=False)] = None,
+    *,
+    everything: Annotated[bool, typer.Option("--all", help="Upgrade all ensembles of the namespace.")] = False,
+    all_namespaces: Annotated[
+        bool, typer.Option("--all-namespaces", "-A", help="Upgrade all ensembles of the cluster.")
+    ] = False,
+    max_concurrent: Annotated[int, typer.Option(min=1, max=1000, help="Ensembles to upgrade at a time.")] = 2,
+    timeout: Annotated[int, typer.Option(min=1, max=86_400, help="Seconds to wait without any progress.")] = 3600,
+    namespace: NamespaceOption = None,
+    context: ContextOption = None,
+) -> None:
+    """Roll out the operator's default runtime image to ensembles that run another; a failed rollout is rolled back.
+
+    [bold]Example[/]
+
+        ensemblectl upgrade digits && ensemblectl upgrade --all-namespaces
+    """
+    from ensemble_operator.cli.commands.upgrade import upgrade_ensembles
+    from ensemble_operator.client.cluster import connect
+
+    if bool(names) == (everything or all_namespaces):
+        raise typer.BadParameter("expected either names, or --all or --all-namespaces")
+    cluster = connect(context, namespace)
+    upgrade_ensembles(cluster, names or (), all_namespaces=all_namespaces, limit=max_concurrent, timeout=timeout)
+
+
 def promote(name: NameArgument, namespace: NamespaceOption = None, context: ContextOption = None) -> None:
     """Serve a changed member whatever its analysis says, also after the analysis has rolled it back.
 
@@ -1154,7 +1181,7 @@ def abort(name: NameArgument, namespace: NamespaceOption = None, context: Contex
 
 def add_cluster_commands(app: typer.Typer) -> None:
     """Register the cluster commands, which `ensemblectl` and `kubectl ensemble` share."""
-    for command in (status, inventory, explain, restart, promote, abort):
+    for command in (status, inventory, explain, restart, upgrade, promote, abort):
         app.command(rich_help_panel=_CLUSTER)(command)
 
 

@@ -25,7 +25,14 @@ from ensemble_operator.inventory.static import StaticInventory, parse_static_inv
 from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
 from ensemble_operator.manifests.profiling import RowSize
 from ensemble_operator.manifests.resource_limits import ResourceLimits
-from ensemble_operator.manifests.revision import PodRevision, RolloutFailure, RolloutState, SpecRevision, VersionId
+from ensemble_operator.manifests.revision import (
+    PodRevision,
+    RolloutFailure,
+    RolloutState,
+    Runtime,
+    SpecRevision,
+    VersionId,
+)
 from ensemble_operator.planner import Plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import Partition
@@ -250,6 +257,7 @@ class BlockReason(StrEnum):
 
     INVALID = "Invalid"
     CUSTOM_CODE = "CustomCodeNotAllowed"
+    OLD_RUNTIME = "RuntimeTooOld"
     WAITING = "Waiting"
     """It waits for profiles, a model digest, its replica sizes or a valid static inventory."""
     NO_CAPACITY = "UpgradeBlocked"
@@ -279,6 +287,8 @@ class RolloutDecision:
     pending: PendingSpec | None = None
     """The desired spec, while it is valid and waits."""
     rollback: Rollback | None = None
+    runtime: Runtime | None = None
+    """The runtime of `pod_revision`. Plans do not depend on it, so `compute_changes` adds it."""
 
     @property
     def candidate(self) -> Candidate | None:
@@ -363,7 +373,7 @@ class Decision:
     @property
     def is_accepted(self) -> bool:
         """Whether the desired spec is valid and allowed."""
-        return self.blocker is None or self.blocker.reason not in (BlockReason.INVALID, BlockReason.CUSTOM_CODE)
+        return self.blocker is None or self.blocker.reason in (BlockReason.WAITING, BlockReason.NO_CAPACITY)
 
     @property
     def has_effective_spec(self) -> bool:

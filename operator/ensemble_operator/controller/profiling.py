@@ -15,12 +15,14 @@ from ensemble_operator.controller.kube.client import KubeError
 from ensemble_operator.controller.kube.records import URI, EnsembleRecord, ManagedPod, ProfileRecord
 from ensemble_operator.controller.kube.resources import CONFIG_MAPS, NODES, PODS, PROFILES, TEMPLATES, Resource
 from ensemble_operator.controller.kube.writer import ObjectWriter
+from ensemble_operator.controller.rollout.runtimes import RuntimeSelector, apply_runtime
 from ensemble_operator.controller.rollout.strategy import DeletionBudget
 from ensemble_operator.controller.scheduler.profiles import model_profile_name
 from ensemble_operator.inventory.node import NodeRecord
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.profiling import RowSize, build_profiling_objects, parse_profiles, select_profiles
+from ensemble_operator.manifests.revision import Runtime
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.manifests.transform_profiling import build_transform_profiling_objects
 from ensemble_operator.planner.variants.partitioning import is_pair
@@ -45,18 +47,21 @@ class ProfilingRequest:
     ensemble: InferenceEnsemble
     digests: Mapping[str, str]
     profiling: ProfilingDecision
+    runtime: Runtime | None = None
+    """The runtime that is to serve the spec, since another may not load its models. None selects the default."""
 
 
 def list_profiling_requests(
-    record: EnsembleRecord, ensemble: InferenceEnsemble, decision: Decision
+    record: EnsembleRecord, ensemble: InferenceEnsemble, decision: Decision, runtimes: RuntimeSelector
 ) -> list[ProfilingRequest]:
     """Return a request for each spec that lacks profiles. `ensemble` has the effective spec."""
     profiling = decision.profiling
     pending = decision.rollout.pending
-    effective = ProfilingRequest(record, ensemble, decision.rollout.digests, profiling)
+    effective = ProfilingRequest(record, ensemble, decision.rollout.digests, profiling, runtimes.effective)
     if pending is None:
         return [effective]
-    desired = ProfilingRequest(record, ensemble.model_copy(update={"spec": pending.spec}), pending.digests, profiling)
+    changed = ensemble.model_copy(update={"spec": pending.spec})
+    desired = ProfilingRequest(record, changed, pending.digests, profiling, runtimes.desired)
     if decision.rollout.candidate is not None:  # only the background profiles are the candidate's
         return [
             replace(effective, profiling=replace(profiling, background=())),
@@ -257,6 +262,8 @@ class ProfilingManager:
 
 def _build_objects(request: ProfilingRequest, missing: MissingProfile, settings: PodSettings) -> list[Object]:
     """Build the pod that measures a missing profile, and the objects that it needs."""
+    if request.runtime is not None:
+        settings = apply_runtime(settings, request.runtime)
     if missing.is_transform:
         return build_transform_profiling_objects(request.ensemble, request.record.uid, settings)
     assert missing.device is not None

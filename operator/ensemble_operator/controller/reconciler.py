@@ -31,10 +31,18 @@ from ensemble_operator.controller.metrics import Metrics
 from ensemble_operator.controller.planning_process import DecisionError, PlanningProcess
 from ensemble_operator.controller.preemption import Preemptor
 from ensemble_operator.controller.profiling import ProfilingManager, ProfilingRequest, list_profiling_requests
-from ensemble_operator.controller.rollout.diff import Changes, ChildKey, ObservedObjects, compute_changes
+from ensemble_operator.controller.rollout.diff import (
+    Changes,
+    ChildKey,
+    ObservedObjects,
+    compute_changes,
+    select_runtimes,
+)
 from ensemble_operator.controller.rollout.history import RejectedPod
 from ensemble_operator.controller.rollout.in_place import PodReport
+from ensemble_operator.controller.rollout.runtimes import apply_runtime
 from ensemble_operator.controller.rollout.strategy import DeletionBudget
+from ensemble_operator.controller.runtime_upgrader import RuntimeUpgrader
 from ensemble_operator.controller.scheduler.rejections import NodeRejections
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.controller.shared_claims import SharedClaims
@@ -168,6 +176,9 @@ class Reconciler:
         self._reports: Mapping[str, PodReport] = {}
         self._preemptor = Preemptor(kube, cache)
         self._claims = SharedClaims(kube, cache, self._pod_settings)
+        self._upgrader = RuntimeUpgrader(
+            kube, cache, self.reporter, self._pod_settings.images, settings.max_runtime_upgrades
+        )
         self._backoffs: tuple[Backoff[Any], ...] = (
             self._backoff,
             self._applier.backoff,
@@ -175,6 +186,7 @@ class Reconciler:
             self._profiling.write_backoff,
             self._preemptor.backoff,
             self._claims.backoff,
+            self._upgrader.backoff,
         )
 
     def trigger(self) -> None:
@@ -315,6 +327,8 @@ class Reconciler:
         except Exception as error:  # a profiling failure must not affect serving ensembles
             self._record_failure("unexpected", "profiling", error)
             logger.exception("unexpected error while profiling")
+        if self._settings.upgrade_runtimes and await self._upgrader.start_upgrades(state.ensembles, datetime.now(UTC)):
+            self.trigger()
         if self._is_first_cycle or budget.exhausted or result.overview.needs_cycle:
             self.trigger()
         self._is_first_cycle = False
@@ -575,6 +589,8 @@ class Reconciler:
             if decision.shortage.nomination is not None:
                 ensemble = self._effective_ensemble(record, decision)
                 settings = namespace_pod_settings(record.namespace, self._pod_settings, self._cache)
+                runtimes = select_runtimes(ensemble.spec, decision, snapshot.existing, settings)
+                settings = apply_runtime(settings, runtimes.effective)
                 await self._preemptor.preempt(record.uid, ensemble, decision, settings, budget)
                 self.trigger()
 
@@ -584,7 +600,9 @@ class Reconciler:
         for snapshot in snapshots:
             record, decision = snapshot.record, snapshot.decision
             if decision.profiling.missing or decision.profiling.background:
-                waiting += list_profiling_requests(record, self._effective_ensemble(record, decision), decision)
+                ensemble = self._effective_ensemble(record, decision)
+                runtimes = select_runtimes(ensemble.spec, decision, snapshot.existing, self._pod_settings)
+                waiting += list_profiling_requests(record, ensemble, decision, runtimes)
         namespaces = {key[0] for resource in (PODS, CONFIG_MAPS, TEMPLATES) for key in self._cache.all(resource)}
         foreign_namespaces, now = {name for name in namespaces if not self.is_managed(name)}, time.monotonic()
         actions = self._profiling.next_actions(waiting, self._cache, self._pod_settings, now, foreign_namespaces)

@@ -48,6 +48,8 @@ class Settings(BaseModel):
     runtime_image_cuda12: str = Field(
         "", max_length=1024, description="Image of the runtime for GPUs and drivers that need CUDA 12. Optional."
     )
+    upgrade_runtimes: bool = Field(False, description="Restart the ensembles that run other images than these.")
+    max_runtime_upgrades: int = Field(2, ge=1, le=1000, description="Maximum number of such restarts at a time.")
     match_gpus: bool = Field(
         True,
         description=(

@@ -100,6 +100,8 @@ ON_GPUS_ANNOTATION = f"{labels.GROUP}/on-gpus"
 """Maps comma-separated members that run, or last ran, on GPUs to the replicas in which they do."""
 STATE_ANNOTATION = f"{labels.GROUP}/rollout"
 """The `RolloutState` of the revision."""
+RUNTIME_ANNOTATION = f"{labels.GROUP}/runtime"
+"""The `Runtime` of a revision or of a pod. Those of earlier releases lack it."""
 
 _UNVERSIONED_FIELDS = {"replicas", "autoscaling", "suspend", "mode", "priority", "preemption", "rollout", "service"}
 
@@ -124,6 +126,15 @@ class RolloutFailure:
         if self.change_hash is None:
             return self.desired_spec_hash == hash_desired_spec(spec)
         return self.change_hash == hash_change(spec)
+
+
+class Runtime(Schema):
+    """The images of a pod revision. They enter no hash."""
+
+    model_config = ConfigDict(extra="ignore")
+
+    release: int = Field(description="The release whose commands and configuration the images accept.")
+    images: dict[str, str] = Field(description="By variant, because a replica can move between CPUs and GPUs.")
 
 
 class RolloutState(Schema):
@@ -203,6 +214,7 @@ def build_controller_revision(
     accelerated: Mapping[int, frozenset[str]] = MappingProxyType({}),
     pod_revision: PodRevision | None = None,
     state: RolloutState | None = None,
+    runtime: Runtime | None = None,
 ) -> Object:
     """Build the ControllerRevision that stores a spec revision.
 
@@ -214,9 +226,24 @@ def build_controller_revision(
         accelerated: The members that run, or last ran, on GPUs, by replica.
         pod_revision: The revision of its pods, if that is not the spec's hash.
         state: The state of its rollout.
+        runtime: The runtime of its pods.
     """
     spec_revision = hash_spec_revision(spec, digests)
     hashes = {labels.REVISION: pod_revision or hash_pod_revision(spec, digests), SPEC_REVISION_LABEL: spec_revision}
+    notes = annotate_revision(served=served, failure=failure, accelerated=accelerated, state=state, runtime=runtime)
+    data = {"spec": dump_versioned_fields(spec), "digests": dict(digests)}
+    return build_revision_object(owner, hashes, notes, ordinal, data)
+
+
+def annotate_revision(
+    *,
+    served: bool,
+    failure: RolloutFailure | None,
+    accelerated: Mapping[int, frozenset[str]],
+    state: RolloutState | None,
+    runtime: Runtime | None,
+) -> labels.Labels:
+    """Return the annotations of a ControllerRevision. See `build_controller_revision` for the arguments."""
     notes = {FORMAT_ANNOTATION: "v1alpha1"} | ({SERVED_ANNOTATION: "true"} if served else {})
     if failure is not None:
         change = {} if failure.change_hash is None else {"change": failure.change_hash}
@@ -229,6 +256,16 @@ def build_controller_revision(
         for replica, members in sorted(accelerated.items()):
             replicas.setdefault(",".join(sorted(members)), []).append(replica)
         notes[ON_GPUS_ANNOTATION] = json.dumps(replicas, sort_keys=True, separators=(",", ":"))
+    if runtime is not None:
+        notes[RUNTIME_ANNOTATION] = runtime.model_dump_json()
+    return notes
+
+
+def build_revision_object(
+    owner: Owner, hashes: labels.Labels, notes: labels.Labels, ordinal: int, data: Object
+) -> Object:
+    """Build a ControllerRevision from its own labels, its annotations and its data."""
+    spec_revision = hashes[SPEC_REVISION_LABEL]
     return {
         "apiVersion": "apps/v1",
         "kind": "ControllerRevision",
@@ -236,5 +273,5 @@ def build_controller_revision(
             append_suffix(owner.name, f"-{spec_revision}"), labels.build_common_labels(owner.name) | hashes, notes
         ),
         "revision": ordinal,
-        "data": {"spec": dump_versioned_fields(spec), "digests": dict(digests)},
+        "data": data,
     }

@@ -11,14 +11,17 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.revision import SERVED_ANNOTATION
 from support.sample_objects import Body
 from support.simulated_cluster import (
+    BROKEN_TAG,
     CRASHING,
     GOOD,
     OTHER,
     TOO_LARGE,
     UNPROFILED,
     SimulatedCluster,
+    get_image,
     get_key,
     get_model,
     is_available,
@@ -58,6 +61,8 @@ class OnCall(RuleBasedStateMachine):
         self.restarts = 0
         self.known_pods: set[str] = set()
         self.served_models: set[str] = set()
+        self.served_images: dict[str, str] = {}
+        """The image of the last pod revision whose replicas were all ready."""
 
     @initialize(
         dra=st.booleans(),
@@ -160,6 +165,19 @@ class OnCall(RuleBasedStateMachine):
             self.cluster.run_round()
         self.cluster.restart_operator()
 
+    @rule(tag=st.sampled_from([BROKEN_TAG, "2", "1"]), is_automatic=st.booleans(), is_unrecorded=st.booleans())
+    def change_default_image(self, tag, is_automatic, is_unrecorded):
+        """Guarantee 6: a new default image alone replaces no pod."""
+        is_settled = self.is_settled()
+        if is_unrecorded and is_settled:
+            self.cluster.forget_runtimes()
+        before = {pod["metadata"]["uid"] for pod in self.cluster.list_pods(WEB)}
+        self.cluster.upgrade_operator(tag, upgrade_runtimes=is_automatic)
+        if is_settled and not is_automatic and RIVAL not in self.cluster.quotas:
+            self.cluster.run_until_quiet(start_pods=False)
+            after = {pod["metadata"]["uid"] for pod in self.cluster.list_pods(WEB)}
+            assert before <= after, "guarantee 6: a new default image has replaced a pod"
+
     @rule()
     def start_pods(self):
         self.cluster.start_pods()
@@ -167,6 +185,23 @@ class OnCall(RuleBasedStateMachine):
     @rule()
     def pass_progress_deadline(self):
         self.cluster.api.seconds += 901
+
+    def is_settled(self) -> bool:
+        """Return whether all replicas serve the desired spec, and nothing calls for other pods."""
+        is_cordoned = any(node.get("spec", {}).get("unschedulable") for node in self.cluster.api.list_objects("Node"))
+        is_up_to_date = self.cluster.get_condition(WEB, "UpToDate")["status"] == "True"
+        return is_up_to_date and not is_cordoned and not self.cluster.api.rejected_kinds
+
+    def check_images(self) -> None:
+        """Guarantee 6: the pods of a revision have one image, and return with it once the revision has served."""
+        images = dict(self.served_images)
+        for pod in self.cluster.list_pods(WEB):
+            expected = images.setdefault(pod["metadata"]["labels"][labels.REVISION], get_image(pod))
+            assert get_image(pod) == expected, "guarantee 6: a pod has another image than its revision"
+        stored = self.cluster.api.list_objects("ControllerRevision", WEB)
+        served = [body for body in stored if SERVED_ANNOTATION in body["metadata"]["annotations"]]
+        revision = max(served, key=lambda body: body["revision"])["metadata"]["labels"][labels.REVISION]
+        self.served_images = {revision: images[revision]} if revision in images else {}
 
     def check_removal(self, verb: str, pod: Body) -> None:
         if verb == "evict":
@@ -212,6 +247,7 @@ class OnCall(RuleBasedStateMachine):
         assert not self.violations
         self.check_quota()
         self.check_repair()
+        self.check_images()
 
 
 TestOnCall = pytest.mark.lengthy(OnCall.TestCase)

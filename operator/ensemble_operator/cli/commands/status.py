@@ -79,6 +79,8 @@ def _header_lines(body: KubeObject, status: Mapping[str, Any]) -> Iterator[str]:
     yield f"plan {status.get('plan') or _NONE}: {predicted} {unit}/s predicted, {observed} observed"
     if rollout := status.get("rollout"):
         yield from _rollout_lines(rollout)
+    if runtime := status.get("runtime"):
+        yield f"runtime: {', '.join([runtime['state'], *runtime.get('images', ())])}"
     if status.get("bottleneck"):
         yield f"bottleneck: {status['bottleneck']}"
     for url in status.get("endpoints") or ():

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import lru_cache
 from typing import Any
 
 from pydantic import ValidationError
 
 from ensemble_operator.api.profile import ModelProfile
+from ensemble_operator.api.runtime_upgrades import ATTEMPT_ANNOTATION
 from ensemble_operator.api.status import COMMAND_ANNOTATION
 from ensemble_operator.controller.kube import resources
 from ensemble_operator.controller.kube.resources import ENSEMBLES, Resource
@@ -36,12 +39,14 @@ from ensemble_operator.manifests.resource_limits import parse_limit_range, parse
 from ensemble_operator.manifests.revision import (
     FAILURE_ANNOTATION,
     ON_GPUS_ANNOTATION,
+    RUNTIME_ANNOTATION,
     SERVED_ANNOTATION,
     SPEC_REVISION_LABEL,
     STATE_ANNOTATION,
     PodRevision,
     RolloutFailure,
     RolloutState,
+    Runtime,
     SpecRevision,
 )
 from ensemble_operator.manifests.services import AWAITS_REPLACEMENT
@@ -58,6 +63,12 @@ _SIGNAL_EXIT_CODE = 128
 _ERROR_PREFIX = "ensemble-runtime: "
 """Prefix of the line in which the runtime reports a fatal error."""
 _STARTUP_REASONS = {"ContainerCreating", "PodInitializing"}
+_UNKNOWN_TO_RUNTIME = re.compile(
+    r"/etc/ensemble/\S+ \d+ fault.*Extra inputs are not permitted"
+    r"|ensemble-runtime: error: (unrecognized arguments|argument COMMAND: invalid choice)",
+    re.DOTALL,
+)
+"""How a runtime rejects a field, a flag or a subcommand of a later release."""
 GATED = "SchedulingGated"
 
 
@@ -81,6 +92,15 @@ class SpecRevisionRecord:
     pod_revision: PodRevision = field(default=PodRevision(""))
     """The revision of the pods that serve it."""
     state: RolloutState = field(default_factory=RolloutState)
+    runtime: Runtime | None = None
+
+
+@lru_cache(maxsize=256)  # most objects have the same one
+def _parse_runtime(annotation: str | None) -> Runtime | None:
+    try:
+        return None if annotation is None else Runtime.model_validate_json(annotation)
+    except ValidationError:
+        return None
 
 
 def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevisionRecord | None:
@@ -115,6 +135,7 @@ def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevis
         accelerated=accelerated,
         pod_revision=meta["labels"].get(labels.REVISION, ""),
         state=state,
+        runtime=_parse_runtime(annotations.get(RUNTIME_ANNOTATION)),
     )
 
 
@@ -134,6 +155,8 @@ class EnsembleRecord:
     """The status, as canonical JSON."""
     command: str = ""
     """The last `ensemblectl promote` or `abort`; see `COMMAND_ANNOTATION`."""
+    upgrade_attempt: str = ""
+    """See `ATTEMPT_ANNOTATION`."""
 
     def manifest(self) -> dict[str, Any]:
         """Return the manifest for `InferenceEnsemble` to validate."""
@@ -196,6 +219,13 @@ class ManagedPod:
     """Whether the runtime container serves HTTPS."""
     has_claim_template: bool = False
     """Whether it claims its GPUs through the ResourceClaimTemplate that has its name."""
+    image: str = ""
+    """The image of the runtime container."""
+
+    @property
+    def runtime(self) -> Runtime | None:
+        """The runtime that it was built for, or None if an earlier release created it."""
+        return _parse_runtime(self.annotations.get(RUNTIME_ANNOTATION))
 
     @property
     def replica(self) -> int:
@@ -318,6 +348,7 @@ def _parse_ensemble(body: Body) -> EnsembleRecord:
         document=to_canonical_json(body.get("spec") or {}),
         status=to_canonical_json(body.get("status") or {}),
         command=(meta.get("annotations") or {}).get(COMMAND_ANNOTATION, ""),
+        upgrade_attempt=(meta.get("annotations") or {}).get(ATTEMPT_ANNOTATION, ""),
     )
 
 
@@ -388,6 +419,7 @@ def _parse_managed_pod(body: Body, *, unhealthy: bool) -> ManagedPod:
         deletion=_parse_deletion(meta),
         ports={port["name"]: port["containerPort"] for port in runtime.get("ports") or () if "name" in port},
         tls=runtime.get("readinessProbe", {}).get("httpGet", {}).get("scheme") == "HTTPS",
+        image=runtime.get("image", ""),
         has_claim_template=any(claim.get("resourceClaimTemplateName") == meta["name"] for claim in claims),
         model_evicted=any(
             _last_termination(container).get("exitCode") == ModelEvictedError.exit_code for container in containers
@@ -430,6 +462,9 @@ def _container_problem(container: Body) -> str | None:
     reason = (waiting if pending else end).get("reason") or "Error"
     if end["exitCode"] == VerificationError.exit_code:
         reason = "VerificationFailed"
+    if _UNKNOWN_TO_RUNTIME.search(end.get("message") or ""):
+        details = " ".join(end["message"].split())
+        return _format_reason({"reason": "RuntimeTooOld", "message": details[-512:]})
     text = f"container {container['name']} ended with {end['exitCode']}"
     lines = (end.get("message") or "").strip().splitlines()
     if lines and end["exitCode"] < _SIGNAL_EXIT_CODE:  # the last log line of a killed process does not explain its exit

@@ -37,6 +37,7 @@ from ensemble_operator.controller.rollout.history import (
     update_history,
 )
 from ensemble_operator.controller.rollout.in_place import PodReport, UpdateStep, next_update_step
+from ensemble_operator.controller.rollout.runtimes import RuntimeSelector, apply_runtime
 from ensemble_operator.controller.rollout.strategy import (
     DesiredPodSet,
     PodRemoval,
@@ -58,7 +59,7 @@ from ensemble_operator.manifests.objects import Object, Owner, hash_json, make_c
 from ensemble_operator.manifests.pod import add_shared_decisions
 from ensemble_operator.manifests.replica import build_replica_objects, spans_nodes
 from ensemble_operator.manifests.resources import split_plan_by_pod
-from ensemble_operator.manifests.revision import hash_replica, hash_spec_revision
+from ensemble_operator.manifests.revision import RUNTIME_ANNOTATION, hash_replica, hash_spec_revision
 from ensemble_operator.manifests.services import (
     build_disruption_budget,
     build_service,
@@ -123,6 +124,15 @@ class Changes:
     """Seconds until the changes must be recomputed even if nothing is observed."""
     update: UpdateStep = field(default_factory=UpdateStep)
     history: HistoryUpdate = field(default_factory=HistoryUpdate)
+    runtimes: RuntimeSelector | None = field(default=None, compare=False)
+    """None without an effective spec."""
+
+
+def select_runtimes(
+    spec: EnsembleSpec, decision: Decision, existing: ObservedObjects, settings: PodSettings
+) -> RuntimeSelector:
+    """Return the runtimes of an ensemble with this effective spec. `settings` have the default images."""
+    return RuntimeSelector(spec, decision.rollout, existing.pods.values(), existing.spec_revisions, settings)
 
 
 def compute_changes(
@@ -137,22 +147,29 @@ def compute_changes(
 
     `ensemble` has the effective spec, and is None if the spec is invalid.
     """
+    owner = Owner(record.name, record.namespace, record.uid)
+    runtimes = None
     if ensemble is None:
-        changes = release_held_budget(Owner(record.name, record.namespace, record.uid), existing)
+        changes = release_held_budget(owner, existing)
         changes = replace(changes, traffic=keep_an_endpoint(existing.pods))
     else:
+        runtimes = select_runtimes(ensemble.spec, decision, existing, settings)
+        decision = replace(decision, rollout=replace(decision.rollout, runtime=runtimes.effective))
         changes = _compute_object_changes(record, ensemble, decision, existing, settings, now)
     renderable = ensemble if changes.problem is None else None
     update = next_update_step(
         record, renderable, decision, existing.pods, existing.reports, existing.spec_revisions, now
     )
     history = update.history or changes.history
+    if runtimes is not None:
+        history = runtimes.add_adoption(owner, history)
     return replace(
         changes,
         apply=(*history.write, *changes.apply),
         delete=(*changes.delete, *((REVISIONS, e.name) for e in history.delete)),
         due=_earliest(changes.due, update.due),
         update=update,
+        runtimes=runtimes,
         history=history,
     )
 
@@ -252,6 +269,8 @@ def _build_missing_objects(
     Raises:
         EnsembleError: A plan cannot be rendered as pods.
     """
+    runtime = decision.rollout.runtime
+    assert runtime is not None
     objects: dict[ChildKey, Object] = {}
     for pod_set in wanted:
         damaged = {name: _find_damaged_dependencies(ensemble.metadata.name, name, existing) for name in pod_set.pods}
@@ -265,7 +284,7 @@ def _build_missing_objects(
             replica,
             plan,
             decision.rollout.digests,
-            settings,
+            apply_runtime(settings, runtime),
             decision.rollout.pod_revision,
             decision.rollout.version,
         )
@@ -277,6 +296,7 @@ def _build_missing_objects(
             name = body["metadata"]["name"]
             if name in step.create:
                 add_shared_decisions(body["spec"], existing.decisions)
+                body["metadata"]["annotations"][RUNTIME_ANNOTATION] = runtime.model_dump_json()
                 objects |= {_get_key(one): one for one in (*dependencies, body)}
             elif damaged[name]:
                 mounted = [_rename_for_pod(ensemble.metadata.name, one, existing.pods[name]) for one in dependencies]

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -11,11 +12,15 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.controller.decision import Decision, Outcome, Rollback
 from ensemble_operator.controller.kube.records import ManagedPod, SpecRevisionRecord, awaited_pool, is_gated
 from ensemble_operator.controller.rollout.strategy import DesiredPodSet
+from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object, Owner
 from ensemble_operator.manifests.revision import (
+    SPEC_REVISION_LABEL,
     RolloutFailure,
     SpecRevision,
+    annotate_revision,
     build_controller_revision,
+    build_revision_object,
     hash_spec_revision,
 )
 
@@ -221,6 +226,7 @@ def _write_record(
         "accelerated": decision.placement.gpu_members,
         "pod_revision": rollout.pod_revision,
         "state": state,
+        "runtime": rollout.runtime,
     }
     if current is not None and all(getattr(current, name) == value for name, value in fields.items()):
         return ()
@@ -253,15 +259,18 @@ def _upgrade_failure(owner: Owner, history: Sequence[SpecRevisionRecord], rollba
     failed = next((stored for stored in history if stored.spec_revision == rollback.spec_revision), None)
     if failed is None or failed.failure is None or failed.failure.change_hash is not None:
         return ()
-    failed_spec = EnsembleSpec.model_validate_json(failed.content, extra="ignore")
-    body = build_controller_revision(
-        owner,
-        failed_spec,
-        failed.digests,
-        failed.ordinal,
-        failure=rollback.failure,
-        accelerated=failed.accelerated,
-        pod_revision=failed.pod_revision,
-        state=failed.state,
+    return (rebuild_record(owner, replace(failed, failure=rollback.failure)),)
+
+
+def rebuild_record(owner: Owner, stored: SpecRevisionRecord) -> Object:
+    """Return the ControllerRevision of a record. Its data is immutable, and so is not validated again."""
+    hashes: labels.Labels = {labels.REVISION: stored.pod_revision, SPEC_REVISION_LABEL: stored.spec_revision}
+    notes = annotate_revision(
+        served=stored.served,
+        failure=stored.failure,
+        accelerated=stored.accelerated,
+        state=stored.state,
+        runtime=stored.runtime,
     )
-    return (body,)
+    data = {"spec": json.loads(stored.content), "digests": dict(stored.digests)}
+    return build_revision_object(owner, hashes, notes, stored.ordinal, data)

@@ -363,6 +363,7 @@ class _UpdateBuilder:
         pod_revision = self.decision.rollout.pod_revision
         if state.phase is RolloutPhase.REPLACING and failure is None:
             pod_revision = PodRevision(hash_json([state.version, pod_revision], 10))
+        has_own_pods = state.is_promoted_in_place or self.decision.rollout.pending is None
         body = build_controller_revision(
             Owner.of(self.ensemble, self.record.uid),
             spec,
@@ -373,6 +374,7 @@ class _UpdateBuilder:
             accelerated=self.decision.placement.gpu_members,
             pod_revision=pod_revision,
             state=state,
+            runtime=self.decision.rollout.runtime if has_own_pods else None,
         )
         return replace(step, state=state, history=HistoryUpdate((body,), obsolete))
 

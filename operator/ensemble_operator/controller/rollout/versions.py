@@ -8,12 +8,14 @@ from dataclasses import dataclass, replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.rollout import Mode, Strategy
+from ensemble_operator.api.runtime_releases import CURRENT_RELEASE, UNRECORDED_RELEASE
 from ensemble_operator.api.status import PROMOTE, UNDECIDED_PHASES
 from ensemble_operator.controller.decision import Candidate, PendingSpec, Rollback, RolloutDecision
 from ensemble_operator.controller.kube.records import EnsembleRecord, SpecRevisionRecord, to_canonical_json
 from ensemble_operator.controller.rollout.adoption import AdoptedPod
 from ensemble_operator.controller.rollout.candidates import ServedSpec, begin_rollout
 from ensemble_operator.controller.rollout.history import find_failed_record, find_last_good, find_valid_record
+from ensemble_operator.controller.rollout.runtimes import list_unsupported_fields
 from ensemble_operator.manifests.objects import hash_json
 from ensemble_operator.manifests.revision import (
     PodRevision,
@@ -120,6 +122,19 @@ class VersionSelector:
         if desired.rollout.effective_spec is not None:
             return _with_desired(selection, desired.rollout.candidate, desired.rollout.rollback)
         return _with_desired(selection, PendingSpec(desired.spec, desired.rollout.digests, desired.rollout.state))
+
+    def check_pinned_image(self, spec: EnsembleSpec, hashes: tuple[VersionId, SpecRevision] | None) -> str | None:
+        """Return why the spec's own image cannot serve it, if that is known to have an earlier release's runtime."""
+        image = spec.placement.image
+        stored = None if image is None else find_last_good(self.history)
+        if stored is None or (hashes is not None and hashes[1] == stored.spec_revision):
+            return None
+        release = UNRECORDED_RELEASE if stored.runtime is None else stored.runtime.release
+        good = self._restore(stored, spec) if release < CURRENT_RELEASE else None
+        if good is None or good.spec.placement.image != image:
+            return None
+        fields = list_unsupported_fields(spec, good.spec, release)
+        return f"spec.{fields[0]}: needs a newer runtime than the one in {image}" if fields else None
 
     def _roll_back(
         self, spec: EnsembleSpec, digests: Mapping[str, str], spec_revision: SpecRevision

@@ -203,7 +203,10 @@ class _SchedulingCycle:
         # 2. Select the version to serve.
         digests = self._resolve_digests(record.namespace, spec)
         hashes = self._cache.get_hashes(record, spec, digests) if len(digests) == len(spec.members) else None
-        selection = self._build_selector(record).select(spec, digests, hashes)
+        selector = self._build_selector(record)
+        if (unsupported := selector.check_pinned_image(spec, hashes)) is not None:
+            return Draft(Decision()).block(BlockReason.OLD_RUNTIME, unsupported)
+        selection = selector.select(spec, digests, hashes)
 
         # 3. Find its devices and profiles.
         outcome = Outcome.PLAN_ONLY if spec.mode is Mode.PLAN_ONLY else Outcome.SERVE

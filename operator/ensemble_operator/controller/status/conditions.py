@@ -23,6 +23,7 @@ from ensemble_operator.controller.kube.records import (
     is_gated,
 )
 from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, desired_pod_sets
+from ensemble_operator.controller.status.runtime import compute_runtime_status
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.gateway_capacity import describe_gateway_bottleneck
 from ensemble_operator.manifests.objects import Owner, hash_json
@@ -202,6 +203,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
     plans, generation, is_current = decision.placement.plans, view.record.generation, _is_current_spec_serving(view)
     devices = {(device.node, device.name) for plan in plans.values() for device in plan.devices}
     stored = before.get("conditions") or ()
+    is_up_to_date = any(c.type is ConditionType.UP_TO_DATE and c.status == "True" for c in conditions)
     written = {
         "observedGeneration": generation,
         "conditions": serialize_conditions(conditions, stored, generation, now, is_current=is_current),
@@ -211,6 +213,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         "rollout": _rollout_status(view)
         if decision.rollout.version and decision.is_accepted
         else before.get("rollout"),
+        "runtime": compute_runtime_status(decision, view.changes, is_up_to_date=is_up_to_date),
         "selector": labels.format_selector(labels.select_heads(view.record.name)),
         "reason": _summary_reason(conditions),
         "plan": _plan_hash(plans),
