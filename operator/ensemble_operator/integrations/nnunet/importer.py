@@ -73,6 +73,8 @@ def _convert(request: ImportRequest) -> ImportedEnsemble:
             "members": [_declare_member(request, fold) for fold in folds],
             "combination": {"rule": "Mean"},
             "serving": _declare_serving(patch_shape, logits_shape, len(folds)),
+            # A new pod may wait for the device of one that drains, and then needs its startup time.
+            "rollout": {"progressTimeoutSeconds": 2 * MAX_DURATION_MS // 1000},
         }
     )
 
@@ -166,6 +168,7 @@ def _declare_serving(patch_shape: list[int], logits_shape: list[int], folds: int
         "timeoutMs": MAX_TIMEOUT_MS,
         "memberTimeoutMs": MAX_DURATION_MS // 6,
         "startupTimeoutMs": MAX_DURATION_MS,  # autotuning predicts several patches with each engine
+        "drainMs": MAX_DURATION_MS,  # a rollout or a node drain lets running scans finish
         "maxBodyMib": _MAX_BODY_MIB,
     }
     row_bytes = 4 * (math.prod(patch_shape) + (folds + 1) * math.prod(logits_shape))

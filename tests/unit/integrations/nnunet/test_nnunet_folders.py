@@ -84,6 +84,8 @@ def test_folds_become_members(exports: list[dict[str, Any]], found: str, used: s
     assert [tensor.name for tensor in spec.request_signature.inputs] == ["image_0000", "image_0001"]
     assert spec.request_signature.default_outputs == {"mask"}
     assert spec.serving.timeout_ms == 24 * 3600 * 1000
+    assert spec.serving.drain_ms == 3600 * 1000
+    assert spec.rollout.progress_timeout_seconds * 1000 >= spec.serving.drain_ms + spec.serving.startup_timeout_ms
 
 
 def test_postprocessing_of_the_same_folds_is_applied(exports: list[dict[str, Any]]) -> None:
